@@ -25,7 +25,7 @@ def _mermaid(table: dict[Any, Any]) -> str:
 
 
 def diagrams() -> dict[str, str]:
-    """Return the line and entry diagrams by name. Self-transitions are omitted."""
+    """Return the diagrams for cache lines and directory entries, omitting self-transitions."""
     return {"line": _mermaid(LINE_TABLE), "entry": _mermaid(ENTRY_TABLE)}
 
 

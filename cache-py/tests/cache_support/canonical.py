@@ -4,6 +4,9 @@ Sequence numbers, request IDs, operation IDs and tokens are only compared with o
 kind from the same node, so each is replaced by its rank. Times are made relative to the current
 time. Nodes with the same role are interchangeable, so the caller takes the smallest fingerprint
 over their permutations.
+
+A *machine* is the protocol state of one node. It consists of a cache, whose *lines* are copies of
+keys, and a directory for the keys of which the node is the *home* (the node that stores them).
 """
 
 from __future__ import annotations
@@ -40,6 +43,10 @@ class Flattener:
     # --- Identifiers and times ---
 
     def _tag(self, kind: int, node: str, identifier: float) -> Any:
+        """Combine an identifier with its kind and node, so that `fingerprint` can rank it.
+
+        Zero and infinity are not real identifiers, so they are returned unchanged.
+        """
         if not identifier or identifier == float("inf"):
             return identifier
         return (
@@ -49,10 +56,11 @@ class Flattener:
         )
 
     def _time_left(self, at_ms: float) -> float:
-        """Return the time until `at_ms`. All times in the past are equivalent."""
+        """Return the time until `at_ms`, or -1 if it has passed. All past times are equivalent."""
         return at_ms - self._now_ms if at_ms > self._now_ms else -1.0
 
     def _offset(self, at_ms: float) -> float:
+        """Return `at_ms` relative to the current time, keeping past times distinct."""
         return at_ms - self._now_ms
 
     def _unknown_fields(self, obj: Any, known: frozenset[str]) -> None:
@@ -64,6 +72,7 @@ class Flattener:
     # --- Machine and cache ---
 
     def machine(self, machine: Machine) -> FlatState:
+        """Flatten the cache, directory and membership state of `machine`."""
         me, cache, home = machine.settings.me, machine.cache, machine.directory
         self.out += [self._renaming[me], machine.epoch]
         for name, incarnation in sorted(
@@ -260,7 +269,10 @@ class Flattener:
         return self.out
 
     def _message(self, source: str, target: str, message: Any, home: str = "") -> None:
-        """Flatten a message. A field name has the same meaning in all message types."""
+        """Flatten a message. A field name has the same meaning in all message types.
+
+        An empty `home` means that `source` is the home.
+        """
         home = home or source
         cache = target if home == source else source
         if isinstance(message, GetS | GetM | Renew):
@@ -315,6 +327,7 @@ def fingerprint(
         for leaf in flat
         if type(leaf) is int and leaf >= min_tagged
     }
+    # Ranks start at 1 in each group of identifiers with the same kind, node and epoch.
     ranks: dict[int, int] = {}
     group, rank = -1, 0
     for identifier in sorted(identifiers):

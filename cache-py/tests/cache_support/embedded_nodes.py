@@ -51,7 +51,7 @@ async def until(condition: Callable[[], bool], description: str, timeout_s: floa
 
 
 async def until_async(condition: Callable[[], Awaitable[bool]], description: str) -> None:
-    """Like `until`, for an asynchronous condition."""
+    """Poll until the asynchronous `condition` is true, or fail after 20 seconds."""
     deadline = time.monotonic() + 20
     while True:
         if await condition():
@@ -61,7 +61,7 @@ async def until_async(condition: Callable[[], Awaitable[bool]], description: str
 
 
 def key_at(nodes: list[CacheNode], home: int, prefix: str = "k") -> str:
-    """Return a key whose home is `nodes[home]`."""
+    """Return a key whose home (the node that stores it) is `nodes[home]`."""
     node = nodes[0]._member.node
     assert node is not None
     placement = node.machine.placement

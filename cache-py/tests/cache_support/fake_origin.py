@@ -1,4 +1,4 @@
-"""An in-memory `Origin` with switches for each kind of failure."""
+"""An in-memory `Origin` (an external backing store) with switches for each kind of failure."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ class FakeOrigin:
         self.unavailable = False
         self.read_only = False
         self.failing_keys: set[str] = set()  # Writes to these keys fail.
-        self.times_out = False  # Writes time out, and take effect at `apply_delayed`.
+        # If true, writes time out and take effect only when `apply_delayed` is called.
+        self.times_out = False
         self.delayed_writes: list[OriginWrite] = []
-        self.homes: set[str] | None = None  # Set to a set to support registration.
+        # The nodes that have registered. None disables registration.
+        self.homes: set[str] | None = None
         self.warnings: Sequence[str] = ()
-        self.loss_window_ms = 0.0  # See `Origin.loss_window_ms`.
-        self.marker = 0  # The last marker stored. Lower it to simulate a rollback.
+        self.loss_window_ms = 0.0  # How long the origin may still lose an accepted write.
+        # The last rollback-detection marker that was stored. Lower it to simulate a rollback.
+        self.marker = 0
         self.keys_read: list[str] = []
         self.keys_written: list[str] = []
 

@@ -1,5 +1,8 @@
 """A lightweight simulation for litmus tests.
 
+A litmus test is a small concurrent program together with an outcome that must never occur. Each of
+its threads writes keys and reads them into named *registers*.
+
 A meaningful result needs tens of thousands of runs, so this simulation has no disks and injects
 only network faults. `InstrumentedRun` also records what happened in a run, so that tests can verify
 that the seeds produce different orders, evictions, lost messages and expired leases.
@@ -23,8 +26,8 @@ from mesi_cache.core.step import Found, Step, Unavailable
 
 LitmusTest = dict[str, Any]
 MAX_RUN_MS = 60_000.0
-# The seed selects one profile: (capacity, lease, maximum delay of a slow message, probability of a
-# slow message, probability of a loss).
+# The seed selects one profile: (cache capacity, lease in ms, maximum delay of a slow message in ms,
+# probability of a slow message, probability of a loss).
 _PROFILES = (
     (8, 2_000, 3.0, 0.1, 0.0),  # Calm network.
     (8, 2_000, 20.0, 0.3, 0.0),  # Heavy reordering.
@@ -36,7 +39,9 @@ _PROFILES = (
 _PARTITION_MS = 80.0
 _FILLER_KEY = " crowd"  # Read only to cause evictions.
 _MAX_NODES = 8
-_SUFFIXES = 97  # Coprime to the number of profiles, so that all pairs occur.
+# The number of distinct key suffixes. It is coprime to the number of profiles, so that every
+# combination of suffix and profile occurs.
+_SUFFIXES = 97
 
 
 @lru_cache
@@ -58,11 +63,12 @@ class LitmusRun:
         )
         self._threads: list[list[list[Any]]] = test["threads"]
         self._forbidden: dict[str, int] = test["forbidden"]
-        # Usually each thread has its own node, but sometimes more threads share three nodes.
+        # Usually each thread has its own node. In some runs, four or more threads share three
+        # nodes.
         share_nodes = len(self._threads) > 3 and self.rng.random() < 0.3
         placement = _placement(3 if share_nodes else min(_MAX_NODES, max(3, len(self._threads))))
         names = placement.members
-        # The suffix moves the keys to different homes for different seeds.
+        # The suffix varies with the seed, so that different runs store a key on different nodes.
         self._suffix = f".{seed % _SUFFIXES}"
         self.keys = {op[1] for thread in self._threads for op in thread}
         self.now_ms = 1_000.0
@@ -80,9 +86,11 @@ class LitmusRun:
         self._tick_ms = lease_ms / 2.5 if lease_ms < 1_000 else 40.0
         for name in names:
             self._schedule(self.rng.random() * self._tick_ms, self._tick, name)
+        # Calls in flight: (node, token) -> (results, register, continuation). See `_read`.
         self._waiting: dict[tuple[str, int], Any] = {}
         self._running_threads = 0
         self._partition_from_ms = self._partition_until_ms = self.now_ms
+        # The (source, target) whose messages are dropped. Empty names mean no partition.
         self._partition: tuple[str, ...] = ("", "")
         if seed % len(_PROFILES) == len(_PROFILES) - 1:
             self._partition = tuple(self.rng.sample(names, 2))
@@ -135,6 +143,11 @@ class LitmusRun:
     def _read(
         self, name: str, key: str, results: Any, register: Any, continuation: Any = None
     ) -> None:
+        """Read `key` on node `name` into `results[register]`, and then schedule `continuation`.
+
+        If `results` is None, the value is discarded. `continuation` is None or a tuple of a
+        function and its arguments.
+        """
         machine = self.machines[name]
         line = machine.cache.lookup(key + self._suffix, self.now_ms)
         if line is not None:
@@ -182,6 +195,7 @@ class LitmusRun:
         self._schedule(self._tick_ms, self._tick, name)
 
     def _execute(self, name: str, step: Step) -> None:
+        """Apply a step's effects: log writes, send messages, respond to clients and load keys."""
         rng = self.rng
         machine = self.machines[name]
         for entry in step.log:

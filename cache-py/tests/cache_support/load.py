@@ -14,10 +14,10 @@ from testkit.checkers import linearizable
 from testkit.cluster import Cluster, HttpClient, Reply
 from testkit.cluster.http import Outcome
 
-KEYS = 10  # Enough for every node to be the home of some.
+KEYS = 10  # Enough keys for every node to store some of them.
 CLIENTS = 6
 MAX_UNKNOWN = 5  # Limit on unknown outcomes per key. Each one doubles the checker's work.
-LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 8.0, 0.3  # Most clients use the short one.
+LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 8.0, 0.3  # Two out of three clients use the short timeout.
 FAULT_DURATION_S = LEASE_MS / 1000 + 0.2  # Long enough for a lease to expire.
 START_TIMEOUT_S = 120.0  # Generous, because the machine may be busy.
 
@@ -49,6 +49,7 @@ class Load:
         self._stop = False
         self._write_count = 0
         self._versions: dict[str, int] = {}  # The last version seen, for compare-and-set.
+        # Idempotent writes to replay: (path, body, idempotency key, (status, response body)).
         self._completed: list[tuple[str, dict[str, Any], str, tuple[int, Any]]] = []
 
     async def client(self, index: int) -> None:
@@ -78,6 +79,7 @@ class Load:
     async def _random_request(
         self, http: HttpClient, client_id: str, rng: random.Random, timeout_s: float
     ) -> Reply | None:
+        """Send one random request. Return the reply, or None if there was none."""
         recorder, key = self.recorder, self._choose_key(rng)
         match rng.choices(
             ("read", "write", "incr", "cas", "delete", "replay"), (60, 20, 10, 6, 2, 3)
@@ -114,11 +116,15 @@ class Load:
         rng: random.Random,
         timeout_s: float,
     ) -> Reply | None:
-        """Send a write. Half of them have an idempotency key and are retried on other nodes."""
+        """Send a write.
+
+        Half of all writes have an idempotency key and are retried on random nodes.
+        """
         call = self.recorder.begin(client_id, path, body)
         self._write_count += 1
         idempotency_key = f"{self._seed}-{self._write_count}" if rng.random() < 0.5 else None
         reply = await post(http, path, body, idempotency_key, timeout_s)
+        # A failed write is known to have had no effect only if that holds for every attempt.
         definite = reply.definite
         for _ in range(3):
             succeeded = isinstance(reply, Reply) and reply.status < 500
@@ -168,8 +174,8 @@ async def running_load(
 ) -> AsyncIterator[Load]:
     """Run the workload inside the context, and then check that its history is linearizable.
 
-    A history with too many unknown outcomes cannot be checked. That is an error unless
-    `on_undecided` is given, in which case it is called with a description.
+    A history with too many unknown outcomes cannot be checked. By default, such a history is an
+    error. If `on_undecided` is given, it is called with a description instead.
     """
     load = Load(cluster, seed)
     async with asyncio.TaskGroup() as group:

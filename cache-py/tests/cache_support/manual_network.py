@@ -1,4 +1,4 @@
-"""A cluster of core machines in which the test controls the delivery of every message."""
+"""A cluster of protocol state machines in which the test delivers every message."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ LEASE_MS = 1_000
 
 
 class ManualNetwork:
-    """Machines connected by queues.
+    """One `Machine` per node, connected by message queues.
 
-    `in_flight[a, b]` holds the undelivered messages from a to b, oldest first. Messages to self and
-    loads from main memory complete immediately.
+    `in_flight[a, b]` holds the undelivered messages from a to b, oldest first. A node's messages to
+    itself and its loads from main memory (its backing store) complete immediately.
     """
 
     def __init__(
@@ -40,7 +40,11 @@ class ManualNetwork:
         self.share_epochs()
 
     def start(self, name: str, epoch: int) -> Machine:
-        """Start a new incarnation of `name`, restoring the outcomes from its log."""
+        """Start or restart node `name`, restoring the outcomes of earlier writes from its log.
+
+        `epoch` counts the node's starts. An epoch above 1 means a restart, after which the node
+        waits for its old leases to expire.
+        """
         applied = [
             (entry.source, entry.floor, entry.operation_id, entry.outcome)
             for entry in self.log[name]
@@ -79,24 +83,29 @@ class ManualNetwork:
         return machine
 
     def share_epochs(self) -> None:
-        """Make every machine aware of the current incarnation of every other one."""
+        """Give every machine the current epoch of every other machine."""
         for machine in self.machines.values():
             for name, other in self.machines.items():
                 machine.incarnations[name] = other.epoch
 
     def key_with_home(self, home: str, index: int = 0) -> str:
-        """Return the key at position `index` among those whose home is `home`."""
+        """Return the key at position `index` among those whose home (storing node) is `home`."""
         placement = self.machines[self.names[0]].placement
         keys = (f"k{i}" for i in range(200))
         return [key for key in keys if placement.home(key) == home][index]
 
     def step(self) -> Step:
+        """Return an empty step at the current time, in which a machine collects its effects."""
         return Step(self.now_ms, self.wall_ms)
 
     def submit(
         self, name: str, key: str, operation: Operation | None = None, once: str = ""
     ) -> tuple[str, int]:
-        """Start a client call. Return the key under which `responses` will hold its response."""
+        """Start a client call on node `name`.
+
+        The call is a read if `operation` is None. `once` is an optional idempotency key. The
+        returned (node, token) pair identifies the call in `responses`.
+        """
         step = self.step()
         idempotency_key = (
             IdempotencyKey.for_operation(once, key, operation) if once and operation else None
@@ -139,6 +148,7 @@ class ManualNetwork:
         return message
 
     def receive(self, source: str, target: str, message: Message) -> None:
+        """Pass `message` to `target` directly, without removing it from `in_flight`."""
         step = self.step()
         self.machines[target].receive(step, source, self.machines[source].epoch, message)
         self.execute(target, step)
@@ -165,9 +175,11 @@ class ManualNetwork:
                 self.execute(name, step)
 
     def state(self, name: str, key: str) -> str:
+        """Return the state of the copy of `key` on node `name`, or "I" (invalid) if it has none."""
         line = self.machines[name].cache.table.get(key)
         return str(line.state) if line else "I"
 
     def entry_state(self, name: str, key: str) -> str:
+        """Return the state of the directory entry of `key`, or "N" if it is not loaded."""
         entry = self.machines[name].directory.entries.get(key)
         return str(entry.state) if entry else "N"

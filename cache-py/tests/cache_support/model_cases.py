@@ -10,15 +10,19 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Cas, Delete, Incr, Write
 
 Operations = list[ScriptOperation]
-PAST_RESEND, PAST_CACHE_LEASE, PAST_LEASE = 720, 975, 1100  # Clock jumps. See FaultBudget.
+# Clock jumps in milliseconds. They trigger all resends, expire a lease at the cache only, and
+# expire it at the granting node too, respectively.
+PAST_RESEND, PAST_CACHE_LEASE, PAST_LEASE = 720, 975, 1100
 
 
 def _key(home: str, *names: str) -> str:
+    """Return a key that the node `home` stores in a cluster of `names`."""
     placement = Placement(list(names))
     return next(k for k in (f"k{i}" for i in range(100)) if placement.home(k) == home)
 
 
-# Keys for two and for three nodes. The home of X2 and X3 is a, and the home of Y2 and Y3 is b.
+# Keys for two and for three nodes. The home (storing node) of X2 and X3 is a, and the home of Y2
+# and Y3 is b.
 X2, Y2 = (_key(home, "a", "b") for home in "ab")
 X3, Y3 = (_key(home, "a", "b", "c") for home in "ab")
 ONE, TWO, READ = Write(b"1"), Write(b"2"), None
@@ -28,6 +32,7 @@ IDEMPOTENT_CAS = Idempotent("once", Cas(1, b"9"))  # Has an effect only in some 
 
 
 def two_nodes(a: Operations, b: Operations) -> dict[str, Script]:
+    """Return scripts for two nodes that both access one key, whose home is a."""
     return {"a": [(X2, operation) for operation in a], "b": [(X2, operation) for operation in b]}
 
 

@@ -1,9 +1,10 @@
 """A model checker that explores every order of message delivery on the real core.
 
-A *world* is one global state: two or three machines, the messages in flight, the clients' remaining
-operations and a budget of faults. The search is breadth-first and makes every possible move from
-each world. Equivalent worlds (see `canonical.py`) are visited once. Messages to self and loads from
-main memory complete immediately.
+A *world* is one global state: two or three machines (the protocol state of one node each), the
+messages in flight, the clients' remaining operations and a budget of faults. The search is
+breadth-first and makes every possible move from each world. Equivalent worlds (see `canonical.py`)
+are visited once. A key's *home* is the node that stores it. A node's messages to itself and its
+loads from main memory (its backing store) complete immediately.
 
 When a world has no moves left, the checker advances time without further faults and asserts that
 every waiting client gets a response. This detects deadlocks.
@@ -41,6 +42,8 @@ RESEND_MS = 700
 MAX_SETTLE_ROUNDS = 40  # Clock jumps within which every call must complete.
 
 Envelope = tuple[str, str, int, Message]  # Source, target, the source's incarnation, message.
+# (kind, subject). The subject is a node name or an index into `World.in_flight`. For a "time"
+# move, it is the paused node, or "" if no node is paused.
 Move = tuple[str, Any]
 
 
@@ -82,12 +85,12 @@ class Case:
     capacity: int = 1
     symmetric: tuple[str, ...] = ()  # Nodes that have the same role.
     joins: str = ""  # A node that starts outside the cluster and joins it.
-    leaves: str = ""  # A node that leaves after that.
+    leaves: str = ""  # A node that leaves after the join.
 
     def first_members(self, name: str) -> Members:
         """Return the member list that `name` starts with."""
         if name == self.joins:
-            return Members(0, ((name, name),))
+            return Members(0, ((name, name),))  # Version 0: not a member yet.
         return initial_members(tuple(member for member in self.scripts if member != self.joins))
 
     def placement(self) -> Placement:
@@ -116,7 +119,7 @@ class World:
     # (node, token) -> (key, version acknowledged when the call started, idempotency key).
     waiting: dict[tuple[str, int], tuple[str, int, str]] = field(default_factory=dict)
     first_outcomes: dict[str, Outcome] = field(default_factory=dict)  # By idempotency key.
-    acknowledged: dict[str, int] = field(default_factory=dict)
+    acknowledged: dict[str, int] = field(default_factory=dict)  # Highest version seen, by key.
     members: dict[str, Members] = field(default_factory=dict)  # Each node's durable list.
     received_from: dict[str, tuple[str, ...]] = field(default_factory=dict)  # Completed handovers.
     membership_requests: tuple[str, ...] = ()  # Nodes that still have to join or leave.
@@ -124,6 +127,7 @@ class World:
 
     @classmethod
     def initial(cls, case: Case) -> World:
+        """Create the world in which `case` starts."""
         world = cls(
             case,
             case.budget,
@@ -145,6 +149,7 @@ class World:
         return self
 
     def unpacked(self) -> dict[str, Machine]:
+        """Return fresh copies of the pickled machines, by node."""
         return {name: pickle.loads(packed) for name, packed in self.packed.items()}  # noqa: S301 - trusted data
 
     def fork(self, machines: dict[str, Machine]) -> World:
@@ -238,6 +243,7 @@ class World:
         return max(self.members.values(), key=lambda members: members.version).coordinator
 
     def apply(self, move: Move) -> None:
+        """Change this world by making `move`."""
         kind, subject = move
         budget = self.budget
         match kind:
@@ -321,6 +327,7 @@ class World:
         return Step(self.now_ms, 0.0)
 
     def _execute(self, name: str, step: Step) -> None:
+        """Apply the effects of a step of node `name`, and check its responses."""
         machine = self.machines[name]
         for logged in step.log:
             if logged.record is not None and logged.idempotency_key is not None:
@@ -363,6 +370,7 @@ class World:
     # --- Membership changes ---
 
     def _adopt(self, name: str, members: Members) -> None:
+        """Switch node `name` to a newer member list."""
         machine, old = self.machines[name], self.members[name]
         self.members[name], self.received_from[name] = members, ()
         epoch = machine.epoch
@@ -395,8 +403,10 @@ class World:
         )
 
     def _take_over(self, name: str, source: str, page: PageResponse) -> None:
+        """Store a page of records that the old home, `source`, has handed over."""
         for key, record in pickle.loads(page.rows):  # noqa: S301 - trusted data
-            self.memory[name].setdefault(key, record)  # A local record is newer.
+            # An existing local record is newer, so keep it.
+            self.memory[name].setdefault(key, record)
         if page.next_cursor is None:
             self.received_from[name] = (*self.received_from[name], source)
         step = self._step()
@@ -443,6 +453,7 @@ class World:
         self.acknowledged[key] = max(seen, self.acknowledged.get(key, 0))
 
     def check(self) -> None:
+        """Check the invariants of the cluster and of every machine that the last move modified."""
         for name, machine in self.machines.items():
             if name not in self.packed:
                 check_machine(machine)
@@ -590,6 +601,7 @@ def _settle(world: World, path: MoveTrace) -> None:
 
 
 def _with_trace(error: AssertionError, path: MoveTrace) -> AssertionError:
+    """Return a copy of `error` that also lists the moves in `path`, oldest first."""
     return AssertionError(f"{error}\n" + "\n".join(reversed(list(_unroll(path)))))
 
 

@@ -1,4 +1,4 @@
-"""Origins for tests: a small in-process HTTP origin and a real Redis server."""
+"""Origins (external backing stores) for tests: an in-process HTTP server and a real Redis."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from testkit.cluster import free_port
 
 
 class HttpOriginServer:
-    """A dict that is served over HTTP. If `error_status` is set, every request gets it."""
+    """A dict that is served over HTTP.
+
+    If `error_status` is nonzero, every request gets that status.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -46,6 +49,7 @@ class HttpOriginServer:
 
 @asynccontextmanager
 async def http_origin() -> AsyncIterator[HttpOriginServer]:
+    """Run an `HttpOriginServer` on a free loopback port."""
     server = HttpOriginServer()
     app = web.Application()
     app.router.add_route("*", "/base/{key}", server.handle)

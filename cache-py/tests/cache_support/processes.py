@@ -85,6 +85,7 @@ class Recorder:
     async def read(
         self, client: HttpClient, client_id: str, key: str, timeout_s: float = 8.0
     ) -> Reply | None:
+        """Read `key` and record the result. Return the reply, or None if there was none."""
         call = self.history.invoke(client_id, "read", key)
         reply = await client.get(f"/read?key={key}", timeout_s=timeout_s)
         match reply:
@@ -100,6 +101,10 @@ class Recorder:
     async def write(
         self, client: HttpClient, client_id: str, key: str, timeout_s: float = 8.0
     ) -> Reply | None:
+        """Write a fresh value and record the result.
+
+        Return the reply, or None if there was none.
+        """
         body = {"key": key, "value": self.fresh_value()}
         call = self.begin(client_id, "/write", body)
         reply = await client.post("/write", body, timeout_s=timeout_s)

@@ -74,7 +74,7 @@ class Worker:
         self.cache = cache
 
     async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine` in this process. It never returns if the process is killed."""
+        """Run `coroutine` in this process. The call never returns if the process is killed."""
         return await self.process.spawn(coroutine)
 
 
@@ -85,7 +85,7 @@ class Workers:
         self._ports: dict[tuple[str, int], FakeListener] = {}
         self._opened: list[tuple[Process | None, MemberResources]] = []
         self._loop: StreamLoop | None = None
-        self.clock_behind_s = 0.0
+        self.clock_behind_s = 0.0  # Tests set this to turn back the wall clock.
         open_member = address_slots.open_member
         monkeypatch.setattr(member, "bind", self._bind)
         monkeypatch.setattr(address_slots, "bind", self._bind)
@@ -102,6 +102,7 @@ class Workers:
         return WALL_CLOCK_START_S + self.now_s() - self.clock_behind_s
 
     def now_s(self) -> float:
+        """Return the virtual monotonic time, which starts at an arbitrary nonzero value."""
         return 1000 + (self._loop.time() if self._loop is not None else 0.0)
 
     def run(self, main: Callable[[StreamLoop], Coroutine[Any, Any, T]], seed: int) -> T:
@@ -131,6 +132,7 @@ class Workers:
         self._close(lambda process: process is worker.process)
 
     def _close(self, matches: Callable[[Process | None], bool]) -> None:
+        """Close the resources of every process for which `matches` returns true."""
         for process, resources in self._opened:
             if matches(process):
                 resources.close()

@@ -19,7 +19,11 @@ DURATION_S = 9.0
 
 
 class World:
-    """Three workers with two clients each. The test sets `client` to the clients' behavior."""
+    """Three workers with two clients each.
+
+    Before calling `run`, the test must set `client` to a coroutine function that takes a node and a
+    client name. `coverage` counts the faults and results that occurred.
+    """
 
     def __init__(
         self, workers: Workers, loop: StreamLoop, rng: Random, root: Path, *, faults: bool = True
@@ -101,9 +105,11 @@ class World:
         await worker.call(worker.cache.start())
 
     async def _reset_connections(self, index: int) -> None:
+        """Reset all connections to one node."""
         self._loop.net.reset(lambda connection: connection.address[1] == index + 1)
 
     async def _break_connections(self, _: int) -> None:
+        """Reset random connections of all nodes for a while."""
         self._loop.net.reset_probability = 0.05
         await asyncio.sleep(self.rng.uniform(0.1, 1))
         self._loop.net.reset_probability = 0
@@ -119,7 +125,10 @@ class World:
 async def record_call(
     world: World, history: History, operation: Operation, call: Coroutine[Any, Any, Any]
 ) -> None:
-    """Await `call` with a random timeout, and record its result in `history`."""
+    """Await `call` with a random timeout, and record its result in `history`.
+
+    A *definite* failure is known to have had no effect. Other failures are recorded as unknown.
+    """
     timeout_s = world.rng.choice((None, None, 0.0005, 0.01, 1))
     try:
         async with asyncio.timeout(timeout_s):

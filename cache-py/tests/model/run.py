@@ -24,6 +24,7 @@ def _peak_mb() -> int:
     except ImportError:
         return 0
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    # macOS reports bytes, and Linux reports kilobytes.
     return peak >> (20 if sys.platform == "darwin" else 10)
 
 

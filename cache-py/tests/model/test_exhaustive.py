@@ -1,6 +1,7 @@
 """Exhaustive model checking of small clusters for stale reads and deadlocks.
 
-Set `MODEL_WORLDS=1000000` to explore the large cases much further, which takes minutes.
+A *world* is one global state of the model. Set `MODEL_WORLDS=1000000` to explore the large cases
+much further, which takes minutes.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from mesi_cache.core.cache.line import Line
 from mesi_cache.core.cache.requester import Requester
 from mesi_cache.core.cache.table import Action
 
-MAX_WORLDS = int(os.environ.get("MODEL_WORLDS", "0"))
+MAX_WORLDS = int(os.environ.get("MODEL_WORLDS", "0"))  # 0 selects a small default.
 
 
 @pytest.mark.parametrize("name", SMALL)
@@ -47,9 +48,11 @@ def test_symmetry_reduction_at_most_halves_the_worlds() -> None:
 
 
 def _do_nothing(*_: Any) -> None:
-    """Replace a method with a no-op."""
+    """Do nothing, in place of a method that a mutation disables."""
 
 
+# Deliberate bugs that the checker must find: (class, method, replacement, case that exposes it).
+# A dead grant is a copy that was invalidated or expired while it was in flight.
 MUTATIONS: dict[str, tuple[type, str, Callable[..., Any], Case]] = {
     "a copy outlives its lease": (
         Line,

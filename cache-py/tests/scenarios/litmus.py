@@ -50,7 +50,12 @@ class InvalidFileError(Exception):
 
 @dataclass
 class Verdict:
-    """The result of one test. `violation` describes the forbidden outcome, if it occurred."""
+    """The result of one test.
+
+    `violation` describes the forbidden outcome, and `seed` is the seed or run number that produced
+    it. They are "" and -1 if there was no violation. `inconclusive` counts the runs in which a
+    request failed.
+    """
 
     runs: int = 0
     inconclusive: int = 0
@@ -160,6 +165,7 @@ def print_coverage(tests: list[LitmusTest], seeds: range) -> None:
 
 
 def run_simulated(tests: list[LitmusTest], seeds: range) -> list[Verdict]:
+    """Run every test with all `seeds` in a process pool, and return one verdict per test."""
     chunks = [seeds[start : start + SEEDS_PER_JOB] for start in range(0, len(seeds), SEEDS_PER_JOB)]
     with ProcessPoolExecutor(os.cpu_count()) as pool:
         parts: list[list[Future[Verdict]]] = [
@@ -169,6 +175,7 @@ def run_simulated(tests: list[LitmusTest], seeds: range) -> list[Verdict]:
 
 
 def _merge(parts: Iterable[Verdict]) -> Verdict:
+    """Add up the verdicts of one test's jobs, keeping the first violation."""
     total = Verdict()
     for part in parts:
         total.runs += part.runs
@@ -182,6 +189,7 @@ def _merge(parts: Iterable[Verdict]) -> Verdict:
 
 
 async def run_on_cluster(tests: list[LitmusTest], runs: int) -> list[Verdict]:
+    """Run every test `runs` times on three real processes, and return one verdict per test."""
     from testkit.cluster import Cluster, NodeView
 
     def argv(view: NodeView) -> list[str]:
@@ -232,6 +240,7 @@ async def _run_test(cluster: Any, index: int, test: LitmusTest, runs: int) -> Ve
 async def _run_once(
     clients: list[Any], test: LitmusTest, suffix: str, keys: list[str], run_number: int
 ) -> dict[str, int] | None:
+    """Run `test` once. Return the registers and final key values, or None if a request failed."""
     outcome: dict[str, int] = {}
 
     async def write(client: Any, key: str, value: int) -> None:

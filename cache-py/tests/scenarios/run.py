@@ -35,7 +35,8 @@ class InvalidFileError(Exception):
 class Player:
     """An interpreter for one scenario. Each step is a method, such as `_read` for "read".
 
-    A failed expectation raises AssertionError.
+    A client operation has a label, `call`, by which later steps refer to its response. An empty
+    message `kind` matches any message. A failed expectation raises AssertionError.
     """
 
     def __init__(
@@ -46,7 +47,7 @@ class Player:
         self._keys: dict[str, str] = {}
         for index, (name, home) in enumerate(scenario.get("keys", {"x": "a"}).items()):
             self._keys[name] = self._net.key_with_home(home, index)
-        self._calls: dict[str, tuple[str, int]] = {}
+        self._calls: dict[str, tuple[str, int]] = {}  # Label -> (node, token).
         self._epochs = dict.fromkeys(self._net.names, 1)
 
     def step(self, verb: str, *args: Any) -> None:
@@ -94,9 +95,11 @@ class Player:
         self._net.in_flight[source, target][:0] = [message, message]
 
     def _flow(self) -> None:
+        """Deliver messages until none is in flight."""
         self._net.deliver_all()
 
     def _pass(self, ms: float) -> None:
+        """Advance time by `ms` without delivering any message."""
         self._net.advance(ms)
 
     def _evict(self, node: str) -> None:
@@ -105,7 +108,8 @@ class Player:
         self._net.execute(node, step)
 
     def _restart(self, node: str) -> None:
-        # Calls to the old incarnation never complete, and the new one reuses their tokens.
+        # Calls from before the restart never complete, and the restarted node reuses their tokens,
+        # so forget them.
         self._calls = {call: handle for call, handle in self._calls.items() if handle[0] != node}
         self._net.responses = {
             handle: response
@@ -116,6 +120,7 @@ class Player:
         self._net.start(node, self._epochs[node])
 
     def _take(self, source: str, target: str, kind: str) -> Any:
+        """Remove and return the oldest message of type `kind` from `source` to `target`."""
         queue = self._net.in_flight.get((source, target), [])
         for index, message in enumerate(queue):
             if kind in ("", type(message).__name__):
@@ -125,12 +130,14 @@ class Player:
     # --- Assertions ---
 
     def _expect(self, states: dict[str, dict[str, str]]) -> None:
+        """Assert the MESI state of each listed key on each listed node."""
         for node, lines in states.items():
             for key, state in lines.items():
                 actual = self._net.state(node, self._keys[key])
                 assert actual == state, f"{key} is {actual} on {node}, not {state}"
 
     def _answered(self, call: str, expected: dict[str, Any]) -> None:
+        """Assert that `call` has a response with the `expected` fields."""
         response = self._net.responses.get(self._calls[call])
         assert response is not None, f"{call} has no response yet"
         actual = response_fields(response)
@@ -140,15 +147,23 @@ class Player:
         assert not mismatches, f"{call} returned {actual}"
 
     def _waiting(self, *calls: str) -> None:
+        """Assert that none of `calls` has a response yet."""
         for call in calls:
             response = self._net.responses.get(self._calls[call])
             assert response is None, f"{call} already returned {response}"
 
     def _on_its_way(self, source: str, target: str, *kinds: str) -> None:
+        """Assert that exactly these message types are in flight from `source` to `target`, in
+        order.
+        """
         queue = [type(m).__name__ for m in self._net.in_flight.get((source, target), [])]
         assert queue == list(kinds), f"from {source} to {target}: {queue}"
 
     def _logged(self, home: str, key: str, *values: Any) -> None:
+        """Assert that node `home` has logged exactly `values` for `key`.
+
+        None stands for a delete.
+        """
         actual = [
             entry.record.value
             for entry in self._net.log[home]
@@ -173,6 +188,7 @@ def response_fields(response: Any) -> dict[str, Any]:
     raise TypeError(response)
 
 
+# The step names. `load` excludes "submit" and "take", which are only helper methods.
 VERBS = frozenset(name[1:] for name in vars(Player) if name.startswith("_") and name[1] != "_")
 
 

@@ -17,7 +17,8 @@ HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
 
-# The steps that produce a frame. Deliveries get one frame per message, and assertions get none.
+# The description of each step that produces a frame. Deliveries get one frame per message, and
+# assertions get none.
 EVENTS = {
     "read": "a client of {} reads {}",
     "write": "a client of {} writes {} = {}",
@@ -64,11 +65,13 @@ class RecordedPlayer(runner.Player):
         return view.described(source, target, message, self.key_labels)
 
     def received(self, source: str, target: str, message: Any) -> None:
+        """Record the arrival of a message as a minor frame."""
         described = self.describe(source, target, message)
         self.recording.arrived((target, Identity(message)), described)
         self.frame(str(described), minor=True)
 
     def frame(self, event: str, *, minor: bool = False) -> None:
+        """Record a frame for `event`, with the transitions and responses since the previous frame."""
         net = self._net
         for node, transitions in net.transitions.items():
             for transition in transitions:
@@ -94,6 +97,7 @@ class RecordedPlayer(runner.Player):
         self.recording.frame(event, self.rows(), minor=minor)
 
     def rows(self) -> dict[str, Row]:
+        """Render the current state of every node, by name."""
         net = self._net
         return {
             name: view.row(net.machines[name], self.key_labels, net.now_ms) for name in net.names

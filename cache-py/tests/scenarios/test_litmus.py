@@ -1,4 +1,9 @@
-"""Tests of the litmus runner, which must observe allowed outcomes and no forbidden ones."""
+"""Tests of the litmus runner, which must observe allowed outcomes and no forbidden ones.
+
+A litmus test is a small concurrent program together with an outcome that must never occur.
+`classic.json` contains 22 of them, under their usual names, such as SB (store buffering) and MP
+(message passing).
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,7 @@ def test_allowed_outcomes_are_observed(tmp_path: Path) -> None:
         ("WRC", {"r0": 1, "r1": 1, "r2": 1}),
         ("CoRR", {"r0": 0, "r1": 1}),
     ]
+    # Declare each allowed outcome as forbidden, so that a failure proves that it was observed.
     inverted = [
         {"name": f"{name} {number}", "threads": threads[name], "forbidden": outcome}
         for number, (name, outcome) in enumerate(allowed)

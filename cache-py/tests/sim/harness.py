@@ -1,5 +1,9 @@
 """A deterministic simulation of a whole cluster. `SimNode` drives the core as the real node does.
 
+A key's *home* is the node that stores it, and a *line* is a node's cached copy of a key. A node's
+*epoch* increases when it restarts or adopts a member list that moves keys. Each input to the core
+produces a `Step`, which lists the effects to execute.
+
 To replay a seed, run `make sim SERVICE=cache SEED=123`.
 """
 
@@ -86,6 +90,7 @@ class SimNode:
         self.machine: Machine | None = None
         self._memory: dict[str, Record] = {}
         self._replies: dict[int, Any] = {}
+        # Steps that wait for a disk sync, each with the number of that sync.
         self._unsynced: deque[tuple[int, Step]] = deque()
         self._sync_count = 0
         self._loading: set[str] = set()  # Names of the timers that simulate store reads.
@@ -103,7 +108,7 @@ class SimNode:
         for entry in disk.log():
             if isinstance(entry, Damaged):
                 break
-            if isinstance(entry, Placement):
+            if isinstance(entry, Placement):  # Logged by `_adopt`.
                 self._drop_foreign_keys(entry)
                 continue
             if entry.record is not None:
@@ -160,12 +165,14 @@ class SimNode:
     # --- Inputs ---
 
     def on_message(self, source: str, message: tuple[int, Message]) -> None:
+        """Handle a peer message, which is paired with its sender's epoch."""
         step = self._step()
         assert self.machine is not None
         self.machine.receive(step, source, *message)
         self._execute(step)
 
     def on_timer(self, name: str) -> None:
+        """Complete a simulated store read, which occasionally fails, or run the core's timers."""
         assert self.machine is not None
         step = self._step()
         if name.startswith("load "):
@@ -184,7 +191,7 @@ class SimNode:
         self._execute(step)
 
     def on_sync_done(self, token: int) -> None:
-        if token == 1 and not self._unsynced:
+        if token == 1 and not self._unsynced:  # The first sync makes the new epoch durable.
             self._announce_start()
         while self._unsynced and self._unsynced[0][0] <= token:
             self._release(self._unsynced.popleft()[1])
@@ -235,6 +242,7 @@ class SimNode:
         return Step(self.now_ms, self.host.wall_ms())
 
     def _execute(self, step: Step) -> None:
+        """Log the writes of `step`, and release its other effects once the log is durable enough."""
         for entry in step.log:
             self.host.disk.append(entry)
             if entry.record is not None:
@@ -254,6 +262,7 @@ class SimNode:
             self._release(step)
 
     def _release(self, step: Step) -> None:
+        """Execute all effects of `step` except its log writes."""
         for target, message in step.send:
             self._send(target, message)
         for token, response in step.responses:
@@ -274,11 +283,12 @@ class SimNode:
     # --- Membership changes ---
 
     def _drop_foreign_keys(self, placement: Placement) -> None:
-        """Delete the keys of other homes, which would be stale if they moved back."""
+        """Delete the keys of other homes, which would be stale if they moved back to this node."""
         me = self.host.name
         self._memory = {k: record for k, record in self._memory.items() if placement.home(k) == me}
 
     def _adopt(self, members: Members) -> None:
+        """Store `members` and switch to that list, unless it is not newer than the current one."""
         assert self.machine is not None
         old = self.machine.membership.members
         if members.version <= old.version:
@@ -296,7 +306,7 @@ class SimNode:
         disk.put("received_from", ())
         disk.flush()
         self.host.cover("adopted")
-        if needs_reset:  # Pending loads may return stale records.
+        if needs_reset:  # Cancel the pending loads, because they may return stale records.
             for name in self._loading:
                 self.host.cancel_timer(name)
             self._loading.clear()
@@ -317,9 +327,10 @@ class SimNode:
         )
 
     def _take_over(self, source: str, page: PageResponse) -> None:
+        """Store a page of records that the old home, `source`, has handed over."""
         assert self.machine is not None
         for key, record in _page_decoder.decode(page.rows):
-            if key not in self._memory:  # A local record is newer.
+            if key not in self._memory:  # An existing local record is newer, so keep it.
                 self._memory[key] = record
                 self.host.disk.append(LogEntry(key, record))
                 self.host.cover("handed_over")
@@ -359,7 +370,10 @@ class SimNode:
 
 
 class CacheHarness(Harness[SimNode]):
-    """Clients on random nodes. Few keys and only one or two slots make races frequent."""
+    """A workload of clients on random nodes.
+
+    There are few keys, and each cache holds only one or two lines, so races are frequent.
+    """
 
     fsync_always = False  # If false, log writes survive kill -9 but not a power failure.
     uses_ttl = False
@@ -449,7 +463,9 @@ class CacheHarness(Harness[SimNode]):
                 failed_definitely = isinstance(response, Unavailable) and response.definite
                 retry = await self._call(rng.choice(self.names), key, operation, idempotency_key)
                 if failed_definitely or isinstance(retry, WriteResult):
-                    response = retry  # Otherwise the first attempt's outcome is still unknown.
+                    # Otherwise the first attempt's outcome is still unknown, so its response is
+                    # kept.
+                    response = retry
             self._record(key, operation, call, response, versions)
             if (
                 idempotency_key is not None
@@ -492,6 +508,7 @@ class CacheHarness(Harness[SimNode]):
     def _random_operation(
         self, client_id: str, key: str, versions: dict[str, int]
     ) -> tuple[Operation | None, Any]:
+        """Choose an operation (None for a read), and return it with its entry in the history."""
         rng, history = self.world.rng, self.world.history
         self._value += 1
         value = b"%d" % self._value
@@ -518,6 +535,7 @@ class CacheHarness(Harness[SimNode]):
         response: Any,
         versions: dict[str, int],
     ) -> None:
+        """Record the response to `call` in the history, and update the client's `versions`."""
         history = self.world.history
         match response:
             case Found(value, version):
@@ -691,6 +709,7 @@ _CRASHES = Faults(
 
 _CLOCK_JUMPS = Faults(wall_jump=4, pause=1, one_way=1, isolate=1, drift_ppm=4_000, max_down=1)
 
+# Each scenario injects faults for 2,500 ms and then runs without faults for 3,500 ms.
 MEMBERS = Scenario(
     "members",
     MembersHarness.names,

@@ -1,7 +1,9 @@
 """Simulated clusters under faults, with invariant and linearizability checks.
 
 Each test also requires coverage of the races that it is meant to exercise, because a simulation
-that never reaches them proves nothing.
+that never reaches them proves nothing. The coverage names `line STATE EVENT` and
+`entry STATE EVENT` refer to rows of the transition tables in `core/cache/table.py` and
+`core/directory/table.py`, which define the states and events.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ def test_no_stale_reads_under_partitions_pauses_and_kills() -> None:
         "line SM_D inv",  # An upgrade loses to another writer.
         "line SM_D evict",
         "line IM_D fetch_keep",  # A fetch overtakes a grant of ownership.
-        "line MI_A fetch_keep",  # A put crosses a fetch.
-        "line SI_A inv",  # A put crosses an invalidation.
+        "line MI_A fetch_keep",  # An eviction notice (Put) crosses a fetch.
+        "line SI_A inv",  # An eviction notice crosses an invalidation.
         "line II_A put_ack",
         "line M fetch_drop",
         "line M erased",
@@ -49,7 +51,7 @@ def test_no_stale_reads_under_partitions_pauses_and_kills() -> None:
         "entry EM return",
         "entry BUSY_FETCH shared",
         "entry BUSY_FETCH free",
-        "count lease_waits",  # A home waits for a lease to expire.
+        "count lease_waits",  # A home (the node that stores a key) waits for a lease to expire.
         "count refetches",  # An owner loses its line during a write.
         "count use_once",
         "line M lost",  # The home of an owned line restarts.
@@ -86,7 +88,7 @@ def test_membership_changes_preserve_consistency() -> None:
         "members_changed",
         "adopted",
         "handed_over",
-        "fetched_from_the_old_home",  # A key is requested before its page arrives.
+        "fetched_from_the_old_home",  # A key is requested before the handover has transferred it.
         "kills",
         "fault_pause",
         "fault_isolate",

@@ -14,6 +14,7 @@ LEGEND = (
     "A line is Modified, Exclusive, Shared or Invalid. Each key has a home, whose directory "
     "lists the copies. The directory does not distinguish E from M."
 )
+# The visualizer's color index for each MESI state.
 TONES = {"M": 7, "E": 3, "S": 1, "I": 0}
 TRANSIENT_LABELS = {
     "IS_D": "reading",
@@ -28,6 +29,7 @@ def _value(value: bytes | None) -> str:
 
 
 def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
+    """Render a node's copy of `key`: its MESI state, its value and any pending transition."""
     line = machine.cache.table.get(key)
     if line is None:
         return (Box("I"),)
