@@ -12,21 +12,21 @@ from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
 
 
-def _mermaid(table: dict[Any, Any]) -> str:
+def _render_mermaid(table: dict[Any, Any]) -> str:
     arrows: dict[tuple[str, str], list[str]] = {}
-    for (state, event), (after, _) in table.items():
-        arrows.setdefault((str(state), str(after)), []).append(str(event))
+    for (state, event), (next_state, _) in table.items():
+        arrows.setdefault((str(state), str(next_state)), []).append(str(event))
     rows = [
-        f"    {before} --> {after}: {', '.join(events)}"
-        for (before, after), events in arrows.items()
-        if before != after
+        f"    {source_state} --> {next_state}: {', '.join(events)}"
+        for (source_state, next_state), events in arrows.items()
+        if source_state != next_state
     ]
     return "\n".join(["```mermaid", "stateDiagram-v2", *rows, "```"])
 
 
 def diagrams() -> dict[str, str]:
     """Return the diagrams for cache lines and directory entries, omitting self-transitions."""
-    return {"line": _mermaid(LINE_TABLE), "entry": _mermaid(ENTRY_TABLE)}
+    return {"line": _render_mermaid(LINE_TABLE), "entry": _render_mermaid(ENTRY_TABLE)}
 
 
 if __name__ == "__main__":

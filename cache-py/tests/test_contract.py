@@ -18,7 +18,7 @@ def flags(view: NodeView) -> list[str]:
     return [
         f"--id=node{view.index}",
         f"--addr={view.bind()}",
-        f"--peers={','.join(f'http://{view.real(other)}' for other in view.others())}",
+        f"--peers={','.join(f'http://{view.real(peer)}' for peer in view.others())}",
         f"--data_dir={view.data_dir}",
         "--capacity=10",
     ]

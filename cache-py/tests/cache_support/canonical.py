@@ -63,7 +63,7 @@ class Flattener:
         """Return `at_ms` relative to the current time, keeping past times distinct."""
         return at_ms - self._now_ms
 
-    def _unknown_fields(self, obj: Any, known: frozenset[str]) -> None:
+    def _add_unknown_fields(self, obj: Any, known: frozenset[str]) -> None:
         """Append any fields that are not in `known`, without normalizing them."""
         for name in type(obj).__slots__:
             if name not in known:
@@ -81,23 +81,23 @@ class Flattener:
             self.out += [name, incarnation]
         self.out += ["lines", *cache.lines, "table"]
         for key in sorted(cache.table):
-            self._line(me, cache.table[key])
+            self._add_line(me, cache.table[key])
         self.out.append("sessions")
         for name in sorted(cache.sessions, key=self._renaming.__getitem__):
-            self._session(me, name, cache.sessions[name])
+            self._add_session(me, name, cache.sessions[name])
         self.out.append("unresolved")
         for call in cache._unresolved.values():
-            self._call(me, call)
+            self._add_call(me, call)
         self.out.append("resends")
         for at_ms, key, event, message_id in cache._resends:
             line = cache.table.get(key)
             if line is not None and _timer_is_live(line, event, message_id):
                 self.out += [self._time_left(at_ms), key, event]
-        self._directory(me, home)
-        self._membership(machine.membership)
+        self._add_directory(me, home)
+        self._add_membership(machine.membership)
         return self.out
 
-    def _membership(self, membership: Any) -> None:
+    def _add_membership(self, membership: Any) -> None:
         self.out += [
             "members",
             membership.members.version,
@@ -107,7 +107,7 @@ class Flattener:
         self.out += [*sorted(membership._storing), *sorted(membership._fetching)]
         self.out += sorted(map(self._renaming.__getitem__, membership._complete))
 
-    def _line(self, me: str, line: Line) -> None:
+    def _add_line(self, me: str, line: Line) -> None:
         record = line.record
         self.out += [
             line.key,
@@ -122,26 +122,26 @@ class Flattener:
             line.session.epoch,
         ]
         for write in line.pending_writes:
-            self._pending_write(me, write)
+            self._add_pending_write(me, write)
         if line.request is not None:
-            self._request(me, line.home, line.request)
+            self._add_request(me, line.home, line.request)
         self.out.append("waiting")
         for call in line.waiting:
-            self._call(me, call)
+            self._add_call(me, call)
 
-    def _pending_write(self, me: str, write: PendingWrite) -> None:
+    def _add_pending_write(self, me: str, write: PendingWrite) -> None:
         self.out += [
             "pending_write",
             repr(write.outcome),
             repr(write.record),
             self._time_left(write.ttl_deadline_ms),
         ]
-        self._call(me, write.call)
+        self._add_call(me, write.call)
         for call, outcome in write.dependents:
-            self._call(me, call)
+            self._add_call(me, call)
             self.out.append(repr(outcome))
 
-    def _request(self, me: str, home: str, request: HomeRequest) -> None:
+    def _add_request(self, me: str, home: str, request: HomeRequest) -> None:
         self.out += [
             "request",
             self._tag(_REQUEST, me, request.id),
@@ -151,9 +151,9 @@ class Flattener:
             self._tag(_TOKEN, me, request.cutoff_token),
         ]
         if request.call is not None:
-            self._call(me, request.call)
+            self._add_call(me, request.call)
 
-    def _call(self, me: str, call: ClientCall) -> None:
+    def _add_call(self, me: str, call: ClientCall) -> None:
         self.out += [
             self._tag(_TOKEN, me, call.token),
             call.key,
@@ -166,7 +166,7 @@ class Flattener:
             repr(call.idempotency_key),
         ]
 
-    def _session(self, me: str, home: str, session: Session) -> None:
+    def _add_session(self, me: str, home: str, session: Session) -> None:
         self.out += [
             self._renaming[home],
             session.epoch,
@@ -180,34 +180,34 @@ class Flattener:
 
     # --- Directory ---
 
-    def _directory(self, me: str, directory: Any) -> None:
+    def _add_directory(self, me: str, directory: Any) -> None:
         self.out += ["home", self._time_left(directory.grants_from_ms)]
         if directory._possible_holders:
             self.out += [*sorted(map(self._renaming.__getitem__, directory._possible_holders))]
             self.out.append(self._time_left(directory._recall_at_ms))
         for key in sorted(directory.entries):
-            self._entry(me, directory.entries[key])
+            self._add_entry(me, directory.entries[key])
         for source in sorted(directory._session_until, key=self._renaming.__getitem__):
             self.out += [self._renaming[source], self._time_left(directory._session_until[source])]
         self.out.append("unacked")
         for source in sorted(directory.unacked, key=self._renaming.__getitem__):
             for key, message in sorted(directory.unacked[source].items()):
                 self.out += [self._renaming[source], key]
-                self._message(me, source, message)
+                self._add_message(me, source, message)
         self.out.append("deferred")
         for request in directory._deferred.values():
-            self._queued_request(request)
+            self._add_queued_request(request)
         self.out.append("timers")
         for at_ms, sequence, key in sorted(directory._timers):
             entry = directory.entries.get(key)
             if entry is not None and entry.sequence == sequence:
                 self.out += [self._time_left(at_ms), key]
-        self._applied(directory.applied)
+        self._add_applied(directory.applied)
         self.out.append("idempotency")
         for name, _, until_ms, outcome in directory.idempotency.rows():
             self.out += [name, until_ms, repr(outcome)]
 
-    def _entry(self, me: str, entry: DirectoryEntry) -> None:
+    def _add_entry(self, me: str, entry: DirectoryEntry) -> None:
         record = entry.record
         self.out += [
             entry.key,
@@ -219,19 +219,19 @@ class Flattener:
             "copies",
         ]
         for source in sorted(entry.copies, key=self._renaming.__getitem__):
-            self._copy(me, source, entry.copies[source])
+            self._add_copy(me, source, entry.copies[source])
         if entry.current is not None:
             self.out.append("current")
-            self._queued_request(entry.current)
+            self._add_queued_request(entry.current)
         self.out.append("queue")
         for request in entry.queue.values():
-            self._queued_request(request)
+            self._add_queued_request(request)
         self.out.append("awaiting_ack")
         for source in sorted(entry.awaiting_ack, key=self._renaming.__getitem__):
             self.out += [self._renaming[source], self._time_left(entry.awaiting_ack[source])]
-        self._unknown_fields(entry, _ENTRY_FIELDS)
+        self._add_unknown_fields(entry, _ENTRY_FIELDS)
 
-    def _copy(self, me: str, source: str, copy: Copy) -> None:
+    def _add_copy(self, me: str, source: str, copy: Copy) -> None:
         self.out += [
             self._renaming[source],
             self._tag(_SEQUENCE, me, copy.sequence),
@@ -240,14 +240,14 @@ class Flattener:
             self._tag(_REQUEST, source, copy.request_id),
             copy.state,
         ]
-        self._unknown_fields(copy, _COPY_FIELDS)
+        self._add_unknown_fields(copy, _COPY_FIELDS)
 
-    def _queued_request(self, request: QueuedRequest) -> None:
+    def _add_queued_request(self, request: QueuedRequest) -> None:
         self.out += [self._renaming[request.source], request.incarnation, repr(request.result)]
-        self._message(request.source, "", request.message)
-        self._unknown_fields(request, _QUEUED_REQUEST_FIELDS)
+        self._add_message(request.source, "", request.message)
+        self._add_unknown_fields(request, _QUEUED_REQUEST_FIELDS)
 
-    def _applied(self, applied: Any) -> None:
+    def _add_applied(self, applied: Any) -> None:
         self.out.append("applied")
         for source in sorted(applied._floors, key=self._renaming.__getitem__):
             self.out += [
@@ -265,10 +265,10 @@ class Flattener:
     ) -> FlatState:
         """Flatten a message in flight. `home` is the home of the message's key."""
         self.out += [self._renaming[source], self._renaming[target], incarnation]
-        self._message(source, target, message, home)
+        self._add_message(source, target, message, home)
         return self.out
 
-    def _message(self, source: str, target: str, message: Any, home: str = "") -> None:
+    def _add_message(self, source: str, target: str, message: Any, home: str = "") -> None:
         """Flatten a message. A field name has the same meaning in all message types.
 
         An empty `home` means that `source` is the home.
@@ -293,7 +293,7 @@ class Flattener:
                     pass  # Used only for logging.
                 case "pending":
                     for pending in value:
-                        self._message(home, cache, pending, home)
+                        self._add_message(home, cache, pending, home)
                 case _:
                     is_struct = isinstance(value, msgspec.Struct)
                     self.out.append(repr(value) if is_struct else value)
@@ -334,10 +334,10 @@ def fingerprint(
         rank = rank + 1 if identifier >> _RANK_GROUP_SHIFT == group else 1
         group = identifier >> _RANK_GROUP_SHIFT
         ranks[identifier] = (group << 8) + rank
-    get = ranks.get
+    rank_of = ranks.get
 
     def by_rank(flat: FlatState) -> tuple[Any, ...]:
-        return tuple([get(x, x) if type(x) is int else x for x in flat])
+        return tuple([rank_of(x, x) if type(x) is int else x for x in flat])
 
     unordered = sorted(map(repr, map(by_rank, messages)))
     return hash((tuple(map(by_rank, machines)), tuple(unordered), by_rank(extra)))

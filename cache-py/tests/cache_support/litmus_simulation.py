@@ -41,7 +41,7 @@ _FILLER_KEY = " crowd"  # Read only to cause evictions.
 _MAX_NODES = 8
 # The number of distinct key suffixes. It is coprime to the number of profiles, so that every
 # combination of suffix and profile occurs.
-_SUFFIXES = 97
+_SUFFIX_COUNT = 97
 
 
 @lru_cache
@@ -69,7 +69,7 @@ class LitmusRun:
         placement = _placement(3 if share_nodes else min(_MAX_NODES, max(3, len(self._threads))))
         names = placement.members
         # The suffix varies with the seed, so that different runs store a key on different nodes.
-        self._suffix = f".{seed % _SUFFIXES}"
+        self._suffix = f".{seed % _SUFFIX_COUNT}"
         self.keys = {op[1] for thread in self._threads for op in thread}
         self.now_ms = 1_000.0
         self._events: list[tuple[float, int, Any, tuple[Any, ...]]] = []
@@ -174,9 +174,9 @@ class LitmusRun:
         self._event_count += 1
         heapq.heappush(self._events, (self.now_ms + delay_ms, self._event_count, action, args))
 
-    def _run_until(self, done: Any) -> None:
+    def _run_until(self, is_done: Any) -> None:
         events, pop = self._events, heapq.heappop
-        while not done():
+        while not is_done():
             self.now_ms, _, action, args = pop(events)
             action(*args)
             if self.now_ms > MAX_RUN_MS:

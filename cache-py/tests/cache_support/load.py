@@ -131,8 +131,8 @@ class Load:
             if idempotency_key is None or succeeded or self._stop:
                 break
             self.retry_count += 1
-            async with self._cluster.client(rng.randrange(self._cluster.size)) as other:
-                reply = await post(other, path, body, idempotency_key, timeout_s)
+            async with self._cluster.client(rng.randrange(self._cluster.size)) as retry_client:
+                reply = await post(retry_client, path, body, idempotency_key, timeout_s)
             definite = definite and reply.definite
         self.recorder.end(call, reply, definite=definite)
         if not isinstance(reply, Reply):
@@ -209,9 +209,9 @@ async def paused(cluster: Cluster, node: int) -> AsyncIterator[None]:
 @asynccontextmanager
 async def isolated(cluster: Cluster, node: int) -> AsyncIterator[None]:
     """Silently hold all peer traffic of a node and deliver it later. Clients are unaffected."""
-    for other in range(cluster.size):
-        if other != node:
-            cluster.blackhole(node, other)
+    for peer in range(cluster.size):
+        if peer != node:
+            cluster.blackhole(node, peer)
     try:
         yield
     finally:

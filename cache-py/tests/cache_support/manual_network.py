@@ -85,8 +85,8 @@ class ManualNetwork:
     def share_epochs(self) -> None:
         """Give every machine the current epoch of every other machine."""
         for machine in self.machines.values():
-            for name, other in self.machines.items():
-                machine.incarnations[name] = other.epoch
+            for name, peer in self.machines.items():
+                machine.incarnations[name] = peer.epoch
 
     def key_with_home(self, home: str, index: int = 0) -> str:
         """Return the key at position `index` among those whose home (storing node) is `home`."""

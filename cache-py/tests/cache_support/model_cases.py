@@ -15,7 +15,7 @@ Operations = list[ScriptOperation]
 PAST_RESEND, PAST_CACHE_LEASE, PAST_LEASE = 720, 975, 1100
 
 
-def _key(home: str, *names: str) -> str:
+def _key_with_home(home: str, *names: str) -> str:
     """Return a key that the node `home` stores in a cluster of `names`."""
     placement = Placement(list(names))
     return next(k for k in (f"k{i}" for i in range(100)) if placement.home(k) == home)
@@ -23,8 +23,8 @@ def _key(home: str, *names: str) -> str:
 
 # Keys for two and for three nodes. The home (storing node) of X2 and X3 is a, and the home of Y2
 # and Y3 is b.
-X2, Y2 = (_key(home, "a", "b") for home in "ab")
-X3, Y3 = (_key(home, "a", "b", "c") for home in "ab")
+X2, Y2 = (_key_with_home(home, "a", "b") for home in "ab")
+X3, Y3 = (_key_with_home(home, "a", "b", "c") for home in "ab")
 ONE, TWO, READ = Write(b"1"), Write(b"2"), None
 INCR = Incr(1)
 IDEMPOTENT_INCR = Idempotent("once", Incr(1))

@@ -136,7 +136,7 @@ class World:
         for name in case.scripts:
             world.memory[name], world.logs[name], world.script_position[name] = {}, [], 0
             world.members[name], world.received_from[name] = case.first_members(name), ()
-            world.machines[name] = world._machine(name, 1)
+            world.machines[name] = world._create_machine(name, 1)
         for machine in world.machines.values():
             machine.incarnations.update(dict.fromkeys(case.scripts, 1))
         return world
@@ -169,7 +169,7 @@ class World:
             machines=dict(machines),
         )
 
-    def _machine(self, name: str, epoch: int) -> Machine:
+    def _create_machine(self, name: str, epoch: int) -> Machine:
         log = self.logs[name]
         applied = [
             (entry.source, entry.floor, entry.operation_id, entry.outcome)
@@ -211,7 +211,7 @@ class World:
         moves: list[Move] = [
             ("submit", name)
             for name, script in self.case.scripts.items()
-            if self.script_position[name] < len(script) and self._serves(name)
+            if self.script_position[name] < len(script) and self._is_member(name)
         ]
         if self.membership_requests and not self.members[self._coordinator()].previous:
             moves.append(("membership", self.membership_requests[0]))
@@ -236,7 +236,7 @@ class World:
                 moves += [("time", name) for name in self.case.scripts]
         return moves
 
-    def _serves(self, name: str) -> bool:
+    def _is_member(self, name: str) -> bool:
         return bool(self.members[name].version) and name in self.members[name].names
 
     def _coordinator(self) -> str:
@@ -253,7 +253,7 @@ class World:
                 self._submit(subject, key, operation)
             case "membership":
                 self.membership_requests = self.membership_requests[1:]
-                coordinator, step = self._coordinator(), self._step()
+                coordinator, step = self._coordinator(), self._new_step()
                 membership = self._mutable_machine(coordinator).membership
                 if subject == self.case.joins:
                     assert membership.join(step, subject, subject) == "begun"
@@ -271,13 +271,13 @@ class World:
             case "crash":
                 self.budget = replace(budget, crash=budget.crash - 1)
                 epoch = self._mutable_machine(subject).epoch
-                self.machines[subject] = self._machine(subject, epoch + 1)
+                self.machines[subject] = self._create_machine(subject, epoch + 1)
                 self.waiting = {
                     key: call for key, call in self.waiting.items() if key[0] != subject
                 }
             case "evict":
                 self.budget = replace(budget, evict=budget.evict - 1)
-                step = self._step()
+                step = self._new_step()
                 self._mutable_machine(subject).cache.evict_lines(step, 1)
                 self._execute(subject, step)
             case "time":
@@ -288,7 +288,7 @@ class World:
 
     def _deliver(self, index: int) -> None:
         source, target, incarnation, message = self.in_flight.pop(index)
-        step = self._step()
+        step = self._new_step()
         self._mutable_machine(target).receive(step, source, incarnation, message)
         self._execute(target, step)
 
@@ -296,7 +296,7 @@ class World:
         self.now_ms += ms
         for name in self.case.scripts:
             if name != paused:
-                step = self._step()
+                step = self._new_step()
                 self._mutable_machine(name).tick(step)
                 self._execute(name, step)
 
@@ -314,7 +314,7 @@ class World:
                     f"a hit returned version {line.record.version} < {min_version}"
                 )
                 return
-        step = self._step()
+        step = self._new_step()
         token = machine.cache.submit(step, key, operation, idempotency_key)
         self.waiting[name, token] = (
             key,
@@ -323,7 +323,7 @@ class World:
         )
         self._execute(name, step)
 
-    def _step(self) -> Step:
+    def _new_step(self) -> Step:
         return Step(self.now_ms, 0.0)
 
     def _execute(self, name: str, step: Step) -> None:
@@ -344,7 +344,7 @@ class World:
                 self.memory[name][logged.key] = logged.record
         for target, message in step.send:
             if target == name:
-                next_step = self._step()
+                next_step = self._new_step()
                 machine.receive(next_step, name, machine.epoch, message)
                 self._execute(name, next_step)
             else:
@@ -352,7 +352,7 @@ class World:
         for token, response in step.responses:
             self._check_response(name, token, response)
         for key in step.load:
-            next_step, record = self._step(), self.memory[name].get(key)
+            next_step, record = self._new_step(), self.memory[name].get(key)
             if record is None and machine.membership.old_home_of(key):
                 machine.fetch_from_old_home(next_step, key)
             else:
@@ -382,10 +382,10 @@ class World:
                 for key, record in self.memory[name].items()
                 if old_placement.home(key) == name
             }
-        step = self._step()
+        step = self._new_step()
         machine.adopt(step, members, epoch)
         self._execute(name, step)
-        step = self._step()
+        step = self._new_step()
         machine.tick(step)  # The handover timer is due immediately.
         self._execute(name, step)
 
@@ -409,7 +409,7 @@ class World:
             self.memory[name].setdefault(key, record)
         if page.next_cursor is None:
             self.received_from[name] = (*self.received_from[name], source)
-        step = self._step()
+        step = self._new_step()
         self.machines[name].page_stored(step, source, page)
         self._execute(name, step)
 
@@ -423,9 +423,9 @@ class World:
                 assert version >= min_version, (
                     f"{name} read version {version} after {min_version} was acknowledged"
                 )
-                seen = version
+                seen_version = version
             case WriteResult(outcome):
-                seen = outcome.version
+                seen_version = outcome.version
                 first_outcome = (
                     self.first_outcomes.setdefault(idempotency_key, outcome)
                     if idempotency_key
@@ -440,17 +440,19 @@ class World:
                 assert deleted or not min_version, (
                     f"{name} found no value after version {min_version} was acknowledged"
                 )
-                seen = 0
+                seen_version = 0
             case Unavailable():
                 return
         # Any version that a client has seen must be in the home's log.
         homes = [self.case.placement().home(key)] if not self.case.joins else self.memory
-        logged = max(
+        logged_version = max(
             (self.memory[home][key].version for home in homes if key in self.memory[home]),
             default=0,
         )
-        assert seen <= logged, f"{name} returned version {seen}, which is not logged"
-        self.acknowledged[key] = max(seen, self.acknowledged.get(key, 0))
+        assert seen_version <= logged_version, (
+            f"{name} returned version {seen_version}, which is not logged"
+        )
+        self.acknowledged[key] = max(seen_version, self.acknowledged.get(key, 0))
 
     def check(self) -> None:
         """Check the invariants of the cluster and of every machine that the last move modified."""
@@ -505,7 +507,7 @@ class World:
         return [item if isinstance(item, int) else repr(item) for item in state]
 
 
-def _settings_of(me: str, capacity: int) -> Settings:
+def _create_settings(me: str, capacity: int) -> Settings:
     return Settings(me, capacity, LEASE_MS, resend_ms=RESEND_MS, call_timeout_ms=1_000_000)
 
 
@@ -514,7 +516,7 @@ _PLACEMENTS: dict[tuple[str, ...], Placement] = {}
 
 
 def _settings(me: str, capacity: int) -> Settings:
-    return _SETTINGS.setdefault((me, capacity), _settings_of(me, capacity))
+    return _SETTINGS.setdefault((me, capacity), _create_settings(me, capacity))
 
 
 def _placement(members: tuple[str, ...]) -> Placement:
@@ -558,7 +560,7 @@ def explore(case: Case, *, max_worlds: int) -> SearchResult:
         AssertionError: A check failed. The message lists the moves that led to the failure.
     """
     initial = World.initial(case)
-    seen = {initial.canonical_hash()}
+    seen_hashes = {initial.canonical_hash()}
     queue: deque[tuple[World, MoveTrace, int]] = deque([(initial.pack(), None, 0)])
     result = SearchResult()
     while queue:
@@ -586,8 +588,8 @@ def explore(case: Case, *, max_worlds: int) -> SearchResult:
                 result.pruned += 1
                 continue
             world_hash = successor.canonical_hash()
-            if world_hash not in seen:
-                seen.add(world_hash)
+            if world_hash not in seen_hashes:
+                seen_hashes.add(world_hash)
                 queue.append((successor.pack(), successor_path, depth + 1))
     result.complete = True
     return result

@@ -112,7 +112,8 @@ async def redis_command(port: int, *args: str) -> bytes:
     try:
         encoded = [arg.encode() for arg in args]
         writer.write(
-            b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in encoded)
+            b"*%d\r\n" % len(args)
+            + b"".join(b"$%d\r\n%s\r\n" % (len(part), part) for part in encoded)
         )
         async with asyncio.timeout(5):
             return await reader.read(4096)

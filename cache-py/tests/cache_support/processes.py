@@ -22,11 +22,11 @@ def argv(*extra: str) -> Callable[[NodeView], list[str]]:
     """Return a function that builds a node's command line, with `extra` flags appended."""
 
     def command(view: NodeView) -> list[str]:
-        members = [f"http://{view.real(other)}" for other in view.others()]
+        members = [f"http://{view.real(peer)}" for peer in view.others()]
         if view.index == 2:  # One node lists itself as a peer, which must be ignored.
             members.insert(1, f"http://{view.bind()}")
         dials = [
-            f"--dial=http://{view.real(other)}=http://{view.dial(other)}" for other in view.others()
+            f"--dial=http://{view.real(peer)}=http://{view.dial(peer)}" for peer in view.others()
         ]
         flags = [
             f"--addr={view.bind()}",

@@ -158,9 +158,9 @@ class Workers:
 async def until(condition: Callable[[], bool], description: str, timeout_s: float = 60.0) -> None:
     """Poll until `condition` is true, or fail after `timeout_s` of virtual time."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + timeout_s
+    deadline = loop.time() + timeout_s
     while not condition():
-        assert loop.time() < end, f"timed out after {timeout_s} s waiting until {description}"
+        assert loop.time() < deadline, f"timed out after {timeout_s} s waiting until {description}"
         await asyncio.sleep(0.01)
 
 

@@ -82,8 +82,8 @@ class World:
     async def _client(self, cache: CacheNode, name: str) -> None:
         try:
             await self.client(cache, name)
-        except Exception as e:  # noqa: BLE001 - re-raised by `run`
-            self._errors.append(e)
+        except Exception as error:  # noqa: BLE001 - re-raised by `run`
+            self._errors.append(error)
 
     async def _kill(self, index: int) -> None:
         self._workers.kill(self._running[index])
@@ -135,9 +135,9 @@ async def record_call(
             result = await call
     except VersionMismatch:
         history.ok(operation, False)
-    except CacheUnavailable as e:
-        world.coverage["definite" if e.definite else "unknown"] += 1
-        (history.fail if e.definite else history.unknown)(operation, info=str(e))
+    except CacheUnavailable as error:
+        world.coverage["definite" if error.definite else "unknown"] += 1
+        (history.fail if error.definite else history.unknown)(operation, info=str(error))
     except TimeoutError:
         world.coverage["timed out"] += 1
         history.unknown(operation)

@@ -67,16 +67,16 @@ def load(path: str) -> list[LitmusTest]:
     """Read and validate the tests in one file, or raise `InvalidFileError`."""
     try:
         tests = json.loads(Path(path).read_text(encoding="utf-8"))
-    except (OSError, ValueError, RecursionError) as e:
-        raise InvalidFileError(f"{path}: {e}") from e
+    except (OSError, ValueError, RecursionError) as error:
+        raise InvalidFileError(f"{path}: {error}") from error
     if not isinstance(tests, list):
         raise InvalidFileError(f"{path}: expected a list of tests")
     for test in tests:
-        _check(path, test)
+        _validate_test(path, test)
     return tests
 
 
-def _check(path: str, test: Any) -> None:
+def _validate_test(path: str, test: Any) -> None:
     if not isinstance(test, dict) or not {"name", "threads", "forbidden"} <= test.keys():
         raise InvalidFileError(f"{path}: a test needs name, threads and forbidden")
     name, threads, forbidden = test["name"], test["threads"], test["forbidden"]
@@ -168,10 +168,10 @@ def run_simulated(tests: list[LitmusTest], seeds: range) -> list[Verdict]:
     """Run every test with all `seeds` in a process pool, and return one verdict per test."""
     chunks = [seeds[start : start + SEEDS_PER_JOB] for start in range(0, len(seeds), SEEDS_PER_JOB)]
     with ProcessPoolExecutor(os.cpu_count()) as pool:
-        parts: list[list[Future[Verdict]]] = [
+        futures_by_test: list[list[Future[Verdict]]] = [
             [pool.submit(simulate, test, chunk) for chunk in chunks] for test in tests
         ]
-        return [_merge(part.result() for part in test_parts) for test_parts in parts]
+        return [_merge(future.result() for future in futures) for futures in futures_by_test]
 
 
 def _merge(parts: Iterable[Verdict]) -> Verdict:
@@ -193,7 +193,7 @@ async def run_on_cluster(tests: list[LitmusTest], runs: int) -> list[Verdict]:
     from testkit.cluster import Cluster, NodeView
 
     def argv(view: NodeView) -> list[str]:
-        members = ",".join(f"http://{view.real(other)}" for other in view.others())
+        members = ",".join(f"http://{view.real(peer)}" for peer in view.others())
         return [
             sys.executable,
             str(MAIN),
@@ -293,8 +293,8 @@ def main(argv: list[str]) -> int:
     args = parser.parse_args(argv)
     try:
         tests = [test for path in args.files for test in load(path)]
-    except InvalidFileError as e:
-        print(f"litmus.py: error: {e}", file=sys.stderr)
+    except InvalidFileError as error:
+        print(f"litmus.py: error: {error}", file=sys.stderr)
         return 2
     if args.coverage:
         print_coverage(tests, range(args.seed or 0, (args.seed or 0) + (args.runs or 1_000)))
@@ -302,8 +302,10 @@ def main(argv: list[str]) -> int:
     if args.cluster:
         verdicts = asyncio.run(run_on_cluster(tests, args.runs or CLUSTER_RUNS))
     else:
-        first, runs = (0, args.runs or 10_000) if args.seed is None else (args.seed, args.runs or 1)
-        verdicts = run_simulated(tests, range(first, first + runs))
+        first_seed, runs = (
+            (0, args.runs or 10_000) if args.seed is None else (args.seed, args.runs or 1)
+        )
+        verdicts = run_simulated(tests, range(first_seed, first_seed + runs))
     failed = 0
     for test, verdict in zip(tests, verdicts, strict=True):
         if verdict.violation:

@@ -196,8 +196,8 @@ def load(path: str) -> list[Scenario]:
     """Read and validate the scenarios in one file, or raise `InvalidFileError`."""
     try:
         scenarios = json.loads(Path(path).read_text(encoding="utf-8"))
-    except (OSError, ValueError, RecursionError) as e:
-        raise InvalidFileError(f"{path}: {e}") from e
+    except (OSError, ValueError, RecursionError) as error:
+        raise InvalidFileError(f"{path}: {error}") from error
     if not isinstance(scenarios, list):
         raise InvalidFileError(f"{path}: expected a list of scenarios")
     for scenario in scenarios:
@@ -215,8 +215,12 @@ def play(scenario: Scenario, make_player: Callable[[Scenario], Player] = Player)
     for number, step in enumerate(scenario["steps"], 1):
         try:
             player.step(*step)
-        except (AssertionError, KeyError, TypeError) as e:
-            reason = str(e) if isinstance(e, AssertionError) else f"{type(e).__name__} {e}"
+        except (AssertionError, KeyError, TypeError) as error:
+            reason = (
+                str(error)
+                if isinstance(error, AssertionError)
+                else f"{type(error).__name__} {error}"
+            )
             return f"at step {number}: {reason} in {json.dumps(step)}"
     return ""
 
@@ -234,8 +238,8 @@ def main(argv: list[str]) -> int:
         return show(argv)
     try:
         scenarios = [scenario for path in argv for scenario in load(path)]
-    except InvalidFileError as e:
-        print(f"run.py: error: {e}", file=sys.stderr)
+    except InvalidFileError as error:
+        print(f"run.py: error: {error}", file=sys.stderr)
         return 2
     failed = 0
     for scenario in scenarios:

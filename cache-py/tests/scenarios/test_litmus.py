@@ -56,10 +56,10 @@ def test_allowed_outcomes_are_observed(tmp_path: Path) -> None:
     result = run(path, "--runs", 1_000)
     assert result.returncode == 1
     assert result.stdout.splitlines()[-1] == f"0 passed, {len(allowed)} failed", result.stdout
-    first = result.stdout.splitlines()[0]
-    seed = first.split("seed ")[1].split(":")[0]
+    first_line = result.stdout.splitlines()[0]
+    seed = first_line.split("seed ")[1].split(":")[0]
     replay = run(path, "--seed", seed)  # The same seed reproduces the outcome.
-    assert first in replay.stdout.splitlines()
+    assert first_line in replay.stdout.splitlines()
 
 
 @pytest.mark.parametrize(

@@ -166,7 +166,7 @@ class SimNode:
 
     def on_message(self, source: str, message: tuple[int, Message]) -> None:
         """Handle a peer message, which is paired with its sender's epoch."""
-        step = self._step()
+        step = self._new_step()
         assert self.machine is not None
         self.machine.receive(step, source, *message)
         self._execute(step)
@@ -174,7 +174,7 @@ class SimNode:
     def on_timer(self, name: str) -> None:
         """Complete a simulated store read, which occasionally fails, or run the core's timers."""
         assert self.machine is not None
-        step = self._step()
+        step = self._new_step()
         if name.startswith("load "):
             self._loading.discard(name)
             key = name.removeprefix("load ")
@@ -199,7 +199,7 @@ class SimNode:
     def set_reachability(self, home: str, *, unreachable: bool) -> None:
         """Report `home` as reachable or unreachable, regardless of the actual network."""
         assert self.machine is not None
-        step = self._step()
+        step = self._new_step()
         if unreachable:
             self.machine.cache.mark_home_unreachable(step, home, "no connection")
         else:
@@ -232,13 +232,13 @@ class SimNode:
             reply.resolve(Found(value, line.record.version, "", True))
             self.host.cover("hits")
             return
-        step = self._step()
+        step = self._new_step()
         self._replies[self.machine.cache.submit(step, key, operation, idempotency_key)] = reply
         self._execute(step)
 
     # --- Effects ---
 
-    def _step(self) -> Step:
+    def _new_step(self) -> Step:
         return Step(self.now_ms, self.host.wall_ms())
 
     def _execute(self, step: Step) -> None:
@@ -310,7 +310,7 @@ class SimNode:
             for name in self._loading:
                 self.host.cancel_timer(name)
             self._loading.clear()
-        step = self._step()
+        step = self._new_step()
         self.machine.adopt(step, members, epoch)
         self._execute(step)
 
@@ -337,14 +337,14 @@ class SimNode:
         if page.next_cursor is None:
             self.host.disk.put("received_from", (*self.host.disk.get("received_from", ()), source))
         self.host.disk.flush()
-        step = self._step()
+        step = self._new_step()
         self.machine.page_stored(step, source, page)
         self._execute(step)
 
     def request_membership_change(self, kind: str, name: str) -> None:
         """Handle an operator's join or leave request."""
         assert self.machine is not None
-        step = self._step()
+        step = self._new_step()
         membership = self.machine.membership
         if kind == "join":
             result = membership.join(step, name, name)
@@ -358,7 +358,7 @@ class SimNode:
         if target != self.host.name:
             self.host.send(target, (self.machine.epoch, message))
             return
-        step = self._step()
+        step = self._new_step()
         self.machine.receive(step, target, self.machine.epoch, message)
         self._execute(step)
 
@@ -466,7 +466,7 @@ class CacheHarness(Harness[SimNode]):
                     # Otherwise the first attempt's outcome is still unknown, so its response is
                     # kept.
                     response = retry
-            self._record(key, operation, call, response, versions)
+            self._record_response(key, operation, call, response, versions)
             if (
                 idempotency_key is not None
                 and operation is not None
@@ -478,7 +478,11 @@ class CacheHarness(Harness[SimNode]):
             await world.sleep_ms(rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 60))))
 
     async def _check_replay(
-        self, key: str, operation: Operation, idempotency_key: IdempotencyKey, first: Outcome
+        self,
+        key: str,
+        operation: Operation,
+        idempotency_key: IdempotencyKey,
+        first_outcome: Outcome,
     ) -> None:
         """Assert that a retry gets the original outcome, despite later writes and crashes."""
         replay = await self._call(
@@ -486,10 +490,10 @@ class CacheHarness(Harness[SimNode]):
         )
         # After a restart, idempotency keys expire by the wall clock, which may have jumped.
         if isinstance(replay, WriteResult) and not (self.uses_ttl and self.world.coverage["kills"]):
-            assert replay.outcome == first, (
-                f"{idempotency_key.name}: {first}, and then {replay.outcome}"
+            assert replay.outcome == first_outcome, (
+                f"{idempotency_key.name}: {first_outcome}, and then {replay.outcome}"
             )
-            self.world.coverage.hit(f"replayed_{first.status}")
+            self.world.coverage.hit(f"replayed_{first_outcome.status}")
 
     def _is_winding_down(self) -> bool:
         return self.world.clock.now_ms > LAST_CALL_MS
@@ -527,7 +531,7 @@ class CacheHarness(Harness[SimNode]):
             case _:
                 return Incr(1000), history.invoke(client_id, "incr", key, 1000)
 
-    def _record(
+    def _record_response(
         self,
         key: str,
         operation: Operation | None,
@@ -623,8 +627,10 @@ class MembersHarness(CacheHarness):
         world, rng = self.world, self.world.rng
         while not self._is_winding_down():
             await world.sleep_ms(rng.uniform(20, 500))
-            lists = [world.disks[name].get("members", initial_members(NODES)) for name in NODES]
-            newest = max(lists, key=lambda members: members.version)
+            member_lists = [
+                world.disks[name].get("members", initial_members(NODES)) for name in NODES
+            ]
+            newest = max(member_lists, key=lambda members: members.version)
             absent = [name for name in self.names if name not in newest.participants]
             if newest.previous:
                 self._request_change("leave", "a", newest.names)  # Must be rejected as busy.
@@ -645,8 +651,10 @@ class MembersHarness(CacheHarness):
 
     def finish(self) -> None:
         super().finish()
-        lists = {n.machine.membership.members for n in self.world.nodes.values() if n.machine}
-        newest = max(lists, key=lambda members: members.version)
+        member_lists = {
+            n.machine.membership.members for n in self.world.nodes.values() if n.machine
+        }
+        newest = max(member_lists, key=lambda members: members.version)
         self.world.coverage.hit("members_changed", newest.version > 3)
         assert not newest.previous, f"the membership change did not complete: {newest}"
         for node in self.world.nodes.values():

@@ -24,11 +24,11 @@ TRANSIENT_LABELS = {
 }
 
 
-def _value(value: bytes | None) -> str:
+def _format_value(value: bytes | None) -> str:
     return "nothing" if value is None else value.decode(errors="replace")
 
 
-def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
+def _render_line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
     """Render a node's copy of `key`: its MESI state, its value and any pending transition."""
     line = machine.cache.table.get(key)
     if line is None:
@@ -37,7 +37,7 @@ def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
     letter = explain.mesi_letter(state)
     boxes = [Box(letter, TONES[letter])]
     if letter != "I":
-        boxes.append(Box(_value(line.record.value)))
+        boxes.append(Box(_format_value(line.record.value)))
         if not line.is_valid(now_ms):
             boxes.append(Box("lease expired", solid=False))
     if state != letter:
@@ -55,13 +55,13 @@ def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
             holders_text = (
                 f"{'shared' if shared else 'owned'} by {holders}" if holders else "no copies"
             )
-            parts = [f"{label} = {_value(entry.record.value)}", holders_text]
+            parts = [f"{label} = {_format_value(entry.record.value)}", holders_text]
             if entry.awaiting_ack:
                 parts.append(f"waiting for {' '.join(entry.awaiting_ack)}")
             if entry.queue:
                 parts.append(f"next: {' '.join(entry.queue)}")
             directory.append(", ".join(parts))
-    lines = {f"line {label}": _line(machine, key, now_ms) for key, label in keys.items()}
+    lines = {f"line {label}": _render_line(machine, key, now_ms) for key, label in keys.items()}
     return {**lines, "directory": "; ".join(directory)}
 
 
@@ -77,19 +77,19 @@ def described(source: str, target: str, payload: Any, keys: Mapping[str, str]) -
     key = keys.get(payload.key, payload.key) if hasattr(payload, "key") else ""
     match payload:
         case Grant():
-            detail = f"{key} = {_value(payload.value)} in state {payload.state}"
+            detail = f"{key} = {_format_value(payload.value)} in state {payload.state}"
         case Backup():
-            detail = f"{key} = {_value(payload.value)}"
+            detail = f"{key} = {_format_value(payload.value)}"
         case GetM():
             detail = f"{key}, to {type(payload.operation).__name__.lower()}"
         case Fetch():
             detail = f"{key}, keep {'a shared copy' if payload.keep else 'no copy'}"
         case _:
             detail = key or format_fields(payload, "request_id")
-    routine = isinstance(payload, Hello | Renew) or (
+    is_routine = isinstance(payload, Hello | Renew) or (
         isinstance(payload, RenewAck) and not payload.pending
     )
-    return Message(source, target, type(payload).__name__, detail, routine)
+    return Message(source, target, type(payload).__name__, detail, is_routine)
 
 
 def message(source: str, target: str, sent: tuple[int, Any]) -> Message:
