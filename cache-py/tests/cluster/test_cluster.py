@@ -1,4 +1,8 @@
-"""Tests with real processes: the walkthrough, kill -9, SIGSTOP and partitions."""
+"""Tests with real processes: the walkthrough, kill -9, SIGSTOP and partitions.
+
+A key's *home* is the node that stores it. Other nodes cache copies (*lines*) under a lease. A
+*sharer* holds a read-only copy, in state S.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +48,7 @@ async def expect_ok(reply: object) -> Reply:
 
 
 async def home_of(cluster: Cluster, key: str) -> int:
+    """Return the index of the node that is the home of `key`."""
     async with cluster.client(0) as client:
         name = (await expect_ok(await client.get(f"/directory?key={key}"))).json["home"]
     return "ABC".index(name[-1])
@@ -113,7 +118,7 @@ async def test_nodes_can_start_one_at_a_time(tmp_path: Path) -> None:
         async with cluster.client(0) as client:
             body = {"key": "early", "value": 1}
             reply = await client.post("/write", body)
-            # The key's home has not started yet.
+            # The write fails if the key's home is one of the nodes that have not started yet.
             if isinstance(reply, Reply) and reply.status == 503:
                 assert reply.json["definite"] is True
                 assert "no connection to http://" in reply.json["reason"]
@@ -170,7 +175,10 @@ async def test_paused_sharer_delays_write_by_one_lease(cluster: Cluster) -> None
 
 
 class LatencyMonitor:
-    """A monitor of the slowest request, which uses `/healthz` latency to measure machine load."""
+    """A client that records its slowest request in `slowest_s`.
+
+    `lag_s` is the highest latency of `/healthz`, which estimates the delay due to machine load.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -213,6 +221,7 @@ async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Clu
         cluster.blackhole(0, 2, one_way=True)
         cluster.kill(1)
         await expect_ok(await a.post("/write", {"key": partitioned_key, "value": "new"}))
+        # Each call is (node, path, body or None for a GET, idempotency key or "").
         calls: list[tuple[int, str, object, str]] = [(2, f"/read?key={partitioned_key}", None, "")]
         writes = {
             "/write": {"key": dead_home_keys[1], "value": 1},
@@ -238,13 +247,14 @@ async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Clu
         lag_task.cancel()
         assert monitor.slowest_s < 5.0 + monitor.lag_s
         for (node, path, body, _), reply in zip(calls, replies, strict=True):
-            if "other" in path:  # Its home may be available.
+            if "other" in path:  # The home of the key "other" may be available.
                 assert reply.status in (404, 503), reply
                 continue
             assert reply.status == 503, (node, path, reply)
             assert reply.json["error"] == "Unavailable"
             assert reply.json["reason"]
-            # A failed read is definite. A write may still be applied when its home returns.
+            # A failed read is definite: it had no effect. A failed write may still be applied when
+            # its home returns.
             assert reply.json["definite"] in ((True,) if body is None else (True, False)), reply
         batch = [*read.json["results"], *written.json["results"]]
         assert [result.get("value", result.get("error")) for result in batch] == [
@@ -343,6 +353,7 @@ async def test_node_with_wrong_peers_is_rejected(tmp_path: Path) -> None:
 
 
 async def test_offloaded_parsing_gives_same_results(cluster: Cluster) -> None:
+    """Large bodies take a separate parsing path, which must accept and reject the same input."""
     item = {"key": "parts", "value": [{"n": n << 60} for n in range(5_000)]}
     async with cluster.client(0) as a, cluster.client(1) as b:
         for path, body, status in (

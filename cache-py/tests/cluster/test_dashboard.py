@@ -20,6 +20,7 @@ expect = pytest.importorskip("playwright.async_api", reason="playwright is not i
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 HTML_INJECTION = "<img src=x onerror=document.title=1>"
+# JavaScript that copies the classes of any arrow that appears in a cell to its `data-arrow`.
 RECORD_ARROW = """cell => new MutationObserver(() => {
     for (const arrow of cell.querySelectorAll("svg")) cell.dataset.arrow = arrow.classList;
 }).observe(cell, {childList: true})"""
@@ -47,7 +48,7 @@ async def write(cluster: Cluster, node: int, key: str, value: object = 1) -> Non
 
 
 def cells(page: Page, key: str) -> Locator:
-    """Return the cells in the row of `key`, one per node."""
+    """Return the cells in the row of `key`. Each shows the key's MESI state on one node."""
     row = page.get_by_role("row").filter(has=page.get_by_role("rowheader", name=key, exact=True))
     return row.get_by_role("cell")
 

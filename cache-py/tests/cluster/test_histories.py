@@ -78,8 +78,8 @@ async def test_soak(tmp_path: Path) -> None:
                 for _ in range(5):
                     chosen = rng.sample(FAULTS, rng.choice((1, 1, 2, 2, 3)))
                     fault_counts.update(fault.__name__ for fault in chosen)
-                    # Resume paused nodes first, because the other faults wait for all nodes to be
-                    # ready.
+                    # Enter pauses last, so that they end first. Ending a kill or restart waits for
+                    # all nodes to be ready, which a paused node would prevent.
                     chosen.sort(key=lambda fault: fault is paused)
                     nodes = rng.sample(range(3), len(chosen))
                     targets = zip(chosen, nodes, strict=True)

@@ -1,4 +1,9 @@
-"""End-to-end tests of each HTTP route, against three real nodes."""
+"""End-to-end tests of each HTTP route, against three real nodes.
+
+A key's *home* is the node that stores it, and a *line* is a node's cached copy of a key. A line is
+in state M (modified), E (exclusive) or S (shared). The home's directory reports U (no copies), S
+(shared copies) or EM (one owner).
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,7 @@ async def nodes(cluster: Cluster) -> AsyncIterator[list[HttpClient]]:
 
 
 async def json_of(reply: Any, status: int = 200) -> Any:
+    """Await a request, assert that its response has `status`, and return the JSON body."""
     response = await reply
     assert isinstance(response, Reply), response
     assert response.status == status, (response.status, response.text)
@@ -120,7 +126,8 @@ async def test_idempotency_key_survives_killing_all_nodes(
         await json_of(post_idempotent(nodes[0], path, body, f"before-kill-{number}"), status)
         for number, (path, body, status) in enumerate(calls)
     ]
-    for _, body, _ in calls[1:]:  # After these writes, the requests would have an effect.
+    # After these writes, the requests that had no effect would have one if they were applied again.
+    for _, body, _ in calls[1:]:
         await json_of(nodes[2].post("/write", {"key": body["key"], "value": 1}))
     cluster.power_cut()
     await cluster.start_all()
@@ -361,7 +368,8 @@ async def test_ttl_expires_on_all_nodes_and_survives_restart(
 ) -> None:
     await json_of(nodes[0].post("/write", {"key": "brief", "value": 1, "ttl_ms": 300}))
     await json_of(nodes[0].post("/write", {"key": "long", "value": 1, "ttl_ms": 1_500}))
-    await nodes[1].get("/read?key=long")  # Create a copy, unless it has already expired.
+    # Create a copy on node 1, unless the value has already expired.
+    await nodes[1].get("/read?key=long")
 
     async def is_gone(key: str) -> bool:
         replies = [await client.get(f"/read?key={key}") for client in nodes]

@@ -17,11 +17,13 @@ from cache_support.processes import LEASE_MS, MAIN, argv, until
 from testkit.cluster import Cluster, NodeView, Reply
 
 pytestmark = pytest.mark.cluster
+# Data directories written by the first release. In the archive, `told.json` lists the expected
+# [version, value, has TTL] of each key.
 FIRST_FORMAT = Path(__file__).parents[1] / "fixtures" / "first_format.tar.xz"
 
 
 def with_initial_members(count: int) -> Any:
-    """Return a command builder in which nodes from index `count` on use `--join`."""
+    """Return a command builder in which the first `count` nodes use `--peers`, the rest `--join`."""
 
     def command(view: NodeView) -> list[str]:
         flags = argv()(view)
@@ -40,12 +42,15 @@ def with_initial_members(count: int) -> Any:
 
 
 async def members(cluster: Cluster, node: int) -> dict[str, Any]:
+    """Return the body of `/members` on `node`, or an empty dict if the request fails."""
     async with cluster.client(node) as client:
         reply = await client.get("/members")
         return reply.json if isinstance(reply, Reply) and reply.status == 200 else {}
 
 
 async def wait_settled(cluster: Cluster, node: int, count: int) -> None:
+    """Wait until `node` lists `count` members and no membership change is in progress."""
+
     async def done() -> bool:
         body = await members(cluster, node)
         return bool(body) and body["change"] is None and len(body["members"]) == count
@@ -54,6 +59,7 @@ async def wait_settled(cluster: Cluster, node: int, count: int) -> None:
 
 
 async def leave(cluster: Cluster, node: int, via: int, **fields: object) -> Reply:
+    """Send node `via` a request to remove `node` from the cluster."""
     async with cluster.client(via) as client:
         addr = cluster.url(node).removeprefix("http://")
         reply = await client.post("/admin/leave", {"addr": addr, **fields})
@@ -77,7 +83,7 @@ async def test_join_and_leave_under_load_with_kills(tmp_path: Path) -> None:
                 return (await members(cluster, 0)).get("version", 1) > 1
 
             await until(joining, "the join has started", START_TIMEOUT_S)
-            cluster.kill(1)  # During the handover, or just after it.
+            cluster.kill(1)  # The kill happens while keys move to the new node, or just afterward.
             cluster.start(1)
             await wait_settled(cluster, 3, 4)
             await load.wait_for_requests(100)

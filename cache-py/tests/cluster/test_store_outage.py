@@ -1,4 +1,4 @@
-"""An outage of the backing store, during which the homes are killed."""
+"""An outage of the backing store (an HTTP *origin*), during which all nodes are killed."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ pytestmark = pytest.mark.cluster
 
 
 async def json_of(reply: Any, status: int = 200) -> Any:
+    """Await a request, assert that its response has `status`, and return the JSON body."""
     response = await reply
     assert isinstance(response, Reply), response
     assert response.status == status, (response.status, response.text)
@@ -75,6 +76,7 @@ async def test_outage_fails_misses_and_keeps_writes(tmp_path: Path) -> None:
 
 
 def test_missing_redis_package_exits_with_status_2(tmp_path: Path) -> None:
+    # Hide the redis package from the child process.
     (tmp_path / "sitecustomize.py").write_text(
         "import importlib.util as u\nfind = u.find_spec\n"
         "u.find_spec = lambda name, *rest: None if name == 'redis' else find(name, *rest)\n"

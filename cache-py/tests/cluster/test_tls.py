@@ -25,6 +25,7 @@ pytestmark = pytest.mark.cluster
 
 
 async def json_of(reply: Any) -> Any:
+    """Await a request, assert that it succeeded, and return the JSON body."""
     response = await reply
     assert isinstance(response, Reply), response
     assert response.status == 200, response
@@ -94,10 +95,11 @@ async def test_tls_cluster_works_and_rejects_untrusted_peer(tmp_path: Path) -> N
                 return cluster.url(other) in await peers(client)
 
             await until(connected, "the trusted nodes are connected")
+        # Use only keys that the trusted nodes store.
         home = Placement(cluster.urls).home
         names = (f"tls{number}" for number in range(3_000))
         keys = [name for name in names if home(name) != cluster.url(2)][:600]
-        # Each frame spans many TLS records.
+        # Use a large batch, so that each peer frame spans many TLS records.
         items = [{"key": key, "value": key * 50} for key in keys]
         written = await json_of(a.post("/mwrite", {"items": items}))
         assert [result["version"] for result in written["results"]] == [1] * 600

@@ -1,4 +1,9 @@
-"""Simulated worker processes that share a list of addresses."""
+"""Simulated worker processes that share a list of addresses.
+
+Each address is a *slot* that one worker claims. While a slot is unclaimed, another worker runs a
+*stand-in* node on it, so that the keys stored there stay available. A key's *home* is the node that
+stores it.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,7 @@ def test_single_worker_stands_in_and_releases_slots(workers: Workers) -> None:
         started_s = loop.time()
         reloaded = await workers.start(new_node(3), "again")  # As with uvicorn --reload.
         await increment_all(reloaded, 5)
-        assert loop.time() < started_s + 1  # No old lease has to expire.
+        assert loop.time() < started_s + 1  # The restart did not wait for old leases to expire.
 
     workers.run(main, seed=1)
 

@@ -1,4 +1,7 @@
-"""Tests of `--store` and `--write_policy`. The Redis tests need a `redis-server`."""
+"""Tests of `--store` and `--write_policy`. The Redis tests need a `redis-server`.
+
+An *origin* is an external backing store, either an HTTP server or Redis.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +101,8 @@ async def test_unreadable_value_fails_only_its_key(
         errors = await asyncio.gather(a.get("long"), a.get("binary"), return_exceptions=True)
         assert all(isinstance(error, CacheUnavailable) for error in errors)
         assert await a.get("good") == 1
-        assert await a.get("..") is None  # Must not request the parent path.
+        # The key ".." must not be resolved to the origin's parent path.
+        assert await a.get("..") is None
         assert await a.set("..", 7) == 1
         assert await a.get("good") == 1
         assert a.metrics()["store_failures"]
@@ -115,9 +119,11 @@ async def test_write_through_stores_before_responding(
         origin.error_status = 503
         async with asyncio.timeout(20):
             with pytest.raises(CacheUnavailable) as failed:
-                await a.set(key, 9)  # a is the home, so the write waits for its store.
+                # Node a stores this key, so the write waits for a's origin request.
+                await a.set(key, 9)
         assert failed.value.definite is False
-        with pytest.raises(CacheUnavailable) as failed:  # Reads fail too, but definitely.
+        # Reads fail too, but they are known to have had no effect.
+        with pytest.raises(CacheUnavailable) as failed:
             await b.read("another")
         assert failed.value.definite is True
         origin.error_status = 0

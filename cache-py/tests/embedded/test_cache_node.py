@@ -1,4 +1,7 @@
-"""Tests of the public API of `CacheNode`, with nodes in the test process."""
+"""Tests of the public API of `CacheNode`, with nodes in the test process.
+
+A key's *home* is the node that stores it. The argument `once` is an idempotency key.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +102,7 @@ async def test_idempotency_key_applies_write_once_across_nodes(tmp_path: Path) -
         with pytest.raises(ValueError, match="once"):
             await a.incr("n", once="")
         assert await a.get("n") == 5
-        # Claims on idempotency keys occupy no slot.
+        # The internal records that reserve idempotency keys start with NUL, and are never cached.
         assert [
             key for key in a._member.require_node().machine.cache.lines if key.startswith("\x00")
         ] == []

@@ -24,6 +24,7 @@ from mesi_cache import (
 from mesi_cache.cli import main
 from mesi_cache.client import Row
 
+# Scripted responses. A definite failure is known to have had no effect, so it is safe to retry.
 REFUSED = Row(definite=True, reason="refused")
 DISCONNECTED = Row(definite=False, reason="connection reset")
 DONE = Row(key="k", version=7)
@@ -94,7 +95,8 @@ class ScriptedClient(CacheClient):
     def __init__(self, *responses: Row) -> None:
         super().__init__("a,b")
         self._responses = iter(responses)
-        self.contacted = ""  # One letter per request, uppercase if it had an idempotency key.
+        # The node's letter for each request, in uppercase if the request had an idempotency key.
+        self.contacted = ""
         self.idempotency_keys: list[str | None] = []
         self.body: Any = None
 

@@ -25,7 +25,7 @@ async def in_another_thread(function: Callable[[], Coroutine[Any, Any, Any]]) ->
 async def test_calls_from_another_loop_are_forwarded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Keep a slow machine from opening the circuit breaker.
+    # Raise the timeout, so that a slow machine does not make memoized calls bypass the cache.
     monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(2, tmp_path) as (a, b):
         calls = 0
@@ -131,7 +131,7 @@ def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> 
             await own.set("k", 3)
 
     def child() -> int:
-        """Run `in_child` in a thread that does not have the parent's event loop."""
+        """Run `in_child` in a thread without the parent's event loop, and return the exit status."""
         failures: list[BaseException] = []
 
         def run_in_thread() -> None:
@@ -151,7 +151,7 @@ def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> 
         async with cache:
             await cache.set("k", 1)
             pid = os.fork()
-            if not pid:  # The child outlives the parent's node.
+            if not pid:  # The child blocks on the pipe, so that it outlives the parent's node.
                 os.close(write_fd)
                 code = child()
                 os.read(read_fd, 1)

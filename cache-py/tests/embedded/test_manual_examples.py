@@ -40,6 +40,7 @@ async def wait_connected(cache: Any) -> None:
 
 @asynccontextmanager
 async def serving(app: web.Application) -> AsyncIterator[str]:
+    """Serve `app` on a free loopback port, and yield its URL."""
     runner = web.AppRunner(app)
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
@@ -56,7 +57,7 @@ async def test_aiohttp_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.chdir(tmp_path)
     ports = free_ports(2)
     one, two = load_example("aiohttp", ports), load_example("aiohttp", ports[::-1])
-    two.names = one.names  # Share one database.
+    two.names = one.names  # Make both instances of the example share one database.
     async with serving(one.app) as first, serving(two.app) as second:
         await wait_connected(one.cache)
         await wait_connected(two.cache)
@@ -81,6 +82,7 @@ async def test_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     workers = [load_example("fastapi", ports) for _ in range(2)]
 
     async def visit(app: Any) -> Any:
+        """Call the ASGI application directly with `GET /visit/home`, and return the JSON body."""
         sent: list[dict[str, Any]] = []
 
         async def receive() -> dict[str, Any]:
@@ -113,7 +115,8 @@ async def test_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_client_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    async with nodes(1, tmp_path) as (node,):  # The example's first address has no node.
+    # No node listens on the example's first address, so the client must fail over.
+    async with nodes(1, tmp_path) as (node,):
         await asyncio.to_thread(
             load_example, "client", [*free_ports(1), int(node.url.split(":")[2])]
         )

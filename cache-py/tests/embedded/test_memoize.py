@@ -1,4 +1,8 @@
-"""Tests of `@cache.memoize` with real nodes."""
+"""Tests of `@cache.memoize` with real nodes.
+
+While a node computes a result, it stores a *claim* under the result's key, which makes other
+callers wait. A key's *home* is the node that stores it.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +35,14 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[CacheNode]]:
-    # Keep a slow machine from opening the circuit breaker.
+    # Raise the timeout, so that a slow machine does not make memoized calls bypass the cache.
     monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(2, tmp_path, lease_ms=500) as started:
         yield started
 
 
 class Source:
-    """A data source that counts its calls and can be blocked."""
+    """A data source that counts its calls. Clear `proceed` to block `load`."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -72,7 +76,7 @@ async def test_concurrent_calls_on_all_nodes_compute_once(pair: list[CacheNode])
 
 
 async def test_result_computed_before_invalidation_is_not_cached(pair: list[CacheNode]) -> None:
-    for invalidator in (0, 1):  # On the computing node, and then on the other one.
+    for invalidator in (0, 1):  # Invalidate on the computing node, and then on the other node.
         source = Source()
         memoized = [node.memoize(prefix=f"old{invalidator}")(source.load) for node in pair]
         source.proceed.clear()
@@ -263,7 +267,7 @@ async def test_cached_result_equals_original(pair: list[CacheNode], function: An
     for f in (memoized[0], memoized[0], memoized[1]):
         result, original = await f(), await function()
         assert type(result) is type(original)
-        if function is cities:  # These compare by identity.
+        if function is cities:  # `City` objects compare by identity, so compare only their types.
             result, original = [type(item) for item in result], [City]
         assert result == original
     assert calls == 1

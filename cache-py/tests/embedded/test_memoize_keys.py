@@ -441,7 +441,8 @@ def test_indistinguishable_functions_are_rejected(cache: CacheNode) -> None:
         assert cache.memoize(prefix="other")(second).key(1) == "other:[1]"
         memoized.app = memoized  # A reference cycle, as between an app and its handlers.
         del memoized, duplicate
-        cache.memoize()(second)  # The name is free again.
+        # The first function is no longer referenced, so its name is free again.
+        cache.memoize()(second)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,7 @@
-"""The latency that a cache outage adds to memoized functions, measured in virtual time."""
+"""The latency that a cache outage adds to memoized functions, measured in virtual time.
+
+After a timeout, a circuit breaker opens, and calls bypass the cache until it recovers.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,8 @@ async def start_pair(workers: Workers, root: Path) -> tuple[Worker, Worker]:
 def test_outage_costs_at_most_one_short_wait(
     silent: bool, workers: Workers, tmp_path: Path
 ) -> None:
+    """If `silent` is true, the peer stops responding before it is killed."""
+
     async def main(loop: StreamLoop) -> None:
         one, two = await start_pair(workers, tmp_path)
         f, g = TimedFunction(one.cache, "f"), TimedFunction(one.cache, "g")
@@ -94,8 +99,8 @@ def test_computed_result_is_not_delayed_by_outage(workers: Workers, tmp_path: Pa
         assert await one.call(time_calls(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
         loop.net.end_blackhole(home)
         await asyncio.sleep(5)
-        # Start the outage while claims are in flight. They arrive late, and no computation is
-        # running for them.
+        # Start the outage while claims (the records that mark a computation as running) are in
+        # flight. The claims arrive late, when no computation is running for them.
         loop.call_later(0.001, loop.net.blackholed.add, home)
         loop.call_later(1, loop.net.end_blackhole, home)
         assert await one.call(time_calls(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
@@ -128,7 +133,7 @@ def test_failing_key_does_not_delay_other_keys(workers: Workers, tmp_path: Path)
         f.calls = 0
         for _ in range(3):
             assert await one.call(f.time_calls(range(10))) < 0.5
-        # Three calls for the failing key, and two while the whole circuit was open.
+        # Allow three calls for the failing key, and two while the circuit was open for all keys.
         assert f.calls <= 2 + 3
         cache.failing_key = ""
         await asyncio.sleep(10)
@@ -143,6 +148,7 @@ def test_failing_key_does_not_delay_other_keys(workers: Workers, tmp_path: Path)
 def test_function_is_called_while_node_waits_for_slot(
     workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """With two addresses and three workers, the third node must wait for a free address (slot)."""
     monkeypatch.chdir(tmp_path)
     addrs = ["127.0.0.1:1", "127.0.0.1:2"]
 

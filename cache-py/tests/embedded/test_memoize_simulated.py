@@ -45,7 +45,7 @@ class Source:
 
 @pytest.mark.sim
 def test_no_stale_result_after_invalidation(workers: Workers, tmp_path: Path) -> None:
-    """This must also hold while calls bypass the cache."""
+    """Results must also be fresh while an outage makes calls bypass the cache."""
     coverage: Counter[str] = Counter()
 
     def run_seed(seed: int) -> None:
@@ -141,7 +141,8 @@ def test_function_runs_only_after_claim_is_stored(workers: Workers, tmp_path: Pa
         i = next(i for i in range(50) if one.cache.home(local.key(i)) == two.cache.url)
         loop.net.delay_ms = (100, 100)
         call = one.process.spawn(local(i))
-        await asyncio.sleep(0.25)  # The read has missed, and the claim is in flight.
+        # The read has missed, and the claim that marks the computation as running is in flight.
+        await asyncio.sleep(0.25)
         value = "new"
         await two.call(remote.invalidate(i))
         assert await call == "new"

@@ -99,6 +99,7 @@ def test_history_is_linearizable(
 
     required = ("_kill", "_pause", "_close", "_silence", "definite", "timed out")
     seed_range = seeds(4)
+    # Run up to 30 extra seeds until every required event has occurred.
     for seed in range(seed_range.start, seed_range.stop + 30):
         if seed >= seed_range.stop and all(coverage[event] for event in required):
             break

@@ -3,6 +3,9 @@
 These tests run complete nodes, with connections and files, on virtual time. See
 `tests/cluster/test_members.py` for real processes under load, and `tests/sim` for crashes at every
 step of a change.
+
+A key's *home* is the member that stores it. When a home's data is lost, the versions of its keys
+restart above 1,000,000, so that no version is reused.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
 
 
 def node(root: Path, node_id: str, port: int, *peers: int, **flags: object) -> CacheNode:
+    """Create a node on a loopback `port`, without starting it. `peers` are port numbers."""
     return CacheNode(
         addr=f"127.0.0.1:{port}",
         id=node_id,
@@ -77,6 +81,7 @@ async def wait_settled(*nodes: Worker) -> None:
 
 
 def _members(worker: Worker) -> tuple[int, int, tuple[str, ...]]:
+    """Return the member list's version, its size, and the former members during a change."""
     assert worker.cache._member.node is not None
     members = worker.cache._member.node.machine.membership.members
     return members.version, len(members.names), members.previous
@@ -187,7 +192,8 @@ def test_stop_cancels_timers_of_restarted_node(
     async def main(loop: StreamLoop) -> None:
         _, b, c = await start_cluster(workers, tmp_path)
         if not leases_expired:
-            workers.kill(c)  # The recall cannot complete without c.
+            # Node b cannot revoke its old leases without c, so it must wait for them.
+            workers.kill(c)
         workers.kill(b)
         b = await workers.start(node(tmp_path, "b", 2, 1, 3), "b")
         stopped = b.cache._member.require_node()
@@ -205,13 +211,17 @@ def test_stop_cancels_timers_of_restarted_node(
 
 
 async def assert_no_version_reused(worker: Worker) -> None:
-    """Assert that lost keys restart at a high version. All `KEYS` were written once before."""
+    """Assert that lost keys restart at a high version.
+
+    All `KEYS` must have been written exactly once, so the surviving keys reach version 2.
+    """
     versions = {await worker.call(worker.cache.set(key, 0)) for key in KEYS}
     assert min(versions) == 2
     assert max(versions) > 1_000_000
 
 
 def _not_ready_reason(worker: Worker) -> str:
+    """Return the reason why the node is not ready, or "" if it is ready."""
     assert worker.cache._member.node is not None
     return worker.cache._member.node.not_ready_reason() or ""
 
@@ -284,6 +294,8 @@ def test_sole_initial_member_relearns_members_after_disk_loss(
 def test_moved_member_is_found_by_joiner_and_can_leave(
     workers: Workers, tmp_path: Path, node_id: str, port: int, other: int
 ) -> None:
+    """`port` belongs to the member that moves, and `other` is the port of the member that stays."""
+
     async def main(loop: StreamLoop) -> None:
         members = await start_cluster(workers, tmp_path, 2)
         other_member = members[other - 1]
@@ -405,7 +417,8 @@ def test_graceful_stop_without_copies_skips_lease_wait(workers: Workers, tmp_pat
         for node_id in "ab":
             started = msgspec.json.decode((tmp_path / node_id / "started.json").read_bytes())
             waits.append(started["longest_lease_ms"])
-        assert waits == [0, 2_000]  # b stopped while a still held copies of its keys.
+        # Node b stopped while a still held copies of b's keys, so only b must wait after a restart.
+        assert waits == [0, 2_000]
 
     workers.run(main, seed=8)
 

@@ -13,6 +13,7 @@ KEYS = st.integers(0, 5)
 CALLS = st.lists(st.tuples(st.sampled_from(["read", "write", "incr", "delete"]), KEYS), max_size=40)
 
 
+# A `capacity_bytes` of 1 << 62 is effectively unlimited.
 @given(capacity=st.integers(1, 4), capacity_bytes=st.sampled_from([1 << 62, 14, 7, 3]), calls=CALLS)
 @example(capacity=4, capacity_bytes=3, calls=[("write", 0), ("write", 1), ("write", 0)])
 @settings(max_examples=60, deadline=None)

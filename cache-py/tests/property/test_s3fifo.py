@@ -16,7 +16,11 @@ from mesi_cache.core.records import Delete, Write
 
 
 class ReferenceS3Fifo:
-    """A direct, list-based transcription of Algorithm 1 in the S3-FIFO paper."""
+    """A direct, list-based transcription of Algorithm 1 in the S3-FIFO paper.
+
+    New keys enter the `small` queue, and keys that are used repeatedly move to `main`. `ghost`
+    remembers recently evicted keys, which enter `main` directly when they return.
+    """
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
@@ -111,7 +115,7 @@ def test_cache_with_s3fifo_matches_reference_model(capacity: int, keys: list[int
     for step, key_index in enumerate(keys):
         key = f"k{key_index}"
         if step % 7 == 6:
-            # Written by another node.
+            # Occasionally write the key on the other node, which invalidates b's copy.
             net.submit("a", key, Delete() if step % 2 else Write(b"0"))
             net.deliver_all()
             model.invalidate(key)
@@ -134,6 +138,7 @@ def test_ghost_hit_enters_main_queue() -> None:
 
 
 def hit_ratio(policy: Policy, capacity: int, trace: list[int]) -> float:
+    """Replay `trace` against an empty cache, and return the fraction of hits."""
     slots, session, hits = create_slots(policy, capacity), Session(1), 0
     for key_index in trace:
         key = f"k{key_index}"

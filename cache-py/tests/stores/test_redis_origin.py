@@ -1,4 +1,8 @@
-"""Tests of `OriginStore` with a real Redis server."""
+"""Tests of `OriginStore` with a real Redis server as its origin (external backing store).
+
+Records are written as `Record(value, version, expires_ms)`, where a value of None means that the
+key is absent. A *foreign* value is one that another application wrote to Redis.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +48,7 @@ def _open(
 
 
 async def _save(store: OriginStore, *records: tuple[str, Record], wall_ms: float = 0.0) -> None:
+    """Save `records` at the wall-clock time `wall_ms`, or at the current time if it is 0."""
     await store.save(SaveBatch(records, [], [], wall_ms or time.time() * 1000))
 
 
@@ -109,7 +114,7 @@ async def test_durability_warnings_and_failure_reasons(
     await redis_command(port, "FLUSHALL")
     assert await _load_one(store, "k") == Record(b"1", 1)
     await redis_command(port, "SET", "mesi_cache:k", "0")  # Simulate a rollback to an old snapshot.
-    # With --fsync=always, the local copy wins.
+    # With `keep_until_durable` (--fsync=always), the local copy overrides the older value.
     assert await _load_one(store, "k") == Record(b"1", 1)
     await redis_command(port, "FLUSHALL")
     await store.stop()

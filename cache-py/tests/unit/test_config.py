@@ -41,6 +41,7 @@ def test_warns_about_peer_with_different_scheme(caplog: pytest.LogCaptureFixture
 def test_warnings_are_logged_after_logging_is_configured(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The first mock discards earlier log records, and the second aborts the startup."""
     monkeypatch.setattr(server.logs, "configure", lambda *_: caplog.clear())
     monkeypatch.setattr(
         server.process, "raise_descriptor_limit", Mock(side_effect=InterruptedError)

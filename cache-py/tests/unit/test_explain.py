@@ -1,4 +1,4 @@
-"""Tests of the classroom explanations of transitions and messages."""
+"""Tests of the plain-language explanations that a node logs in classroom mode."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from mesi_cache.vendor.nodekit.observability.logs import LECTURE
 
 
 def explanations(net: ManualNetwork, name: str) -> list[str]:
+    """Return the explanations of the transitions on node `name` since the previous call."""
     transitions, net.transitions[name] = net.transitions[name], []
     return [
         text

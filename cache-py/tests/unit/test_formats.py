@@ -5,13 +5,14 @@ nodeA to nodeC on ports 21300 to 21302, received values, TTLs, deletes and idemp
 were stopped so that everything reached the store. They were restarted with `--flush_ms=600000`,
 received more writes that stayed in the logs, and were killed. nodeO on port 21303 did the same
 alone, with an HTTP origin as its store. `told.json` records the clients' results, as [version,
-value, has TTL] for each key.
+value, has TTL] for each key under `keys` (`far` for nodeO), and as [idempotency key, path, body,
+status, response] for each idempotent write under `names`.
 
 `second_format.tar.xz` (commit 3590e58) adds member lists and a write that the origin rejected.
 Before the nodes stopped, nodeD joined on port 21304, nodeB left, and the origin rejected the key
 `refused`.
 
-`third_format.tar.xz` (commit 9e7351b) contains the only file whose format changed: a home's
+`third_format.tar.xz` (commit 9e7351b) contains the only file whose format changed: a node's
 database with rollback markers. `snapshot.json` is the origin's content before the last two writes.
 """
 
@@ -70,6 +71,7 @@ def _config(fixture_dir: Path, node: str, url: str, *flags: str) -> Config:
 
 
 def _cluster_configs(fixture_dir: Path) -> list[Config]:
+    """Return the configurations of the nodes that were members when the fixture was created."""
     nodes = [
         _config(fixture_dir, "nodeA", URLS[0], PEERS_FLAG),
         _config(fixture_dir, "nodeC", URLS[2], PEERS_FLAG),
@@ -141,7 +143,8 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
         me, placement = _members(settings)
         own_keys = [key for key in (*expected["keys"], *claim_keys) if placement.home(key) == me]
         memory, records_by_key = await _load_records(settings, own_keys)
-        assert first_sequence(memory.epoch) > 3 << 40  # Above all old sequence numbers.
+        # New sequence numbers must exceed all those that the old release issued.
+        assert first_sequence(memory.epoch) > 3 << 40
         assert memory.lease_wait_ms == 2000
         outcomes |= {
             name: (fingerprint, outcome)
@@ -149,7 +152,7 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
         }
         for key in own_keys:
             checked += 1
-            if key in claim_keys:  # A claim on an idempotency key.
+            if key in claim_keys:  # This internal record reserves an idempotency key.
                 record = records_by_key[key]
                 assert isinstance(record, Record)
                 assert record.version == 1

@@ -1,4 +1,7 @@
-"""Tests of the HTTP handlers with a fake node, on both the fast path and aiohttp."""
+"""Tests of the HTTP handlers with a fake node.
+
+The server parses simple requests itself (the *fast path*) and passes all others to aiohttp.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,7 @@ class FakeNode:
         return Found(b'{"n":[1,2]}', 7, "S", True) if key.startswith("hit") else None
 
     async def read_many(self, keys: Sequence[str]) -> list[Found]:
+        """Return one value per key, with as many characters as the number that the key spells."""
         return [Found(b'"%s"' % (b"1" * int(key)), 1, "S", True) for key in keys]
 
     def begin(self, key: str, operation: Operation | None, listener: Listener) -> None:
@@ -52,10 +56,12 @@ def _response_for(key: str, operation: Operation | None) -> Response:
 
 
 def get(target: str) -> bytes:
+    """Build the head of a GET request, without the final blank line."""
     return f"GET {target} HTTP/1.1\r\nHost: x\r\nX-Request-Id: r\r\n".encode()
 
 
 def post(path: str, body: str) -> bytes:
+    """Build a POST request. A NUL byte marks where `_send` inserts a header and the blank line."""
     length = len(body.encode())
     head = f"POST {path} HTTP/1.1\r\nHost: x\r\nX-Request-Id: r\r\nContent-Length: {length}\r\n"
     return head.encode() + b"\0" + body.encode()
@@ -88,7 +94,10 @@ REQUESTS = [
 
 
 async def _send(address: tuple[str, int], request: bytes, header: bytes) -> bytes:
-    """Send a request, and return the response with sorted headers and without Date."""
+    """Send a request with an extra `header`.
+
+    Return the response with sorted headers and no Date.
+    """
     reader, writer = await asyncio.open_connection(*address)
     head, _, body = request.partition(b"\0")
     writer.write(head + header + b"\r\n" + body)
@@ -157,6 +166,7 @@ class FakeReadRequest:
     [([3] * 1000, 1000), ([100_000] * 100, 42), ([3] * 64 + [100_000] * 100, 106)],
 )
 async def test_mread_response_size_is_bounded(sizes: list[int], expected_count: int) -> None:
+    """Values are returned until the response exceeds 4 MiB. The remaining keys get an error."""
     handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", None)
     request = FakeReadRequest(sizes)
     await handlers.mread(cast("Request", request))

@@ -1,4 +1,8 @@
-"""Consistency checks of the transition tables and of the diagrams in DESIGN.md."""
+"""Consistency checks of the transition tables and of the diagrams in DESIGN.md.
+
+One table is for *lines* (a node's cached copy of a key), and the other is for the directory entries
+at the key's *home* (the node that stores it). Each maps (state, event) to (next state, actions).
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ def test_request_finishes_exactly_when_line_stops_waiting() -> None:
 
 
 def test_dead_grant_is_never_installed() -> None:
+    """A grant is dead if it was invalidated or expired in flight."""
     for (state, event), (_, actions) in lines.TABLE.items():
         dead = event in (lines.Event.DATA_DEAD, lines.Event.DATA_NONE)
         assert not (dead and lines.Action.INSTALL in actions), (state, event)

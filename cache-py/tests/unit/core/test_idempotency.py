@@ -1,4 +1,8 @@
-"""Tests of writes with an idempotency key, which are applied once through any node."""
+"""Tests of writes with an idempotency key (`once`), which are applied once through any node.
+
+A key's *home* is the node that stores it, and its *owner* is the node that holds the only cached
+copy. The home records each write's `Outcome(status, version, value)` and replays it for retries.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,8 @@ def test_owner_commits_pending_writes_before_idempotent_write() -> None:
     key = net.key_with_home("a")
     net.submit("b", key, Incr(1))
     net.deliver_all()
-    first = net.submit("b", key, Incr(10))  # Its Backup is now in flight.
+    # The Backup message that sends this write to the home is now in flight.
+    first = net.submit("b", key, Incr(10))
     second = net.submit("b", key, Incr(100), once="request-1")
     retry = net.submit("b", key, Incr(100), once="request-1")
     net.deliver_all()
@@ -133,10 +138,12 @@ def test_key_expires_after_retention_time() -> None:
     done = Outcome("done", 1, b"1")
     table.add(key, 0, wall_ms, done)
     restarted = IdempotencyTable(table.rows())
-    for jumped_ms in (wall_ms * 2, 0):  # The wall clock is ignored.
+    # A running table uses the monotonic clock, so wall-clock jumps have no effect.
+    for jumped_ms in (wall_ms * 2, 0):
         assert table.outcome(key, RETENTION_MS - 1, jumped_ms) == done
     assert table.outcome(key, RETENTION_MS, 0) is None
     assert len(table) == 0
+    # A restored table has only the wall clock to determine the remaining time.
     assert restarted.outcome(key, 0, wall_ms + RETENTION_MS - 1) == done
     assert restarted.outcome(key, 1, wall_ms + RETENTION_MS) is None
 

@@ -1,4 +1,8 @@
-"""A cache must stop serving a copy before its home stops waiting for the lease."""
+"""A cache must stop serving a copy before its home stops waiting for the lease.
+
+The *home* is the node that stores a key and grants copies of it. In these tests, a is the home, b
+reads and c writes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Protocol races, reproduced by delivering one message at a time."""
+"""Protocol races, reproduced by delivering one message at a time.
+
+Node a is always the *home*, which stores the key and grants copies (*lines*) of it. The *owner*
+holds the only copy, in state E or M. `core/messages.py` describes the messages, and
+`core/cache/table.py` describes the transient states, such as IS_D_I.
+
+Responses are written as `Found(value, version, state, hit)` and `Outcome(status, version, value)`.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +122,7 @@ def test_put_that_crosses_fetch_acknowledges_it() -> None:
     key, other = net.key_with_home("a"), net.key_with_home("a", 1)
     net.submit("b", key, Write(b"1"))
     net.deliver_all()
-    net.submit("b", other)  # An absent key takes no slot.
+    net.submit("b", other)  # Reading an absent key caches nothing, so it evicts nothing.
     net.deliver_all()
     assert net.state("b", key) == "M"
     net.submit("b", other, Write(b"2"))
@@ -228,7 +235,8 @@ def test_concurrent_misses_are_coalesced() -> None:
     net.deliver("b", "a", GetS)
     net.deliver("a", "b", Grant)
     assert net.responses[first] == Missing()
-    assert joined not in net.responses  # It joined after the GetS was sent, so it needs a new one.
+    # The late reader joined after the GetS was sent, so it needs a new GetS.
+    assert joined not in net.responses
     net.deliver_all()
     assert net.responses[joined] == Missing()
 
@@ -331,7 +339,7 @@ def test_restarted_home_grants_early_after_recall() -> None:
     net.start("a", 2)
     net.advance(50)
     net.deliver("a", "b", Recall)
-    net.start("a", 3)  # b's reply to the previous epoch must not count.
+    net.start("a", 3)  # b's reply to the Recall from before this second restart must not count.
     net.advance(50)
     net.deliver("b", "a", Recalled)
     for message in [m for m in net.in_flight["a", "c"] if isinstance(m, Recall)]:
@@ -345,7 +353,7 @@ def test_restarted_home_grants_early_after_recall() -> None:
     net.advance(50)
     net.deliver_all()
     assert net.responses[writer] == WriteResult(Outcome("done", 2))
-    assert net.now_ms < 1_000 + LEASE_MS
+    assert net.now_ms < 1_000 + LEASE_MS  # The clock started at 1,000 ms.
     assert net.state("b", key) == "I"
 
 
@@ -364,7 +372,7 @@ def test_restarts_keep_outcomes_and_invalidate_copies() -> None:
     net.submit("c", key)
     net.deliver_all()
     net.start("c", 2)
-    net.receive("c", "a", Renew(1))  # Announces c's new incarnation to a.
+    net.receive("c", "a", Renew(1))  # Any message from c informs a that c has restarted.
     writer = net.submit("b", key, Incr(1))
     net.deliver("b", "a", GetM)
     assert not any(isinstance(m, Inv | Fetch) for m in net.in_flight["a", "c"])

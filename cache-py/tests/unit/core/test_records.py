@@ -1,4 +1,8 @@
-"""Tests of operations on records, outcome tracking and key placement."""
+"""Tests of operations on records, outcome tracking and key placement.
+
+The tables use `Record(value, version, expires_ms)`, where a value of None means a deleted key, and
+`Outcome(status, version, value)`.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ WALL_MS = 1_000.0
 def test_evaluate(
     operation: Operation, before: Record, outcome: Outcome, after: Record | None
 ) -> None:
+    """`after` is the new record, or None if the operation has no effect."""
     assert evaluate(operation, before, WALL_MS) == (outcome, after)
 
 
@@ -68,6 +73,7 @@ def test_is_expired() -> None:
 
 
 def test_outcomes_are_kept_until_floor_passes_them() -> None:
+    """A node's floor is the lowest operation ID for which it is still waiting."""
     applied = AppliedOperations()
     for number in range(1, 1001):
         applied.raise_floor("a", number - 5)
@@ -76,7 +82,7 @@ def test_outcomes_are_kept_until_floor_passes_them() -> None:
     assert applied.is_below_floor("a", 994)
     assert not applied.is_below_floor("a", 995)
     rows = list(applied.rows())
-    assert len(rows) == 1 + 6
+    assert len(rows) == 1 + 6  # The floor, and the outcomes of operations 995 to 1000.
     restored = AppliedOperations()
     for row in rows:
         restored.restore(*row)

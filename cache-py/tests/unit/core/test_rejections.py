@@ -1,4 +1,8 @@
-"""Calls that fail fast, with a reason, when a home or its store is unavailable."""
+"""Calls that fail fast, with a reason, when a home or its store is unavailable.
+
+A key's *home* is the node that stores it. The first argument of `Unavailable` is `definite`, which
+is true if the call had no effect and will not take effect later.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ def test_only_calls_that_need_unreachable_home_fail() -> None:
     net.submit("b", cached, Write(b"1"))
     net.deliver_all()
     mark_unreachable(net, "b", "a")
-    # The lease is still valid.
+    # The lease is still valid, so the cached copy is served.
     assert net.responses[net.submit("b", cached)] == Found(b"1", 1, "M", True)
     for key, operation in (
         (cached, Write(b"2")),
@@ -45,7 +49,8 @@ def test_pending_calls_fail_indefinitely_only_if_sent() -> None:
     owned, other = net.key_with_home("a"), net.key_with_home("a", 1)
     net.submit("b", owned, Write(b"1"))
     net.deliver_all()
-    sent = net.submit("b", owned, Write(b"2"))  # Its Backup is in flight.
+    # The Backup message that sends this write to the home is in flight.
+    sent = net.submit("b", owned, Write(b"2"))
     requested, read, queued = (
         net.submit("b", other, operation) for operation in (Write(b"1"), None, Write(b"3"))
     )

@@ -18,7 +18,7 @@ def test_buffer_merges_changes_of_one_line() -> None:
         LineChange("nodeA", "city", "S", "S", "nodeB"),
         LineChange("nodeB", "city", "S", "M"),
     )
-    assert buffer.drain() == (expected, 0)
+    assert buffer.drain() == (expected, 0)  # No change was omitted.
     assert buffer.drain() == ((), 0)
 
 
@@ -28,11 +28,13 @@ def test_full_buffer_counts_omitted_changes() -> None:
         buffer.add("nodeA", f"k{number}", "I", "M")
     buffer.merge(Activity((LineChange("nodeB", "k0", "M", "I"),), 10, None))
     changes, omitted = buffer.drain()
+    # 25 local changes and the merged one did not fit, and the sender had omitted 10.
     assert (len(changes), omitted) == (MAX_CHANGES, 36)
 
 
 @pytest.mark.parametrize("earlier_samples", [0, 10, 4095, 4096, 5000])
 def test_recent_percentiles_use_only_latest_samples(earlier_samples: int) -> None:
+    """The sample counts lie around 4096, where the ring buffer of samples wraps around."""
     latency = Latency()
     for _ in range(earlier_samples):
         latency.observe(1.0)

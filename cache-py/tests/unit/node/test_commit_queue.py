@@ -1,4 +1,9 @@
-"""Tests of the queue of steps that wait for the write log."""
+"""Tests of the queue of steps that wait for the write log.
+
+A *step* holds the messages and responses that one input produced. It is queued with a log position,
+and released when the log has committed that position. Responses are (token, response) pairs. A
+failure is *definite* if the call is known to have had no effect.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,7 @@ def test_overdue_responses_become_failures() -> None:
         (1, False),
         (2, True),
     ]
-    assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 2) == []  # Each fails only once.
+    assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 2) == []  # Each response fails only once.
     assert late.send  # The messages stay queued.
     assert late.responses == []
 

@@ -1,4 +1,4 @@
-"""Incremental listing of many lines while the cache is in use."""
+"""Incremental listing of many lines (cached keys) while the cache is in use."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ def test_each_line_is_listed_once_despite_concurrent_changes(policy: slots.Polic
         cache_slots.add(Line(f"k{number}", "home", session))
     before, untouched, listed = list(cache_slots), set(cache_slots), []
     for number, line in enumerate(cache_slots.ranked()):
+        # `ranked` yields None where the caller may return to the event loop.
         listed += [line.key] if line is not None else []
         if number % 3 == 0:
             key = rng.choice(list(cache_slots))

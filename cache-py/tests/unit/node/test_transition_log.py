@@ -1,4 +1,4 @@
-"""Tests of the format and rate limit of the transition log."""
+"""Tests of the format and rate limit of the log of MESI state transitions."""
 
 from __future__ import annotations
 

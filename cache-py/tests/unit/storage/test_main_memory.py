@@ -1,4 +1,4 @@
-"""Durability and crash recovery of the write log and main memory."""
+"""Durability and crash recovery of main memory, which is a write log in front of a store."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from mesi_cache.vendor.nodekit.system import files
 
 
 def _entry(version: int, key: str = "k") -> LogEntry:
+    """Return a log entry in which `version` also serves as the value and the operation ID."""
     return LogEntry(
         key, Record(b"%d" % version, version), "a", version, 0, Outcome("done", version)
     )
@@ -62,6 +63,7 @@ class RunningMemory:
         self.arrived.set()
 
     async def load(self, key: str) -> LoadResult:
+        """Load `key`, and wait for the result if it is not available immediately."""
         self.arrived.clear()
         known = dict(self.memory.load([key]))
         if key in known:
@@ -193,6 +195,7 @@ async def test_fsync_always_syncs_rotated_segments(
         durable.update(covered)
 
     monkeypatch.setattr(files, "sync", fsync)
+    # Appends that are not committed yet: (log position, segment name, end offset in the segment).
     unconfirmed: deque[tuple[int, object, int]] = deque()
     number = 0
     while len(durable) < 5 or unconfirmed:
@@ -233,7 +236,8 @@ def test_longest_lease_is_kept_until_reset(tmp_path: Path) -> None:
     assert second.lease_wait_ms == 5000
     second.close()
     third = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
-    assert third.lease_wait_ms == 5000  # The second run may have been too short.
+    # The second run may have ended before the first run's leases expired.
+    assert third.lease_wait_ms == 5000
     asyncio.run(third.reset_longest_lease())
     third.close()
     fourth = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
@@ -284,6 +288,8 @@ def test_rotation_during_sync_is_safe(tmp_path: Path) -> None:
     log, _ = WriteLog.recover(tmp_path, strict=True)
 
     class RotatesWhenRead(list):
+        """A list that rotates the log whenever it is indexed, to force a rotation during `sync`."""
+
         def __getitem__(self, index):
             log.rotate()
             return super().__getitem__(index)
@@ -323,6 +329,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
     memory.append([_entry(2)])
 
     def crash_in(cls: type, name: str) -> None:
+        """Make the method `name` raise `SimulatedCrash`, before or after it has run."""
         real = getattr(cls, name)
 
         def step(*args: object, **kwargs: object) -> object:
@@ -385,7 +392,7 @@ async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
     node = RunningMemory(_config(tmp_path, flag, "--flush_ms=5"))
     memory = node.memory
     await asyncio.sleep(0)  # Let the initial checkpoint run.
-    frame_size = len(msgspec.msgpack.encode(_entry(1))) + 8
+    frame_size = len(msgspec.msgpack.encode(_entry(1))) + 8  # Includes the frame header.
     disk = SmallDisk(memory, free=frame_size + 3, reserved=frame_size)
 
     async def wait_committed(position: int) -> None:

@@ -18,6 +18,7 @@ MAX_BYTES = 40 * OVERHEAD_BYTES
     )
 )
 def test_returns_latest_record_within_size_limit(puts: list[tuple[str, int | None]]) -> None:
+    """Each put is a key and the size of its value, or None for a delete."""
     cache, newest = ReadCache(MAX_BYTES), dict[str, Record]()
     for version, (key, size) in enumerate(puts):
         newest[key] = Record(None if size is None else b"x" * size, version)

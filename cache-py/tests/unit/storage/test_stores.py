@@ -1,4 +1,12 @@
-"""Tests of the backing stores: garbage collection, handover and external origins."""
+"""Tests of the backing stores: garbage collection, handover and external origins.
+
+An *origin* is an external store, to which other applications may also write. A *handover* moves
+keys to the node that becomes their *home* (the node that stores them).
+
+Records are written as `Record(value, version, expires_ms)`. A record whose value is None is a
+*tombstone*, which preserves the version of a deleted key. A key without a record starts above the
+store's *version floor*. Saving no records only runs the store's periodic work at the given time.
+"""
 
 from __future__ import annotations
 
@@ -101,6 +109,7 @@ async def test_overwritten_value_ignores_old_expiry(backend: Store) -> None:
 
 
 async def test_reserved_keys_are_stored(backend: Store) -> None:
+    """Keys that start with NUL are reserved for internal records, such as idempotency keys."""
     await save(backend, ("\x00once\x00a", Record(b"1", 1)), ("\x00once\x00b", Record(b"2", 1)))
     assert await backend.load(["\x00once\x00a", "\x00once\x00b", "\x00once\x00"]) == [
         Record(b"1", 1),
@@ -165,11 +174,11 @@ async def test_handover_is_complete_and_keeps_newer_records(
         return OriginStore(origin, file, *threads)
 
     old, new = open_store("old"), open_store("new")
-    origin.failing_keys = {"k5"}  # Its write stays pending during the handover.
+    origin.failing_keys = {"k5"}  # The write to k5 stays pending during the handover.
     records = {f"k{number}": Record(b"%d" % number, number + 1) for number in range(8)}
     records["gone"] = Record(None, 9)
     await save(old, *records.items(), ("others", Record(b"1", 1)))
-    # Written at the new home before its page arrives.
+    # k3 is written at the new home before the handover transfers its old record.
     await save(new, ("k3", Record(b'"newer"', 7)))
     await old.set_version_floor(50)
     assert await _hand_over(old, new, *records) >= 3
@@ -265,7 +274,7 @@ async def test_failing_key_is_retried_independently(
     assert (backend.pending_count, origin.values["bad"]) == (0, b"1")
 
 
-# --- Writes that timed out ---
+# --- Late writes, which time out but reach the origin later ---
 
 
 async def test_late_write_does_not_undo_newer_write(
@@ -287,7 +296,8 @@ async def test_late_write_does_not_undo_newer_write(
         await save(backend, wall_ms=NOW_MS + 60_000 * minute)
     origin.keys_read.clear()
     await save(backend, wall_ms=NOW_MS + 600_000)
-    assert origin.keys_read == []  # The late-write window has passed.
+    # The store no longer expects late writes, so it has stopped checking for them.
+    assert origin.keys_read == []
     assert await load_one(backend, "k") == Record(b'"two"', 2)
 
 
