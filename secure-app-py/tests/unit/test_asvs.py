@@ -1,4 +1,4 @@
-"""A check that the tests named in `docs/asvs.md` exist."""
+"""A check that the tests named in `docs/asvs.md`, the OWASP ASVS security checklist, exist."""
 
 from __future__ import annotations
 

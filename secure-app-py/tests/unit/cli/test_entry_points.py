@@ -24,7 +24,8 @@ def run_script(args: list[str]) -> None:
 def test_output_uses_invoked_program_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
-    monkeypatch.setattr(process, "program", "main.py")  # Both entry points overwrite it.
+    # Both entry points set `process.program`. Patching it first restores it after the test.
+    monkeypatch.setattr(process, "program", "main.py")
     with pytest.raises(SystemExit):
         run_script(command.split())
     script_output = "".join(capsys.readouterr())

@@ -36,7 +36,11 @@ def snapshot_files(directory: Path) -> dict[str, bytes]:
 
 @contextmanager
 def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterator[list[int]]:
-    """Make file operation number `step` fail. With ENOSPC, later ones that need space fail too."""
+    """Make file operation number `step` fail with the errno `code`.
+
+    With ENOSPC, all later operations that need space fail too. The yielded list has one item, the
+    number of operations attempted so far.
+    """
     steps = [0]
 
     def inject_failure(real, *, needs_space: bool):
@@ -116,7 +120,8 @@ def test_nodes_that_share_master_key_rotate_to_same_key(tmp_path: Path) -> None:
     keyrings = [Keyring.open_or_create(tmp_path / n, read_master_key(master)) for n in ("a", "b")]
     for keyring in keyrings:
         assert replace_master(keyring, master) == 2
-    (tmp_path / "master.key.old").unlink()  # The manual allows this.
+    # The manual allows deleting the old key after a rotation.
+    (tmp_path / "master.key.old").unlink()
     for name in ("a", "b"):
         assert open_keyring(tmp_path / name, master, finish=True).key_ids == [1, 2]
 

@@ -34,7 +34,10 @@ TRUST_NOTHING = Trust(pin=["00" * 32])
 
 
 class ScriptedNode:
-    """An HTTPS server that sends scripted responses and records the requests."""
+    """An HTTPS server that sends scripted responses and records the requests.
+
+    An exception in `responses` makes the server abort the connection instead of responding.
+    """
 
     def __init__(self, directory: Path, name: str) -> None:
         self.cert = directory / f"{name}.crt"

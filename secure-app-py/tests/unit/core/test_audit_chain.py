@@ -1,4 +1,8 @@
-"""Tests that verification of the audit chain detects and classifies every kind of tampering."""
+"""Tests that verification of the audit chain detects and classifies every kind of tampering.
+
+Each entry's MAC also covers the previous entry's MAC. An anchor is a checkpoint (a sequence number
+and its MAC) that is stored outside the log. A torn line is an incomplete last line.
+"""
 
 from __future__ import annotations
 

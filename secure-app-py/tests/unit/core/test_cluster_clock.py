@@ -1,4 +1,8 @@
-"""Tests that a temporarily wrong wall clock does not advance the agreed time."""
+"""Tests that a temporarily wrong wall clock does not advance the agreed time.
+
+The agreed time is the conservative time that a node stores in its database. It follows a forward
+jump of the wall clock only after the jump has lasted for `WINDOW_MS`.
+"""
 
 from __future__ import annotations
 

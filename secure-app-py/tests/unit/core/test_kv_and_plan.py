@@ -52,6 +52,7 @@ class InMemoryStore:
         return self.responses.get(scope)
 
     def write(self, *ops, now_ms: int = 1000, idempotency: Idempotency | None = None):
+        """Plan the operations as one write, apply its changes, and return the plan."""
         planned = plan(Write(ops, lambda v: repr(v).encode(), idempotency), self, now_ms)
         for change in decode_changes(encode_changes(planned.changes)):
             if isinstance(change, CacheResponse):
@@ -68,6 +69,7 @@ class InMemoryStore:
         return planned
 
     def current(self, key: str, now_ms: int = 1000) -> int:
+        """Return the key's current version number, or 0 if it has no readable value."""
         state = self.states.get(key)
         return state.current(now_ms) if state is not None else 0
 
@@ -144,6 +146,10 @@ def test_retry_is_replayed_and_reused_key_is_rejected() -> None:
 
 
 def make_token(accessor: str, parent: str = "", uses: int = -1, expires_ms: int = 0) -> PutToken:
+    """Build a token with the public ID `accessor`.
+
+    The defaults mean no parent, unlimited uses and no expiry.
+    """
     hashed = accessor.encode() * 4
     return PutToken(accessor, hashed, ("user",), "", 0, expires_ms, uses, parent)
 

@@ -1,4 +1,9 @@
-"""Step-by-step tests of the replication state machine, with manual disks and message delivery."""
+"""Step-by-step tests of the replication state machine, with manual disks and message delivery.
+
+A record is "decided" once it is committed and visible to reads. While the primary's `in_step` flag
+is set, it acknowledges only writes that the replica has stored. It must durably clear the flag
+before it acknowledges a write alone, which is called a degraded acknowledgment.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +94,7 @@ class ManualPair:
         self.run_effects(name, machine.step(self.states[name], event))
 
     def sync(self, *names: str) -> None:
+        """Complete the pending disk writes of the named nodes, or of both nodes by default."""
         for name in names or "AB":
             self.feed(name, Persisted(self.last_op_number[name], self.now_ms))
 
@@ -101,6 +107,7 @@ class ManualPair:
                 self.feed(to, Received(1, message, self.now_ms))
 
     def settle(self) -> None:
+        """Alternate disk writes and message delivery for enough rounds that both nodes are idle."""
         for _ in range(10):
             self.sync()
             self.deliver()
@@ -112,6 +119,7 @@ class ManualPair:
         self.settle()
 
     def write(self, request: int) -> None:
+        """Submit a write with the ID `request` to node A."""
         self.feed("A", WritesArrived((request,), self.now_ms))
 
     def advance(self, duration_ms: int) -> None:
@@ -207,7 +215,8 @@ def test_stale_replica_receives_only_durable_records() -> None:
         pair.deliver()
     session = pair.states["A"].session
     assert session.phase is Phase.CATCHUP
-    pair.now_ms += 1_100  # Past the connection deadline, writes proceed alone.
+    # After the connection deadline, the primary accepts writes without the replica.
+    pair.now_ms += 1_100
     pair.write(1_000)
     pair.deliver()
     assert pair.states["A"].last.seq == 402

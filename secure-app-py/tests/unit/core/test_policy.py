@@ -170,6 +170,7 @@ KEYS = ["/".join(parts) for n in range(1, 6) for parts in itertools.product("abz
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(read_rule_lists, read_rule_lists)
 def test_escalation_check_agrees_with_brute_force(child: list[Rule], parent: list[Rule]) -> None:
+    """A child token's rules escalate if they allow any key that its parent's rules do not."""
     compiled_child, compiled_parent = CompiledRules(child), CompiledRules(parent)
     exceeds = any(
         compiled_child.allows("read", key) and not compiled_parent.allows("read", key)

@@ -1,4 +1,8 @@
-"""Tests that every decided write gets exactly one audit entry, even after a crash."""
+"""Tests that every decided (committed) write gets exactly one audit entry, even after a crash.
+
+The watermark is a pair of a record number and an audit log line. All records up to that number have
+durable audit entries, so recovery only has to check later records.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +50,7 @@ class AuditDirectory:
         return audit, AuditOutbox("nodeA", audit)
 
     def lose_lines(self, count: int) -> None:
+        """Remove the last `count` lines of the log, as a power failure could."""
         lines = list(raw_lines(self.path))
         self.path.write_bytes(b"".join(lines[: len(lines) - count]))
 
@@ -139,7 +144,7 @@ async def test_records_after_snapshot_get_new_entries(audit_dir: AuditDirectory)
     audit, outbox = audit_dir.open()
     old = [record for _, record in make_history(4)]
     outbox.recover(AuditWatermark(1, 1), old, 1)
-    outbox.on_snapshot(2)  # Records 3 and 4 have been quarantined.
+    outbox.on_snapshot(2)  # The snapshot ends at record 2, so records 3 and 4 are discarded.
     assert (outbox.durable_watermark(), outbox.snapshot_count) == (AuditWatermark(2, 1), 1)
     changes = (AuditInfo("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
     assert outbox.on_decided(changes, 3) > 0

@@ -1,4 +1,7 @@
-"""Tests of how the engine maintains the head view that planning uses."""
+"""Tests of how the engine maintains the head view, against which new writes are planned.
+
+The head view includes every appended record, even those that are not yet decided (committed).
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ async def test_unencodable_write_does_not_affect_others(tmp_path: Path) -> None:
 
 
 async def test_head_view_includes_records_decided_on_append(tmp_path: Path) -> None:
-    """A restarted primary decides its replica's tail in the same step that appends it.
+    """Planning sees records that are appended and decided in the same step.
 
-    Planning must see these records, even if older records of the same keys are not applied yet.
+    This happens when a restarted primary fetches the end of the log from its replica. The records
+    must be visible even if older records for the same keys have not been applied yet.
     """
     database, keyring = make_database(tmp_path)
     before = database.last()

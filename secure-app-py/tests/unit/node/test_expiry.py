@@ -90,6 +90,7 @@ class Simulation:
             node.append(record)
 
     def write(self, *ops: plan.Op) -> bool:
+        """Plan and commit a write. Return False if the planner rejects it."""
         try:
             planned = plan.plan(plan.Write(ops, lambda _: b""), self.nodes[0].view, self.now_ms)
         except plan.OperationFailedError:
@@ -99,13 +100,16 @@ class Simulation:
         return True
 
     def step(self) -> None:
+        """Perform one random action: change a key, apply records, crash, or advance the clock."""
         rng, key = self.rng, self.rng.choice(KEYS)
         versions = self.model.keys.get(key, [])
         match rng.randrange(9):
             case 0 | 1 | 2:
                 ttl_ms = rng.choice((None, None, 5, 20, 60))
                 value = f"{self.last.seq}".encode()
-                if len(versions) < 19:  # Stay below the retention limit, which the model lacks.
+                # The store keeps only 20 versions, and the model has no such limit, so stay below
+                # it.
+                if len(versions) < 19:
                     assert self.write(plan.SetOp(key, value, None, ttl_ms))
                     expires_ms = self.now_ms + ttl_ms if ttl_ms else 0
                     self.model.keys.setdefault(key, versions).append([value, expires_ms, False])
@@ -135,6 +139,10 @@ class Simulation:
                 node.apply_pending()
 
     def check_against_model(self) -> int:
+        """Expire values in the model, and compare it with both databases.
+
+        Return the number of values that have newly expired.
+        """
         destroyed = 0
         for key, versions in self.model.keys.items():
             for version in versions:

@@ -1,4 +1,9 @@
-"""Tests of the audit log: durability, recovery, multiple sinks, disk failures and archiving."""
+"""Tests of the audit log: durability, recovery, multiple sinks, disk failures and archiving.
+
+A sink is one destination file of the log, which is rotated into segments. An urgent entry is
+fsynced immediately. A direct write is one that the event loop performs itself, bypassing the sink's
+thread. An anchor is a signed checkpoint that is stored outside the log.
+"""
 
 from __future__ import annotations
 
@@ -214,7 +219,8 @@ async def test_log_becomes_unavailable_if_all_sinks_hang(keyring, tmp_path) -> N
     started_at = time.monotonic()
     with pytest.raises(AuditUnavailableError):
         await append_entry(log, "denied")
-    assert time.monotonic() - started_at < 5  # 0.7 s, plus a margin for a busy machine.
+    # The log gives up after 0.7 s. The rest is a margin for a busy machine.
+    assert time.monotonic() - started_at < 5
     assert log.unavailable_reason() == "the audit disk hangs"
     before = log.last_seq
     for _ in range(1_000):
@@ -258,6 +264,7 @@ async def test_data_is_rewritten_after_failed_fsync(keyring, tmp_path) -> None:
 
 
 def append_write_entry(log: AuditLog, number: int) -> int:
+    """Append the entry for the write with record number `number`, and return the entry's seq."""
     log.append(
         "set", addr="", outcome="allowed", request_id="r", status=200, who="me", record=number
     )
@@ -487,6 +494,7 @@ async def test_archive_and_remaining_log_both_verify(keyring, tmp_path) -> None:
             await append_entry(log, f"a{i}")
 
     def archive_entries(up_to_seq: int = 1000) -> int:
+        """Archive old segments. Return the seq of the last archived entry, or 0 if none moved."""
         result = archive(path, archive_dir, key, up_to_seq=up_to_seq, reason="archived")
         return 0 if result is None else result[0] - 1
 

@@ -39,6 +39,7 @@ def log(tmp_path: Path) -> Path:
 def search(
     log: Path, text: str, before: int, limit: int, max_scanned: int
 ) -> tuple[list[str], int | None]:
+    """Return the matching sequence numbers, and the `before` value for the next page or None."""
     lines, next_before = search_entries(log, text, before, limit, max_scanned)
     return [line.decode().split('"seq":')[1].split(",")[0] for line in lines], next_before
 

@@ -87,7 +87,7 @@ def test_corrupt_backup_or_wrong_key_is_rejected(tmp_path: Path) -> None:
     raw = path.read_bytes()
     bad = tmp_path / "bad"
     unpack_dir = tmp_path / "into"
-    # Samples are enough, because the MAC covers all bytes.
+    # The MAC covers the whole file, so flipping a sample of the bytes is enough.
     offsets = [
         *range(0, 1_500, 19),
         *range(1_500, len(raw) - 40, 2_003),

@@ -1,5 +1,8 @@
 """Tests that flipped bytes and truncated files cause an error, and never yield wrong data.
 
+An anchor is a checkpoint of the audit log that is stored outside the log. A torn line is an
+incomplete last line, such as a crash leaves behind.
+
 By default, every eleventh nonzero byte of the database is flipped. SOAK=1 flips all of them.
 """
 
@@ -114,7 +117,8 @@ def test_flipped_anchor_byte_is_rejected_or_harmless(tmp_path) -> None:
         )
     raw = anchors.path.read_bytes()
     _, known = read_anchors(anchors.path)
-    for offset in range(0, len(raw) - 1, 3):  # Skip the final newline: that is a torn line.
+    # Skip the final newline, because a line without one is ignored as torn.
+    for offset in range(0, len(raw) - 1, 3):
         flipped = bytearray(raw)
         flipped[offset] ^= 0x04
         anchors.path.write_bytes(bytes(flipped))

@@ -30,6 +30,10 @@ class NodeFiles:
         Database(self.path, self.keyring, writable=True).close()
 
     def write(self, count: int, *, save_watermark: bool = True) -> None:
+        """Write `count` audited records.
+
+        With `save_watermark`, also store in the database how far the audit log has progressed.
+        """
         database = Database(self.path, self.keyring, writable=True)
         audit = AuditLog("nodeA", "log", self.keyring, (self.log,), on_state=lambda _: None)
         audit.start()
@@ -66,6 +70,7 @@ class NodeFiles:
         shutil.copy(copy_path, self.path)
 
     def detect(self) -> str:
+        """Return a description of the rollback, or an empty string if none is detected."""
         database = Database(self.path, self.keyring)
         try:
             return detect_rollback(database, (self.log,), self.keyring.audit_mac_key)
@@ -106,7 +111,7 @@ async def test_shorter_log_of_higher_epoch_is_not_rollback(node: NodeFiles) -> N
 
 
 async def test_entries_with_foreign_mac_are_ignored(node: NodeFiles, tmp_path: Path) -> None:
-    """Such entries may be forged, or may be the old log next to a restored store."""
+    """Entries with another key's MAC may be forged, or may predate a restore from backup."""
     other = tmp_path / "other"
     other.mkdir()
     older = NodeFiles(other)

@@ -104,7 +104,7 @@ def test_reencryption_handles_concurrent_writes_and_second_rotation(
 
 
 class SimulatedCrash(BaseException):
-    """Stands in for the death of the process."""
+    """An exception that simulates a crash. `except Exception` handlers do not catch it."""
 
 
 def test_master_key_rotation_survives_crash_at_every_step(

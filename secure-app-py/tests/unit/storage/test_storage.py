@@ -188,6 +188,7 @@ def test_snapshot_reproduces_state_under_another_key(tmp_path: Path) -> None:
 
 
 def test_reads_see_decided_records_and_plans_see_appended(tmp_path: Path) -> None:
+    """Reads see only decided (committed) records. Write planning also sees uncommitted ones."""
     database, keyring = make_database(tmp_path)
     view = StoreView(Database(tmp_path / "store.db", keyring), None)
     change = PutValue("a", 3, b"3", 8, 0)

@@ -1,4 +1,8 @@
-"""Tests of the writer: inline and threaded commits, full disks, and applying decided records."""
+"""Tests of the writer: inline and threaded commits, full disks, and applying decided records.
+
+An inline commit runs on the event loop instead of the writer's thread. A record is first appended
+to the log. Once replication has decided (committed) it, the writer applies it to the tables.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,11 @@ from store_support.database import MASTER, make_database, make_records
 
 
 class WriterHarness:
-    """A writer on a new database, and a record of its callbacks."""
+    """A writer on a new database, and a record of its callbacks.
+
+    `reports` holds an (operation number, applied seq) pair for each transaction. The operation
+    number is 0 if the transaction only applied records.
+    """
 
     def __init__(self, path: Path) -> None:
         keyring = Keyring.open_or_create(path / "keyring.json", MASTER)

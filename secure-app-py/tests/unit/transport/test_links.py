@@ -99,6 +99,8 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+# Each case lists the primary's certificate, the certificates that the primary and the replica pin,
+# and the errors that the primary and the replica report. Empty errors mean that the link comes up.
 CERTIFICATE_CASES = {
     "both certificates are pinned": ("a", ("a", "b"), ("a", "b"), "", ""),
     "server-only certificate, as public CAs issue": (

@@ -1,4 +1,4 @@
-"""Durations, timestamps and merge patches in the Vault API."""
+"""Tests of durations, timestamps and merge patches in the Vault API."""
 
 from __future__ import annotations
 
