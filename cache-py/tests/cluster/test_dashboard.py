@@ -94,9 +94,11 @@ async def test_shows_hit_ratio_and_latency(visitor: Visitor, cluster: Cluster) -
 
 
 async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster: Cluster) -> None:
-    for first in range(0, 10_000, 1000):
-        items = [{"key": f"many/{n:05}", "value": n} for n in range(first, first + 1000)]
-        await request_json(cluster, first // 1000 % 3, "/mwrite", {"items": items})
+    for batch_start in range(0, 10_000, 1000):
+        items = [
+            {"key": f"many/{n:05}", "value": n} for n in range(batch_start, batch_start + 1000)
+        ]
+        await request_json(cluster, batch_start // 1000 % 3, "/mwrite", {"items": items})
     page = await visitor.open(cluster.url(1))
     await expect(page.get_by_text("Showing 100 of 10,")).to_be_visible()
     await expect(page.get_by_role("rowheader")).to_have_count(103)  # 100 keys and 3 nodes.

@@ -66,13 +66,13 @@ async def test_histories_are_linearizable_under_faults(tmp_path: Path) -> None:
 @pytest.mark.timeout(0)
 async def test_soak(tmp_path: Path) -> None:
     """Check one history per seed on the same cluster, with up to three faults at a time."""
-    until_s = time.monotonic() + 60 * float(os.environ.get("SOAK_MINUTES", "10"))
+    deadline_s = time.monotonic() + 60 * float(os.environ.get("SOAK_MINUTES", "10"))
     seed = int(os.environ.get("SOAK_SEED", "0"))
     flags = os.environ.get("SOAK_FLAGS", "").split()
     async with Cluster(argv(*flags), 3, root=tmp_path, proxied=("http",)) as cluster:
         await wait_connected(cluster)
-        calls = 0
-        while not calls or time.monotonic() < until_s:
+        call_count = 0
+        while not call_count or time.monotonic() < deadline_s:
             rng, fault_counts, undecided = random.Random(seed), Counter[str](), list[str]()
             async with running_load(cluster, seed, on_undecided=undecided.append) as load:
                 for _ in range(5):
@@ -88,7 +88,7 @@ async def test_soak(tmp_path: Path) -> None:
                         await kill_and_restart_all(cluster)
                         fault_counts["kill_all"] += 1
             history = load.recorder.history
-            calls += len(history)
+            call_count += len(history)
             kinds = dict(Counter(str(operation.status) for operation in history))
             print(
                 f"seed {seed}: {len(history)} calls, {kinds}, {load.retry_count} retries, "
@@ -96,4 +96,4 @@ async def test_soak(tmp_path: Path) -> None:
                 flush=True,
             )
             seed += 1
-        print(f"{calls} calls")
+        print(f"{call_count} calls")

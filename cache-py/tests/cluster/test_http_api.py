@@ -78,7 +78,7 @@ async def test_idempotent_write_gets_same_response_on_every_node(nodes: list[Htt
 
 async def test_idempotency_key_reuse_returns_422(nodes: list[HttpClient]) -> None:
     await json_of(post_idempotent(nodes[0], "/write", {"key": "r", "value": 1}, "used"))
-    others: list[tuple[str, dict[str, object]]] = [
+    different_requests: list[tuple[str, dict[str, object]]] = [
         ("/write", {"key": "r", "value": 2}),
         ("/write", {"key": "another", "value": 1}),
         ("/write", {"key": "r", "value": 1, "ttl_ms": 5000}),
@@ -87,7 +87,7 @@ async def test_idempotency_key_reuse_returns_422(nodes: list[HttpClient]) -> Non
         ("/delete", {"key": "r"}),
     ]
     for client in nodes:
-        for path, body in others:
+        for path, body in different_requests:
             error = await json_of(post_idempotent(client, path, body, "used"), 422)
             assert error["error"] == "Idempotency-Key was used for another request"
     assert (await json_of(nodes[1].get("/read?key=r")))["version"] == 1
@@ -181,8 +181,8 @@ async def test_concurrent_increments_are_atomic(nodes: list[HttpClient]) -> None
         ]
         return [(reply["value"], reply["version"]) for reply in replies]
 
-    seen = sorted(chain.from_iterable(await asyncio.gather(*map(increment_20_times, nodes))))
-    assert seen == [(3 * n, n) for n in range(1, 61)]
+    results = sorted(chain.from_iterable(await asyncio.gather(*map(increment_20_times, nodes))))
+    assert results == [(3 * n, n) for n in range(1, 61)]
     assert (await json_of(nodes[0].post("/incr", {"key": "atomic", "by": -180})))["value"] == 0
     await json_of(nodes[1].post("/write", {"key": "text", "value": "1"}))
     error = await json_of(nodes[2].post("/incr", {"key": "text", "by": 1}), 409)
@@ -229,10 +229,10 @@ async def test_batch_results_are_in_request_order(nodes: list[HttpClient]) -> No
         assert await json_of(nodes[2].post(path, body)) == {"results": []}
     too_many = {"items": [{"key": "k", "value": 1}] * 1001}
     assert (await json_of(nodes[2].post("/mwrite", too_many), 400))["field"] == "items"
-    bad = await json_of(
+    error = await json_of(
         nodes[2].post("/mwrite", {"items": [{"key": "k", "value": 1}, {"key": ""}]}), 400
     )
-    assert bad["field"].startswith("items[1]")
+    assert error["field"].startswith("items[1]")
     await json_of(nodes[2].get("/read?key=k"), 404)
 
 
@@ -302,8 +302,8 @@ async def test_directory_reports_version_of_uncached_key(
         }
         assert (await json_of(b.get("/metrics")))["states"]["E"] == 1
         assert (await json_of(b.post("/write", {"key": "stored", "value": 3})))["version"] == 3
-        found = await json_of(b.get("/read?key=stored"))
-        assert (found["state"], found["hit"], found["source"]) == ("M", True, "cache")
+        hit = await json_of(b.get("/read?key=stored"))
+        assert (hit["state"], hit["hit"], hit["source"]) == ("M", True, "cache")
 
 
 async def test_lines_are_listed_in_lru_order(nodes: list[HttpClient]) -> None:
@@ -312,12 +312,12 @@ async def test_lines_are_listed_in_lru_order(nodes: list[HttpClient]) -> None:
     await json_of(nodes[2].get("/read?key=line0"))
     await json_of(nodes[2].get("/read?key=line-absent"), 404)
     lines = (await json_of(nodes[2].get("/lines")))["lines"]
-    first = await json_of(nodes[2].get("/lines?most=1"))
-    rest = await json_of(nodes[2].get(f"/lines?after={first['next']}"))
-    assert [line["key"] for line in first["lines"] + rest["lines"]] == [
+    first_page = await json_of(nodes[2].get("/lines?most=1"))
+    second_page = await json_of(nodes[2].get(f"/lines?after={first_page['next']}"))
+    assert [line["key"] for line in first_page["lines"] + second_page["lines"]] == [
         line["key"] for line in lines
     ]
-    assert "next" not in rest
+    assert "next" not in second_page
     assert [line["key"] for line in lines][-3:] == ["line1", "line2", "line0"]
     assert lines[-1].keys() == {"key", "state", "version", "lease_left_ms"}
     assert "line-absent" not in {line["key"] for line in lines}

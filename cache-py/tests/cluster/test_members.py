@@ -32,7 +32,7 @@ def with_initial_members(count: int) -> Any:
                 *(flag for flag in flags if not flag.startswith(("--peers", "--dial"))),
                 f"--join=http://{view.real(0)},http://{view.real(1)}",
             ]
-        peers = [f"http://{view.real(other)}" for other in range(count) if other != view.index]
+        peers = [f"http://{view.real(peer)}" for peer in range(count) if peer != view.index]
         return [
             *(flag for flag in flags if not flag.startswith(("--peers", "--dial"))),
             f"--peers={','.join(peers)}",
@@ -51,11 +51,11 @@ async def members(cluster: Cluster, node: int) -> dict[str, Any]:
 async def wait_settled(cluster: Cluster, node: int, count: int) -> None:
     """Wait until `node` lists `count` members and no membership change is in progress."""
 
-    async def done() -> bool:
+    async def is_settled() -> bool:
         body = await members(cluster, node)
         return bool(body) and body["change"] is None and len(body["members"]) == count
 
-    await until(done, f"node {node} lists {count} members and no change", START_TIMEOUT_S)
+    await until(is_settled, f"node {node} lists {count} members and no change", START_TIMEOUT_S)
 
 
 async def leave(cluster: Cluster, node: int, via: int, **fields: object) -> Reply:
@@ -108,9 +108,9 @@ async def _has_peers(cluster: Cluster, node: int, count: int) -> bool:
 
 def moved_argv(view: NodeView) -> list[str]:
     """Build command lines in which nodes 3 to 5 are nodes 0 to 2 at new addresses."""
-    base = view.index // 3 * 3
-    node_index = view.index - base
-    others = [f"http://{view.real(base + other)}" for other in range(3) if other != node_index]
+    group_start = view.index // 3 * 3
+    node_index = view.index - group_start
+    others = [f"http://{view.real(group_start + peer)}" for peer in range(3) if peer != node_index]
     return [
         sys.executable,
         str(MAIN),
@@ -132,7 +132,7 @@ async def test_first_release_data_works_after_nodes_move(tmp_path: Path) -> None
     cluster = Cluster(moved_argv, 6, root=tmp_path)
     cluster.prepare()
 
-    async def check(node: int) -> None:
+    async def assert_expected_data(node: int) -> None:
         async with cluster.client(node) as client:
             keys = list(expected)
             reply = await client.post("/mread", {"keys": keys})
@@ -150,13 +150,13 @@ async def test_first_release_data_works_after_nodes_move(tmp_path: Path) -> None
         for index in (3, 4, 5):
             await cluster.ready(index)
             await until(lambda i=index: _has_peers(cluster, i, 2), "the nodes are connected")  # type: ignore[misc]
-        await asyncio.gather(*(check(node) for node in (3, 4, 5)))
+        await asyncio.gather(*(assert_expected_data(node) for node in (3, 4, 5)))
         cluster.kill(5)
         cluster.start(2)
         await cluster.ready(2)
         for index in (2, 3, 4):
             await until(lambda i=index: _has_peers(cluster, i, 2), "the nodes are reconnected")  # type: ignore[misc]
-        await check(3)
-        await check(2)
+        await assert_expected_data(3)
+        await assert_expected_data(2)
     finally:
         cluster.close()

@@ -106,26 +106,24 @@ def test_extra_worker_waits_for_free_address(workers: Workers) -> None:
 
 def test_restarted_home_waits_for_outstanding_leases(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
-        home, other = [await workers.start(cache) for cache in nodes(2, tmp_path)]
-        await until(
-            lambda: bool(other.cache.status()["peers_connected"]), "the nodes are connected"
-        )
-        key = next(key for key in KEYS if other.cache.home(key) == home.cache.url)
+        home, peer = [await workers.start(cache) for cache in nodes(2, tmp_path)]
+        await until(lambda: bool(peer.cache.status()["peers_connected"]), "the nodes are connected")
+        key = next(key for key in KEYS if peer.cache.home(key) == home.cache.url)
         await home.call(home.cache.set(key, "old"))
-        assert await other.call(other.cache.get(key)) == "old"
+        assert await peer.call(peer.cache.get(key)) == "old"
         loop.net.blackholed.add(("127.0.0.1", 1))  # Hide the restart from the other node.
         loop.net.blackholed.add(("127.0.0.1", 2))
         await home.call(home.cache.stop())
         await home.call(home.cache.start())
-        assert await other.call(other.cache.get(key)) == "old"
+        assert await peer.call(peer.cache.get(key)) == "old"
         await home.call(home.cache.set(key, "new"))
         with pytest.raises(CacheUnavailable):
-            await other.call(other.cache.get(key))
+            await peer.call(peer.cache.get(key))
 
     workers.run(main, seed=6)
 
 
-def test_single_address_is_awaited(workers: Workers, tmp_path: Path) -> None:
+def test_start_waits_for_single_address_to_become_free(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         old = await workers.start(CacheNode(addr="127.0.0.1:1"), "old")
         started_s = loop.time()

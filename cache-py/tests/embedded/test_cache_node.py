@@ -96,9 +96,9 @@ async def test_idempotency_key_applies_write_once_across_nodes(tmp_path: Path) -
         for node in (a, b):
             with pytest.raises(KeyReused):
                 await node.incr("n", 6, once="one")
-            for other in range(32):  # Reuse is also detected for keys with other homes.
+            for number in range(32):  # Reuse is also detected for keys with other homes.
                 with pytest.raises(KeyReused):
-                    await node.incr(f"other {other}", 5, once="one")
+                    await node.incr(f"other {number}", 5, once="one")
         with pytest.raises(ValueError, match="once"):
             await a.incr("n", once="")
         assert await a.get("n") == 5

@@ -27,7 +27,7 @@ from mesi_cache.client import Row
 # Scripted responses. A definite failure is known to have had no effect, so it is safe to retry.
 REFUSED = Row(definite=True, reason="refused")
 DISCONNECTED = Row(definite=False, reason="connection reset")
-DONE = Row(key="k", version=7)
+SUCCEEDED = Row(key="k", version=7)
 
 
 async def test_client_has_same_api_as_node(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ async def test_read_token_cannot_write(tmp_path: Path) -> None:
 async def test_cli_preserves_number_formatting(tmp_path: Path) -> None:
     numbers = "[1.10,18446744073709551616,1E2,-0]"
     async with nodes(1, tmp_path) as (node,):
-        for args, code, printed in (
+        for args, exit_code, expected_stdout in (
             (["get", "k"], 1, ""),
             (["set", "k", "--json", numbers], 0, '{"key":"k","version":1}\n'),
             (["get", "k"], 0, f"{numbers}\n"),
@@ -86,7 +86,7 @@ async def test_cli_preserves_number_formatting(tmp_path: Path) -> None:
         ):
             argv = [*args, "--url", node.url]
             result = await asyncio.to_thread(CliRunner().invoke, main.main, argv)
-            assert (result.exit_code, result.stdout) == (code, printed)
+            assert (result.exit_code, result.stdout) == (exit_code, expected_stdout)
 
 
 class ScriptedClient(CacheClient):
@@ -112,10 +112,10 @@ class ScriptedClient(CacheClient):
 @pytest.mark.parametrize(
     ("responses", "once", "contacted", "outcome"),
     [
-        ((REFUSED, DONE), None, "ab", 7),
+        ((REFUSED, SUCCEEDED), None, "ab", 7),
         ((REFUSED, REFUSED), None, "ab", True),
-        ((DISCONNECTED, DONE), None, "a", False),
-        ((DISCONNECTED, DONE), "request-1", "AB", 7),
+        ((DISCONNECTED, SUCCEEDED), None, "a", False),
+        ((DISCONNECTED, SUCCEEDED), "request-1", "AB", 7),
         ((DISCONNECTED, REFUSED), "request-1", "AB", False),
     ],
 )
@@ -126,14 +126,14 @@ async def test_write_fails_over_only_when_safe(
     cache = ScriptedClient(*responses)
     try:
         assert await cache.set("k", 1, once=once) == outcome
-    except CacheUnavailable as e:
-        assert e.definite is outcome  # noqa: PT017 - either result is possible
+    except CacheUnavailable as error:
+        assert error.definite is outcome  # noqa: PT017 - either result is possible
     assert cache.contacted == contacted
     assert set(cache.idempotency_keys) == {once}
 
 
 async def test_next_write_avoids_node_that_disconnected() -> None:
-    cache = ScriptedClient(DISCONNECTED, DONE)
+    cache = ScriptedClient(DISCONNECTED, SUCCEEDED)
     with pytest.raises(CacheUnavailable):
         await cache.set("k", 1)
     assert (await cache.set("k", 1), cache.contacted) == (7, "ab")
@@ -148,13 +148,13 @@ async def test_client_rejects_use_from_another_loop(tmp_path: Path) -> None:
 
 async def test_batch_retries_only_definite_failures() -> None:
     partial_failure = Row(results=(Row(key="j", version=1), Row(key="k", definite=True)))
-    cache = ScriptedClient(partial_failure, Row(results=(DONE,)), DISCONNECTED)
+    cache = ScriptedClient(partial_failure, Row(results=(SUCCEEDED,)), DISCONNECTED)
     assert await cache.set_many({"j": 1, "k": 2}) == {"j": 1, "k": 7}
     assert len(cache.body["items"]) == 1
     with pytest.raises(CacheUnavailable, match="connection reset"):
         await cache.set_many({"k": 2})
     assert cache.contacted == "abb"
 
-    cache = ScriptedClient(partial_failure, Row(results=(DONE,)))
+    cache = ScriptedClient(partial_failure, Row(results=(SUCCEEDED,)))
     assert [row.version for row in (await cache.rows("jk")).values()] == [1, 7]
     assert cache.body == {"keys": ["k"]}

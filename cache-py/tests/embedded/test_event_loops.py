@@ -127,8 +127,8 @@ def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> 
             with pytest.raises(RuntimeError, match="forked from"):
                 await call
         assert await f() == "called"
-        async with CacheNode(addr=f"127.0.0.1:{ports[1]}", data_dir=tmp_path / "b") as own:
-            await own.set("k", 3)
+        async with CacheNode(addr=f"127.0.0.1:{ports[1]}", data_dir=tmp_path / "b") as child_node:
+            await child_node.set("k", 3)
 
     def child() -> int:
         """Run `in_child` in a thread without the parent's event loop, and return the exit status."""
@@ -137,8 +137,8 @@ def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> 
         def run_in_thread() -> None:
             try:
                 asyncio.run(in_child())
-            except BaseException as e:  # noqa: BLE001 - reported through the exit status
-                failures.append(e)
+            except BaseException as error:  # noqa: BLE001 - reported through the exit status
+                failures.append(error)
 
         thread = threading.Thread(target=run_in_thread)
         thread.start()
@@ -168,11 +168,11 @@ def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> 
 
 def test_forked_child_serves_no_hits(workers: Workers, tmp_path: Path) -> None:
     async def main(_: StreamLoop) -> None:
-        one = await workers.start(CacheNode(addr="127.0.0.1:1", data_dir=tmp_path))
-        await one.call(one.cache.set("k", "old"))
-        assert await one.call(one.cache.get("k")) == "old"
-        one.cache._member.after_fork()  # Simulate the hook that runs in the child.
+        worker = await workers.start(CacheNode(addr="127.0.0.1:1", data_dir=tmp_path))
+        await worker.call(worker.cache.set("k", "old"))
+        assert await worker.call(worker.cache.get("k")) == "old"
+        worker.cache._member.after_fork()  # Simulate the hook that runs in the child.
         with pytest.raises(RuntimeError, match="forked from"):
-            await one.call(one.cache.get("k"))
+            await worker.call(worker.cache.get("k"))
 
     workers.run(main, seed=1)

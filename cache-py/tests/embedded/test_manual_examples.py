@@ -58,7 +58,7 @@ async def test_aiohttp_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     ports = free_ports(2)
     one, two = load_example("aiohttp", ports), load_example("aiohttp", ports[::-1])
     two.names = one.names  # Make both instances of the example share one database.
-    async with serving(one.app) as first, serving(two.app) as second:
+    async with serving(one.app) as first_url, serving(two.app) as second_url:
         await wait_connected(one.cache)
         await wait_connected(two.cache)
         async with aiohttp.ClientSession() as http:
@@ -67,11 +67,11 @@ async def test_aiohttp_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
                 async with http.get(url + "/profile/7") as response:
                     return await response.json()
 
-            for url in (first, second):
+            for url in (first_url, second_url):
                 assert await show(url) == {"user": 7, "name": "Siti"}
-            async with http.post(second + "/rename/7", data="Budi") as response:
+            async with http.post(second_url + "/rename/7", data="Budi") as response:
                 assert await response.json() == {"renamed": 7, "times": 1}
-            for url in (first, second):
+            for url in (first_url, second_url):
                 assert await show(url) == {"user": 7, "name": "Budi"}
 
 

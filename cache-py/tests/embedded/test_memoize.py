@@ -80,15 +80,15 @@ async def test_result_computed_before_invalidation_is_not_cached(pair: list[Cach
         source = Source()
         memoized = [node.memoize(prefix=f"old{invalidator}")(source.load) for node in pair]
         source.proceed.clear()
-        before = asyncio.ensure_future(memoized[0]("x"))
+        earlier_call = asyncio.ensure_future(memoized[0]("x"))
         await source.started.wait()
         source.value = "second"
         assert await memoized[invalidator].invalidate("x") is True
-        after = [asyncio.ensure_future(load("x")) for load in memoized]
+        later_calls = [asyncio.ensure_future(load("x")) for load in memoized]
         await until(lambda s=source: s.calls == 2, "a new computation has started")
         source.proceed.set()
-        assert await before == "first"  # This call started before the invalidation.
-        assert await asyncio.gather(*after) == ["second"] * 2
+        assert await earlier_call == "first"  # This call started before the invalidation.
+        assert await asyncio.gather(*later_calls) == ["second"] * 2
         assert [await load("x") for load in memoized] == ["second"] * 2
         assert source.calls == 2
 
@@ -155,8 +155,8 @@ async def test_claim_is_renewed_during_long_computation(
     await source.started.wait()
 
     async def renewed() -> bool:
-        marker = await pair[1].entry(memoized[1].key("x"))
-        return bool(marker and marker.version > 1 and marker.ttl and marker.ttl > 2.1)
+        claim = await pair[1].entry(memoized[1].key("x"))
+        return bool(claim and claim.version > 1 and claim.ttl and claim.ttl > 2.1)
 
     await until_async(renewed, "the claim has been renewed")
     source.proceed.set()
@@ -184,14 +184,20 @@ def test_equivalent_calls_share_a_key() -> None:
     async def f(a: Any, b: Any = 2, *, c: Any = 3) -> None:
         """Never called."""
 
-    g = cache.memoize()(f)
-    same = {g.key(1), g.key(a=1), g.key(1, 2), g.key(1, b=2, c=3), g.key(c=3, a=1)}
-    assert len(same) == 1
-    different = [1, 1.0, "1", True, None, [1], {"a": 1}, "x" * 300, "x" * 301, "\x00"]
-    assert len({g.key(value) for value in different}) == len(different)
-    assert all(len(g.key(value).encode()) <= 256 for value in different)
+    memoized = cache.memoize()(f)
+    equivalent_keys = {
+        memoized.key(1),
+        memoized.key(a=1),
+        memoized.key(1, 2),
+        memoized.key(1, b=2, c=3),
+        memoized.key(c=3, a=1),
+    }
+    assert len(equivalent_keys) == 1
+    distinct_values = [1, 1.0, "1", True, None, [1], {"a": 1}, "x" * 300, "x" * 301, "\x00"]
+    assert len({memoized.key(value) for value in distinct_values}) == len(distinct_values)
+    assert all(len(memoized.key(value).encode()) <= 256 for value in distinct_values)
     with pytest.raises(TypeError, match="key="):
-        g.key(object())
+        memoized.key(object())
     with pytest.raises(TypeError):
         cache.memoize()(print)  # type: ignore[arg-type]  # not a coroutine function
 
@@ -294,8 +300,8 @@ async def test_pydantic_models_as_arguments_and_results(pair: list[CacheNode]) -
 
     search.__annotations__["return"] = list[Item]
     for node in pair:
-        found = await node.memoize(prefix="search")(search)(Search(text="x", tags={"a", "b"}))
-        assert found == await search(Search(text="x"))
+        items = await node.memoize(prefix="search")(search)(Search(text="x", tags={"a", "b"}))
+        assert items == await search(Search(text="x"))
     assert calls == 3  # One memoized call and two direct ones.
 
 
@@ -405,8 +411,8 @@ async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:
             nonlocal reads
             while not writing.done():
                 name = rng.choice("abc")
-                before = invalidated[name]
-                assert await rng.choice(memoized)(name) >= before
+                min_version = invalidated[name]
+                assert await rng.choice(memoized)(name) >= min_version
                 reads += 1
                 await asyncio.sleep(rng.choice((0, 0.001)))
 

@@ -221,10 +221,10 @@ def test_distinct_values_have_distinct_keys(annotation: Any, cache: CacheNode) -
 
     f.__annotations__["value"] = annotation
     key = key_function(f, cache, prefix="f")
-    seen: dict[str, Any] = {}
+    values_by_key: dict[str, Any] = {}
     for value in VALUES:
-        other = seen.setdefault(key(value), value)
-        assert other is value, f"{other!r} and {value!r}"
+        first_value = values_by_key.setdefault(key(value), value)
+        assert first_value is value, f"{first_value!r} and {value!r}"
         assert len(key(value).encode()) <= 256
 
 

@@ -63,9 +63,9 @@ def test_no_stale_result_after_invalidation(workers: Workers, tmp_path: Path) ->
                     invalidated[key] = max(invalidated[key], value)
                     coverage["invalidated"] += 1
                 else:
-                    oldest = invalidated[key]
+                    min_value = invalidated[key]
                     value = await load(key)
-                    assert oldest <= value <= source.newest[key], f"SEED {seed}: {key}"
+                    assert min_value <= value <= source.newest[key], f"SEED {seed}: {key}"
                     coverage["read"] += 1
 
             async def client(cache: CacheNode, _: str) -> None:
@@ -74,8 +74,8 @@ def test_no_stale_result_after_invalidation(workers: Workers, tmp_path: Path) ->
                     try:
                         async with asyncio.timeout(rng.choice((None, None, 0.001, 0.5))):
                             await read_or_invalidate(load, rng.choice(KEYS))
-                    except (CacheUnavailable, TimeoutError, LookupError) as e:
-                        coverage[type(e).__name__] += 1
+                    except (CacheUnavailable, TimeoutError, LookupError) as error:
+                        coverage[type(error).__name__] += 1
                     await asyncio.sleep(rng.choice((0, 0.001, 0.1, 0.3)))
 
             world.client = client

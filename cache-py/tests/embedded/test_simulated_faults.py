@@ -97,15 +97,15 @@ def test_history_is_linearizable(
 
         return workers.run(main, seed)
 
-    required = ("_kill", "_pause", "_close", "_silence", "definite", "timed out")
+    required_events = ("_kill", "_pause", "_close", "_silence", "definite", "timed out")
     seed_range = seeds(4)
     # Run up to 30 extra seeds until every required event has occurred.
     for seed in range(seed_range.start, seed_range.stop + 30):
-        if seed >= seed_range.stop and all(coverage[event] for event in required):
+        if seed >= seed_range.stop and all(coverage[event] for event in required_events):
             break
         verdict = check(run_seed(seed), model)
         assert verdict.valid, f"SEED {seed}: {verdict}"
         shutil.rmtree(tmp_path / str(seed))
-    for event in required:
+    for event in required_events:
         assert coverage[event], f"no seed covered {event}"
     assert coverage["completed"] > 100 * len(seed_range)

@@ -73,14 +73,14 @@ async def wait_settled(*nodes: Worker) -> None:
     """Wait until the nodes have the same member list and no change is in progress."""
 
     def agreed() -> bool:
-        lists = {_members(member) for member in nodes}
-        return len(lists) == 1 and lists.pop()[1:] == (len(nodes), ())
+        member_lists = {_member_summary(member) for member in nodes}
+        return len(member_lists) == 1 and member_lists.pop()[1:] == (len(nodes), ())
 
     await until(agreed, "the change is complete")
     await wait_connected(*nodes)
 
 
-def _members(worker: Worker) -> tuple[int, int, tuple[str, ...]]:
+def _member_summary(worker: Worker) -> tuple[int, int, tuple[str, ...]]:
     """Return the member list's version, its size, and the former members during a change."""
     assert worker.cache._member.node is not None
     members = worker.cache._member.node.machine.membership.members
@@ -122,7 +122,7 @@ def test_members_can_move_singly_and_together(workers: Workers, tmp_path: Path) 
         await wait_connected(a, b, c)
         for member in (a, b, c):
             await assert_all_keys_present(member)
-        assert _members(a)[0] == 1  # The member list is unchanged.
+        assert _member_summary(a)[0] == 1  # The member list is unchanged.
 
     workers.run(main, seed=1)
 

@@ -38,7 +38,7 @@ def threads() -> Iterator[tuple[ThreadPoolExecutor, ThreadPoolExecutor]]:
 Threads = tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 
 
-def _open(
+def _open_store(
     path: Path, url: str, threads: Threads, *, keep_until_durable: bool = False
 ) -> OriginStore:
     file = SqliteFile(path, "me", "redis")
@@ -59,7 +59,7 @@ async def _load_one(store: OriginStore, key: str) -> LoadResult:
 async def test_expiry_uses_redis_ttl_and_spares_foreign_values(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
-    store = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
+    store = _open_store(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
     soon_ms = int(time.time() * 1000) + 100_000
     await _save(store, ("k", Record(b"1", 1, soon_ms)), ("no_ttl", Record(b"1", 1)))
     pttl = await redis_command(port, "PTTL", "mesi_cache:k")
@@ -90,7 +90,7 @@ async def test_expiry_uses_redis_ttl_and_spares_foreign_values(
 async def test_key_of_other_type_is_not_absent_or_overwritten(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
-    store = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
+    store = _open_store(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
     await redis_command(port, "RPUSH", "mesi_cache:list", "a")
     record = await _load_one(store, "list")
     assert isinstance(record, StoreUnavailableError)
@@ -108,7 +108,9 @@ async def test_key_of_other_type_is_not_absent_or_overwritten(
 async def test_durability_warnings_and_failure_reasons(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
-    store = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads, keep_until_durable=True)
+    store = _open_store(
+        tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads, keep_until_durable=True
+    )
     await _save(store, ("k", Record(b"1", 1)))
     assert any("appendonly no" in warning for warning in store.warnings)
     await redis_command(port, "FLUSHALL")
@@ -122,13 +124,13 @@ async def test_durability_warnings_and_failure_reasons(
     for name, value in (("maxmemory", "100mb"), ("maxmemory-policy", "allkeys-lru")):
         await redis_command(port, "CONFIG", "SET", name, value)
     await redis_command(port, "CONFIG", "SET", "requirepass", "secret")
-    store = _open(tmp_path / "n.db", f"redis://:wrong@127.0.0.1:{port}", threads)
+    store = _open_store(tmp_path / "n.db", f"redis://:wrong@127.0.0.1:{port}", threads)
     assert isinstance(await _load_one(store, "k"), StoreUnavailableError)
     assert "WRONGPASS" in store.outage_reason or "invalid" in store.outage_reason
     assert "wrong" not in store.outage_reason
     await store.stop()
     store.close()
-    store = _open(tmp_path / "o.db", f"redis://:secret@127.0.0.1:{port}", threads)
+    store = _open_store(tmp_path / "o.db", f"redis://:secret@127.0.0.1:{port}", threads)
     assert await _load_one(store, "k") == Record(None, 0)
     assert any("allkeys-lru" in warning for warning in store.warnings)
     await store.stop()
@@ -140,7 +142,7 @@ async def test_versions_start_higher_after_disk_loss(
 ) -> None:
     versions = []
     for directory in ("first", "second"):
-        store = _open(tmp_path / directory, f"redis://127.0.0.1:{port}", threads)
+        store = _open_store(tmp_path / directory, f"redis://127.0.0.1:{port}", threads)
         record = await _load_one(store, "k")
         assert isinstance(record, Record)
         versions.append(record.version)

@@ -64,8 +64,8 @@ def test_lease_expiry_is_explained() -> None:
     net.deliver_all()
     net.submit("nodeA", key, Write(b"2"))
     net.advance(LEASE_MS + 100)
-    last = net.in_flight["nodeA", "nodeB"][-1]
-    sentence = explain.describe_message("nodeB", last, str)
+    last_message = net.in_flight["nodeA", "nodeB"][-1]
+    sentence = explain.describe_message("nodeB", last_message, str)
     assert (
         sentence
         == f"{key}: the lease of nodeB expired without a response, so its copy is invalid (Inv)"

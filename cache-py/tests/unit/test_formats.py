@@ -138,7 +138,7 @@ def _fingerprint(name: str, path: str, body: dict[str, object]) -> str:
 async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
     expected = _expected(fixture_dir)
     claim_keys = {CLAIM_PREFIX + name for name, *_ in expected["names"]}
-    checked, outcomes = 0, {}
+    checked_count, outcomes = 0, {}
     for settings in _cluster_configs(fixture_dir):
         me, placement = _members(settings)
         own_keys = [key for key in (*expected["keys"], *claim_keys) if placement.home(key) == me]
@@ -151,7 +151,7 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
             for name, fingerprint, _, outcome in memory.restored.idempotency_rows
         }
         for key in own_keys:
-            checked += 1
+            checked_count += 1
             if key in claim_keys:  # This internal record reserves an idempotency key.
                 record = records_by_key[key]
                 assert isinstance(record, Record)
@@ -159,7 +159,7 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
                 continue
             version, value, has_ttl = expected["keys"][key]
             _assert_record(records_by_key[key], version, value, has_ttl=has_ttl)
-    assert checked == len(expected["keys"]) + len(claim_keys)
+    assert checked_count == len(expected["keys"]) + len(claim_keys)
     for name, path, body, status, response in expected["names"]:
         fingerprint, outcome = outcomes[name]
         assert fingerprint == _fingerprint(name, path, body)  # Otherwise a retry would get a 422.

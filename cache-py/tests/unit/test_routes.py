@@ -107,8 +107,10 @@ async def _send(address: tuple[str, int], request: bytes, header: bytes) -> byte
         assert length is not None, response
         response += await reader.readexactly(int(length[1]))
     writer.close()
-    first, *headers = re.sub(rb"Date: .*?\r\n", b"", response).split(b"\r\n\r\n")[0].split(b"\r\n")
-    return b"\r\n".join([first, *sorted(headers), response.partition(b"\r\n\r\n")[2]])
+    status_line, *headers = (
+        re.sub(rb"Date: .*?\r\n", b"", response).split(b"\r\n\r\n")[0].split(b"\r\n")
+    )
+    return b"\r\n".join([status_line, *sorted(headers), response.partition(b"\r\n\r\n")[2]])
 
 
 async def test_fast_path_matches_aiohttp() -> None:

@@ -33,14 +33,14 @@ def test_every_state_acknowledges_revocations(event: lines.Event) -> None:
 
 def test_copy_is_dropped_exactly_when_line_becomes_unreadable() -> None:
     for (state, event), (after, actions) in lines.TABLE.items():
-        loses = state in lines.READABLE and after not in lines.READABLE
-        assert loses == (lines.Action.DROP in actions), (state, event)
+        becomes_unreadable = state in lines.READABLE and after not in lines.READABLE
+        assert becomes_unreadable == (lines.Action.DROP in actions), (state, event)
 
 
 def test_request_finishes_exactly_when_line_stops_waiting() -> None:
     for (state, event), (after, actions) in lines.TABLE.items():
-        ends = state in lines.REQUESTING and after not in lines.REQUESTING
-        assert ends == (lines.Action.FINISH in actions), (state, event)
+        stops_waiting = state in lines.REQUESTING and after not in lines.REQUESTING
+        assert stops_waiting == (lines.Action.FINISH in actions), (state, event)
 
 
 def test_dead_grant_is_never_installed() -> None:
@@ -51,19 +51,19 @@ def test_dead_grant_is_never_installed() -> None:
 
 
 def test_every_state_is_reachable_and_has_an_exit() -> None:
-    for table, states, first in (
+    for table, states, initial_state in (
         (lines.TABLE, set(lines.State), lines.State.I),
         (entries.TABLE, set(entries.State), entries.State.N),
     ):
-        reached = {first}
+        reached = {initial_state}
         while True:
             successors = {after for (state, _), (after, _) in table.items() if state in reached}
             if successors <= reached:
                 break
             reached |= successors
         assert reached == states
-        left = {state for (state, _), (after, _) in table.items() if after is not state}
-        assert left == states
+        states_with_exit = {state for (state, _), (after, _) in table.items() if after is not state}
+        assert states_with_exit == states
 
 
 def test_home_logs_before_granting_ownership() -> None:

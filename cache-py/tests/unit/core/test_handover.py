@@ -86,21 +86,21 @@ def test_new_home_deduplicates_operation_of_old_home() -> None:
     machine.tick(step)
     assert ("a", OutcomesRequest(2)) in step.send
     key = next(k for k in (f"k{i}" for i in range(99)) if Placement(["a", "b"]).home(k) == "b")
-    done = Outcome("done", 4, b"7")
+    outcome = Outcome("done", 4, b"7")
     # The old home reports the outcome of a's operation 5: (member, floor, operation ID, outcome).
-    logged = _receive(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, done),), ())).log
-    assert logged == [LogEntry("", None, "a", 5, 5, done)]  # Logged to survive a restart.
+    logged = _receive(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, outcome),), ())).log
+    assert logged == [LogEntry("", None, "a", 5, 5, outcome)]  # Logged to survive a restart.
     step = _receive(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))
     (grant,) = [message for _, message in step.send if isinstance(message, Grant)]
-    assert (grant.outcome, step.log, step.load) == (done, [], [])
+    assert (grant.outcome, step.log, step.load) == (outcome, [], [])
 
 
 def test_coordinator_leave_completes_without_coordinator() -> None:
-    first = initial_members(("a", "b", "c"))
-    leaving = first.without_members(first.coordinator, lost=False)
+    initial_list = initial_members(("a", "b", "c"))
+    new_list = initial_list.without_members(initial_list.coordinator, lost=False)
     staying = {
-        name: Membership(name, leaving, 40, received_from=[first.coordinator])
-        for name in leaving.names
+        name: Membership(name, new_list, 40, received_from=[initial_list.coordinator])
+        for name in new_list.names
     }
     steps = {name: Step(0, 0) for name in staying}
     for name, member in staying.items():
@@ -109,4 +109,4 @@ def test_coordinator_leave_completes_without_coordinator() -> None:
         for target, message in step.send:
             if target in staying and isinstance(message, HandoverComplete):
                 staying[target].on_handover_complete(steps[target], name, message)
-    assert [step.adopt for step in steps.values()] == [leaving.completed()] * 2
+    assert [step.adopt for step in steps.values()] == [new_list.completed()] * 2

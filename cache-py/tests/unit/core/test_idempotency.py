@@ -81,11 +81,11 @@ def test_reuse_for_different_write_has_no_effect() -> None:
     key = net.key_with_home("a")
     net.submit("b", key, Incr(1), once="request-1")
     net.deliver_all()
-    others: list[Operation] = [Incr(2), Write(b"1"), Cas(1, b"7")]
-    for operation in others:
-        other = net.submit("c", key, operation, once="request-1")
+    different_operations: list[Operation] = [Incr(2), Write(b"1"), Cas(1, b"7")]
+    for operation in different_operations:
+        call = net.submit("c", key, operation, once="request-1")
         net.deliver_all()
-        assert outcome(net, other).status == "reused"
+        assert outcome(net, call).status == "reused"
     assert net.memory["a"][key].value == b"1"
 
 
@@ -135,23 +135,23 @@ def test_outcome_without_effect_survives_restart_of_all_nodes(
 def test_key_expires_after_retention_time() -> None:
     table, wall_ms = IdempotencyTable(), 1e12
     key = IdempotencyKey.for_operation("request-1", "k", Incr(1))
-    done = Outcome("done", 1, b"1")
-    table.add(key, 0, wall_ms, done)
+    recorded = Outcome("done", 1, b"1")
+    table.add(key, 0, wall_ms, recorded)
     restarted = IdempotencyTable(table.rows())
     # A running table uses the monotonic clock, so wall-clock jumps have no effect.
     for jumped_ms in (wall_ms * 2, 0):
-        assert table.outcome(key, RETENTION_MS - 1, jumped_ms) == done
+        assert table.outcome(key, RETENTION_MS - 1, jumped_ms) == recorded
     assert table.outcome(key, RETENTION_MS, 0) is None
     assert len(table) == 0
     # A restored table has only the wall clock to determine the remaining time.
-    assert restarted.outcome(key, 0, wall_ms + RETENTION_MS - 1) == done
+    assert restarted.outcome(key, 0, wall_ms + RETENTION_MS - 1) == recorded
     assert restarted.outcome(key, 1, wall_ms + RETENTION_MS) is None
 
 
 def test_restored_key_with_far_future_expiry_expires_normally() -> None:
-    key, done = IdempotencyKey.for_operation("request-1", "k", Incr(1)), Outcome("done", 1)
-    table = IdempotencyTable([(key.name, key.fingerprint, 10**15, done)])
-    assert table.outcome(key, 5, 1e12) == done
+    key, recorded = IdempotencyKey.for_operation("request-1", "k", Incr(1)), Outcome("done", 1)
+    table = IdempotencyTable([(key.name, key.fingerprint, 10**15, recorded)])
+    assert table.outcome(key, 5, 1e12) == recorded
     assert table.outcome(key, 5 + RETENTION_MS, 1e12) is None
 
 

@@ -54,11 +54,11 @@ def test_delayed_renewal_expires_before_home_stops_waiting() -> None:
     while not any(isinstance(m, Renew) for m in net.in_flight.get(("b", "a"), [])):
         net.advance(50)
     net.deliver("b", "a", Renew)
-    late = next(m for m in net.in_flight["a", "b"] if isinstance(m, RenewAck))
+    delayed_ack = next(m for m in net.in_flight["a", "b"] if isinstance(m, RenewAck))
     net.drop_all()
     net.advance(LEASE_MS * 0.8)
     net.drop_all()
-    net.receive("a", "b", late)
+    net.receive("a", "b", delayed_ack)
     _write_while_b_is_cut_off(net, key)
     assert net.machines["b"].cache.lookup(key, net.now_ms) is None
 
@@ -72,10 +72,10 @@ def test_renewal_lists_unacknowledged_invalidation() -> None:
     net.deliver_all()
     net.submit("c", key, Write(b"2"))
     net.deliver("c", "a")
-    (lost,) = net.in_flight["a", "b"]
-    assert isinstance(lost, Inv)
+    (lost_invalidation,) = net.in_flight["a", "b"]
+    assert isinstance(lost_invalidation, Inv)
     net.in_flight["a", "b"].clear()
     net.receive("b", "a", Renew(1 << 60))
     (ack,) = (m for m in net.in_flight["a", "b"] if isinstance(m, RenewAck))
-    assert ack.pending == (lost,)
+    assert ack.pending == (lost_invalidation,)
     assert ack.complete

@@ -69,17 +69,17 @@ def test_write_is_invisible_until_home_has_logged_it() -> None:
     key = net.key_with_home("a")
     net.submit("b", key, Write(b"1"))
     net.deliver_all()
-    second = net.submit("b", key, Write(b"2"))
+    second_write = net.submit("b", key, Write(b"2"))
     reader = net.submit("b", key)
-    assert second not in net.responses
+    assert second_write not in net.responses
     assert net.responses[reader] == Found(b"1", 1, "M", True)
     net.deliver("b", "a", Backup)
     assert net.log["a"][-1].record.value == b"2"
-    assert second not in net.responses
+    assert second_write not in net.responses
     net.deliver("a", "b", BackupAck)
-    assert net.responses[second] == WriteResult(Outcome("done", 2))
-    after = net.submit("b", key)
-    assert net.responses[after] == Found(b"2", 2, "M", True)
+    assert net.responses[second_write] == WriteResult(Outcome("done", 2))
+    later_read = net.submit("b", key)
+    assert net.responses[later_read] == Found(b"2", 2, "M", True)
 
 
 def test_grant_overtaken_by_invalidation_is_served_once() -> None:
@@ -92,14 +92,14 @@ def test_grant_overtaken_by_invalidation_is_served_once() -> None:
     net.deliver("c", "a", GetM)
     net.deliver("a", "b", Inv)  # Overtakes the grant.
     assert net.state("b", key) == "IS_D_I"
-    late = net.submit("b", key)  # Arrives after the invalidation.
+    late_reader = net.submit("b", key)  # Arrives after the invalidation.
     net.deliver("b", "a", InvAck)
     net.deliver("a", "b", Grant)
     assert net.responses[reader] == Found(b"1", 1, "I", False)
-    assert late not in net.responses
+    assert late_reader not in net.responses
     net.deliver_all()
     assert net.responses[writer] == WriteResult(Outcome("done", 2))
-    assert net.responses[late] == Found(b"2", 2, "S", False)
+    assert net.responses[late_reader] == Found(b"2", 2, "S", False)
 
 
 def test_losing_upgrade_does_not_write_to_stale_copy() -> None:
@@ -119,13 +119,13 @@ def test_losing_upgrade_does_not_write_to_stale_copy() -> None:
 
 def test_put_that_crosses_fetch_acknowledges_it() -> None:
     net = ManualNetwork("a", "b", "c", capacity=1)
-    key, other = net.key_with_home("a"), net.key_with_home("a", 1)
+    key, other_key = net.key_with_home("a"), net.key_with_home("a", 1)
     net.submit("b", key, Write(b"1"))
     net.deliver_all()
-    net.submit("b", other)  # Reading an absent key caches nothing, so it evicts nothing.
+    net.submit("b", other_key)  # Reading an absent key caches nothing, so it evicts nothing.
     net.deliver_all()
     assert net.state("b", key) == "M"
-    net.submit("b", other, Write(b"2"))
+    net.submit("b", other_key, Write(b"2"))
     net.deliver("b", "a", GetM)
     reader = net.submit("c", key)
     net.deliver("c", "a", GetS)  # The home sends a Fetch to b.
@@ -181,14 +181,14 @@ def test_backup_after_revocation_is_rejected_and_resubmitted() -> None:
     net.deliver_all()
     write = net.submit("b", key, Incr(10))  # Sends a Backup.
     backup = net.in_flight["b", "a"].pop()
-    other = net.submit("c", key, Incr(100))
+    competing_write = net.submit("c", key, Incr(100))
     net.deliver("c", "a", GetM)
     net.deliver("a", "b", Fetch)
     net.deliver("b", "a", FetchAck)
     net.receive("b", "a", backup)  # Arrives after the grant was revoked.
     assert any(isinstance(m, BackupRefused) for m in net.in_flight["a", "b"])
     net.deliver_all()
-    assert net.responses[other] == WriteResult(Outcome("done", 2, b"101"))
+    assert net.responses[competing_write] == WriteResult(Outcome("done", 2, b"101"))
     assert net.responses[write] == WriteResult(Outcome("done", 3, b"111"))
 
 
@@ -230,15 +230,15 @@ def test_concurrent_misses_are_coalesced() -> None:
     assert len(net.in_flight["b", "a"]) == 1
     net.deliver_all()
     assert {net.responses[reader] for reader in readers} == {Found(b"1", 1, "S", False)}
-    absent = net.key_with_home("a", 1)
-    first, joined = net.submit("b", absent), net.submit("b", absent)
+    absent_key = net.key_with_home("a", 1)
+    first_reader, late_reader = net.submit("b", absent_key), net.submit("b", absent_key)
     net.deliver("b", "a", GetS)
     net.deliver("a", "b", Grant)
-    assert net.responses[first] == Missing()
+    assert net.responses[first_reader] == Missing()
     # The late reader joined after the GetS was sent, so it needs a new GetS.
-    assert joined not in net.responses
+    assert late_reader not in net.responses
     net.deliver_all()
-    assert net.responses[joined] == Missing()
+    assert net.responses[late_reader] == Missing()
 
 
 def test_expired_copy_is_renewed_without_refetch() -> None:
@@ -293,11 +293,11 @@ def test_fetch_delivered_by_renewal_leaves_no_copy() -> None:
         net.advance(50)
     net.in_flight["a", "b"].clear()
     net.deliver("b", "a", Renew)  # The RenewAck lists the Fetch, and is delayed.
-    (late,) = (m for m in net.in_flight["a", "b"] if isinstance(m, RenewAck))
+    (delayed_ack,) = (m for m in net.in_flight["a", "b"] if isinstance(m, RenewAck))
     net.advance(350)
     net.deliver("a", "c", Grant)
     assert net.responses[reader] == Found(b"1", 1, "E", False)  # After b's lease expired.
-    net.receive("a", "b", late)
+    net.receive("a", "b", delayed_ack)
     assert net.state("b", key) == "I"
 
 

@@ -95,5 +95,5 @@ def test_placement_is_balanced_and_moves_keys_only_to_new_member() -> None:
     three, four = Placement(["x", "y", "z"]), Placement(["z", "w", "y", "x"])
     counts = [sum(three.home(key) == member for key in keys) for member in three.members]
     assert all(800 < count < 1_200 for count in counts)
-    moved = {four.home(key) for key in keys if three.home(key) != four.home(key)}
-    assert moved == {"w"}
+    new_homes = {four.home(key) for key in keys if three.home(key) != four.home(key)}
+    assert new_homes == {"w"}

@@ -23,7 +23,11 @@ def mark_unreachable(net: ManualNetwork, name: str, home: str) -> None:
 
 def test_only_calls_that_need_unreachable_home_fail() -> None:
     net = ManualNetwork("a", "b")
-    cached, other, local = net.key_with_home("a"), net.key_with_home("a", 1), net.key_with_home("b")
+    cached, uncached, local = (
+        net.key_with_home("a"),
+        net.key_with_home("a", 1),
+        net.key_with_home("b"),
+    )
     net.submit("b", cached, Write(b"1"))
     net.deliver_all()
     mark_unreachable(net, "b", "a")
@@ -31,28 +35,28 @@ def test_only_calls_that_need_unreachable_home_fail() -> None:
     assert net.responses[net.submit("b", cached)] == Found(b"1", 1, "M", True)
     for key, operation in (
         (cached, Write(b"2")),
-        (other, None),
-        (other, Incr(1)),
+        (uncached, None),
+        (uncached, Incr(1)),
         (cached, Delete()),
     ):
         assert net.responses[net.submit("b", key, operation)] == UNREACHABLE
     assert net.responses[net.submit("b", local, Write(b"1"))] == WriteResult(Outcome("done", 1))
     assert not any(net.in_flight.values())
     net.machines["b"].cache.mark_home_reachable("a")
-    retry = net.submit("b", other, Write(b"3"))
+    retry = net.submit("b", uncached, Write(b"3"))
     net.deliver_all()
     assert net.responses[retry] == WriteResult(Outcome("done", 1))
 
 
-def test_pending_calls_fail_indefinitely_only_if_sent() -> None:
+def test_pending_calls_have_unknown_outcome_only_if_sent() -> None:
     net = ManualNetwork("a", "b")
-    owned, other = net.key_with_home("a"), net.key_with_home("a", 1)
+    owned, uncached = net.key_with_home("a"), net.key_with_home("a", 1)
     net.submit("b", owned, Write(b"1"))
     net.deliver_all()
     # The Backup message that sends this write to the home is in flight.
     sent = net.submit("b", owned, Write(b"2"))
     requested, read, queued = (
-        net.submit("b", other, operation) for operation in (Write(b"1"), None, Write(b"3"))
+        net.submit("b", uncached, operation) for operation in (Write(b"1"), None, Write(b"3"))
     )
     mark_unreachable(net, "b", "a")
     assert [net.responses[call].definite for call in (sent, requested, read, queued)] == [
@@ -63,9 +67,9 @@ def test_pending_calls_fail_indefinitely_only_if_sent() -> None:
     ]
     net.machines["b"].cache.mark_home_reachable("a")
     net.deliver_all()
-    late = net.submit("b", owned)
+    later_read = net.submit("b", owned)
     net.deliver_all()
-    assert net.responses[late].value == b"2"  # The write was applied after all.
+    assert net.responses[later_read].value == b"2"  # The write was applied after all.
 
 
 def test_store_error_is_reported_after_retries() -> None:
@@ -99,11 +103,11 @@ def test_store_error_is_reported_after_retries() -> None:
 
 def test_full_disk_rejects_writes_definitely_and_serves_reads() -> None:
     net = ManualNetwork("a", "b")
-    owned, other = net.key_with_home("a"), net.key_with_home("a", 1)
+    owned, uncached = net.key_with_home("a"), net.key_with_home("a", 1)
     net.submit("b", owned, Write(b"1"))
     net.deliver_all()
     net.machines["a"].directory.write_block_reason = "the disk is full"
-    calls = [net.submit("b", key, Write(b"2")) for key in (owned, other)]
+    calls = [net.submit("b", key, Write(b"2")) for key in (owned, uncached)]
     duplicates = list(net.in_flight["b", "a"])
     net.deliver_all()
     assert [net.responses[call] for call in calls] == [Unavailable(True, "the disk is full")] * 2

@@ -20,12 +20,12 @@ from mesi_cache.node.commit_queue import (
 
 
 def make_step(now_ms: float, *responses: Response, logs: bool = False) -> Step:
-    result = Step(now_ms, 0.0)
-    result.responses = list(enumerate(responses))
-    result.send = [("peer", Hello())]
+    step = Step(now_ms, 0.0)
+    step.responses = list(enumerate(responses))
+    step.send = [("peer", Hello())]
     if logs:
-        result.log = [LogEntry("k", Record(b"1", 1))]
-    return result
+        step.log = [LogEntry("k", Record(b"1", 1))]
+    return step
 
 
 def test_steps_are_released_in_order() -> None:
@@ -42,8 +42,10 @@ def test_steps_are_released_in_order() -> None:
 
 def test_overdue_responses_become_failures() -> None:
     commit_queue = CommitQueue()
-    late = make_step(0.0, Found(b"1", 1, "S", False), WriteResult(Outcome("done", 1)), Missing())
-    commit_queue.add(1, late)
+    overdue_step = make_step(
+        0.0, Found(b"1", 1, "S", False), WriteResult(Outcome("done", 1)), Missing()
+    )
+    commit_queue.add(1, overdue_step)
     commit_queue.add(1, make_step(500.0, Missing()))
     assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS - 1) == []
     overdue = commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 1)
@@ -53,8 +55,8 @@ def test_overdue_responses_become_failures() -> None:
         (2, True),
     ]
     assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 2) == []  # Each response fails only once.
-    assert late.send  # The messages stay queued.
-    assert late.responses == []
+    assert overdue_step.send  # The messages stay queued.
+    assert overdue_step.responses == []
 
 
 def test_failures_do_not_wait_for_log() -> None:

@@ -26,7 +26,7 @@ def test_each_line_is_listed_once_despite_concurrent_changes(policy: slots.Polic
     cache_slots, session, rng = slots.create_slots(policy, 100), Session(1), Random(1)
     for number in range(100):
         cache_slots.add(Line(f"k{number}", "home", session))
-    before, untouched, listed = list(cache_slots), set(cache_slots), []
+    initial_keys, untouched, listed = list(cache_slots), set(cache_slots), []
     for number, line in enumerate(cache_slots.ranked()):
         # `ranked` yields None where the caller may return to the event loop.
         listed += [line.key] if line is not None else []
@@ -37,8 +37,10 @@ def test_each_line_is_listed_once_despite_concurrent_changes(policy: slots.Polic
             cache_slots[key].last_used = slots.next_use()
             cache_slots.remove(cache_slots.victim())
             cache_slots.add(Line(f"new{number}", "home", session))
-    assert sorted(listed) == sorted(before)
-    assert [key for key in listed if key in untouched] == [k for k in before if k in untouched]
+    assert sorted(listed) == sorted(initial_keys)
+    assert [key for key in listed if key in untouched] == [
+        k for k in initial_keys if k in untouched
+    ]
 
 
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
@@ -59,10 +61,10 @@ async def test_pages_are_in_eviction_order(tmp_path: Path, policy: str) -> None:
                 case _:
                     await cache.entry(key)
         expected = [line.key for line in cache._hit_path[0].in_order()]
-        listed, after = [], 0
-        while after is not None:
-            page = json.loads(await node.lines(6, after))
+        listed, cursor = [], 0
+        while cursor is not None:
+            page = json.loads(await node.lines(6, cursor))
             listed += [row["key"] for row in page["lines"]]
-            after = page.get("next")
+            cursor = page.get("next")
     assert listed == expected
     assert len(listed) > 30

@@ -99,13 +99,13 @@ def test_torn_tail_is_discarded_at_every_offset(tmp_path: Path) -> None:
     log.close()
     (path,) = tmp_path.glob("log-*.bin")
     content = path.read_bytes()
-    for cut in range(1, len(content)):
-        directory = tmp_path / str(cut)
+    for removed_bytes in range(1, len(content)):
+        directory = tmp_path / str(removed_bytes)
         directory.mkdir()
-        (directory / path.name).write_bytes(content[:-cut])
+        (directory / path.name).write_bytes(content[:-removed_bytes])
         _, entries = WriteLog.recover(directory, strict=True)
         assert entries == [_entry(1), _entry(2)][: len(entries)]
-        assert len(entries) == (1 if len(content) - cut >= len(content) // 2 else 0)
+        assert len(entries) == (1 if len(content) - removed_bytes >= len(content) // 2 else 0)
 
 
 def test_strict_recovery_rejects_corruption(tmp_path: Path) -> None:
@@ -248,8 +248,8 @@ def test_longest_lease_is_kept_until_reset(tmp_path: Path) -> None:
 def test_store_of_another_member_is_rejected(tmp_path: Path) -> None:
     store = f"--store=sqlite:{tmp_path / 'shared.db'}"
     MainMemory.open(_config(tmp_path / "one", store)).close()
-    other = _config(tmp_path / "two", store)
-    MainMemory.open(other).close()  # The same member can reopen it.
+    same_member = _config(tmp_path / "two", store)
+    MainMemory.open(same_member).close()  # The same member can reopen it.
     other_member = config.parse(
         ["--addr=127.0.0.1:2", "--id=b", f"--data_dir={tmp_path / 'three'}", store], {}
     )

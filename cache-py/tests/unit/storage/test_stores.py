@@ -75,11 +75,11 @@ async def test_collected_tombstones_raise_version_floor(
     for number, key in enumerate(keys):
         await save(backend, (key, Record(None, number + 1)), ("alive", Record(b"1", number + 1)))
     if isinstance(backend, SqliteStore):
-        rows = len(backend._file.read_records(keys))
+        row_count = len(backend._file.read_records(keys))
     else:
         assert isinstance(backend, MemoryStore)
-        rows = len(backend._records) - 1
-    assert rows <= 11
+        row_count = len(backend._records) - 1
+    assert row_count <= 11
     for number, key in enumerate(keys):
         record = await load_one(backend, key)
         assert isinstance(record, Record)
@@ -143,10 +143,10 @@ def test_file_created_for_another_store_is_rejected(tmp_path: Path) -> None:
 
 async def _hand_over(source: Store, target: Store, *keys: str) -> int:
     """Transfer `keys` from `source` to `target`, and return the number of pages."""
-    after: str | None = ""
+    cursor: str | None = ""
     pages = 0
-    while after is not None:
-        rows, after = await source.export_page(after, lambda key: key in keys)
+    while cursor is not None:
+        rows, cursor = await source.export_page(cursor, lambda key: key in keys)
         await target.import_page(rows)
         pages += 1
     return pages
@@ -547,13 +547,13 @@ def test_quota_error_is_recoverable(tmp_path: Path) -> None:
     file = SqliteFile(tmp_path / "memory.db", "me", "sqlite")
     record = Record(b"1" * 2_000_000, 1)
     batch = SaveBatch([("k", record)], [], [], NOW_MS)
-    before = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, before[1]))
+    original_limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, original_limits[1]))
     try:
         with pytest.raises(StoreUnavailableError):
             file.save(batch, collect_all=True)
     finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+        resource.setrlimit(resource.RLIMIT_FSIZE, original_limits)
     file.save(batch, collect_all=True)
     assert file.load(["k"]) == [record]
     file.close()
