@@ -15,10 +15,12 @@ def test_asvs_table_refers_to_existing_tests() -> None:
         if re.match(r"\| \d", line)
     ]
     assert len(table) > 30
-    defined = set()
+    defined_tests = set()
     for path in (SERVICE_DIR / "tests").rglob("test_*.py"):
-        defined |= set(re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE))
+        defined_tests |= set(
+            re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
+        )
     for row in table:
         test_names = re.findall(r"`(test_\w+)`", row)
         assert test_names, f"no test for {row[:40]}"
-        assert set(test_names) <= defined, set(test_names) - defined
+        assert set(test_names) <= defined_tests, set(test_names) - defined_tests

@@ -42,17 +42,19 @@ def make_config(directory: Path, **files: Path) -> Config:
 @pytest.mark.parametrize("variant", ENCODINGS)
 def test_files_are_read_in_common_encodings(tmp_path: Path, variant: str) -> None:
     encode = ENCODINGS[variant]
-    tokens, policies, token, master = (tmp_path / name for name in ("t", "p", "s", "m"))
-    key = make_master_key(master)
-    master.write_bytes(encode(master.read_text().strip()))
-    tokens.write_bytes(encode(TOKENS))
-    policies.write_bytes(encode(POLICIES))
-    token.write_bytes(encode(SECRET))
-    node_config = make_config(tmp_path, tokens_file=tokens, policies_file=policies)
-    assert [p.name for p in load_tokens(node_config).values()] == ["file:ops"]
+    tokens_path, policies_path, token_path, master_key_path = (
+        tmp_path / name for name in ("t", "p", "s", "m")
+    )
+    key = make_master_key(master_key_path)
+    master_key_path.write_bytes(encode(master_key_path.read_text().strip()))
+    tokens_path.write_bytes(encode(TOKENS))
+    policies_path.write_bytes(encode(POLICIES))
+    token_path.write_bytes(encode(SECRET))
+    node_config = make_config(tmp_path, tokens_file=tokens_path, policies_file=policies_path)
+    assert [principal.name for principal in load_tokens(node_config).values()] == ["file:ops"]
     assert (load_policies(node_config) or {})["reader"][0].effect is Effect.DENY
-    assert read_token(str(token)) == SECRET
-    assert read_master_key(master) == key
+    assert read_token(str(token_path)) == SECRET
+    assert read_master_key(master_key_path) == key
 
 
 def test_token_is_read_from_stdin_or_environment(monkeypatch) -> None:
@@ -118,20 +120,20 @@ def test_duplicate_token_name_is_rejected(tmp_path: Path) -> None:
 )
 def test_group_readable_secret_is_allowed_if_root_owns_it(tmp_path: Path) -> None:
     """Kubernetes mounts secrets this way, and the node's user cannot change the mode."""
-    master, tokens = tmp_path / "m", tmp_path / "t"
-    make_master_key(master)
-    tokens.write_text(f'[{{"name": "ops", "roles": ["admin"], "token": "{SECRET}"}}]')
-    for path in (master, tokens):
+    master_key_path, tokens_path = tmp_path / "m", tmp_path / "t"
+    make_master_key(master_key_path)
+    tokens_path.write_text(f'[{{"name": "ops", "roles": ["admin"], "token": "{SECRET}"}}]')
+    for path in (master_key_path, tokens_path):
         path.chmod(0o440)
-    read_master_key(master)
-    node_config = make_config(tmp_path, tokens_file=tokens)
+    read_master_key(master_key_path)
+    node_config = make_config(tmp_path, tokens_file=tokens_path)
     assert load_tokens(node_config)
     for uid, mode in ((0, 0o444), (0, 0o460), (1000, 0o440)):
-        for path in (master, tokens):
+        for path in (master_key_path, tokens_path):
             os.chown(path, uid, 0)
             path.chmod(mode)
         with pytest.raises(ConfigError, match="readable by others"):
-            read_master_key(master)
+            read_master_key(master_key_path)
         with pytest.raises(ConfigError, match="readable by others"):
             load_tokens(node_config)
 

@@ -41,22 +41,24 @@ def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterato
     With ENOSPC, all later operations that need space fail too. The yielded list has one item, the
     number of operations attempted so far.
     """
-    steps = [0]
+    operation_count = [0]
 
-    def inject_failure(real, *, needs_space: bool):
+    def inject_failure(original, *, needs_space: bool):
         def wrapper(*args, **kwargs):
-            steps[0] += 1
-            if steps[0] == step or (steps[0] > step and needs_space and code == errno.ENOSPC):
+            operation_count[0] += 1
+            if operation_count[0] == step or (
+                operation_count[0] > step and needs_space and code == errno.ENOSPC
+            ):
                 raise OSError(code, os.strerror(code))
-            return real(*args, **kwargs)
+            return original(*args, **kwargs)
 
         return wrapper
 
     sync = "fsync" if sys.platform == "win32" else "fdatasync"
-    with monkeypatch.context() as m:
-        m.setattr(Path, "replace", inject_failure(Path.replace, needs_space=False))
-        m.setattr(os, sync, inject_failure(getattr(os, sync), needs_space=True))
-        yield steps
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "replace", inject_failure(Path.replace, needs_space=False))
+        patch.setattr(os, sync, inject_failure(getattr(os, sync), needs_space=True))
+        yield operation_count
 
 
 @pytest.mark.parametrize("code", [errno.EBUSY, errno.ENOSPC])
@@ -68,26 +70,32 @@ def test_failed_master_key_rotation_changes_no_file(
     for step in range(1, 40):
         directory = tmp_path / str(step)
         directory.mkdir()
-        master = directory / "master.key"
+        master_key_path = directory / "master.key"
         make_master_key(directory / "master.key.old")
-        keyring = Keyring.open_or_create(directory / "keyring.json", make_master_key(master))
+        keyring = Keyring.open_or_create(
+            directory / "keyring.json", make_master_key(master_key_path)
+        )
         if has_next_key:
             make_master_key(directory / "master.key.next")
         ciphertext, before = keyring.encrypt(b"n", b"x"), snapshot_files(directory)
-        with failing_at(step, monkeypatch, code) as steps:
+        with failing_at(step, monkeypatch, code) as operation_count:
             try:
-                replace_master(keyring, master)
+                replace_master(keyring, master_key_path)
             except OSError:
                 assert snapshot_files(directory) == before, f"step {step}"
-        if steps[0] < step:
+        if operation_count[0] < step:
             break
         assert (
-            open_keyring(directory / "keyring.json", master, finish=True).decrypt(b"n", ciphertext)
+            open_keyring(directory / "keyring.json", master_key_path, finish=True).decrypt(
+                b"n", ciphertext
+            )
             == b"x"
         )
         assert keyring.rotate() in (2, 3), "the keyring must remain usable"
         assert (
-            open_keyring(directory / "keyring.json", master, finish=True).decrypt(b"n", ciphertext)
+            open_keyring(directory / "keyring.json", master_key_path, finish=True).decrypt(
+                b"n", ciphertext
+            )
             == b"x"
         )
     else:
@@ -98,46 +106,48 @@ def test_failed_master_key_rotation_changes_no_file(
 def test_mounted_master_key_is_not_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = tmp_path / "k"
-    keyring = Keyring.open_or_create(tmp_path / "keyring.json", make_master_key(master))
-    replace = Path.replace
+    master_key_path = tmp_path / "k"
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", make_master_key(master_key_path))
+    original_replace = Path.replace
 
     def replace_unless_mounted(self: Path, target: Path) -> Path:
-        if target == master:
+        if target == master_key_path:
             raise OSError(errno.EBUSY, "Device or resource busy")
-        return replace(self, target)
+        return original_replace(self, target)
 
     monkeypatch.setattr(Path, "replace", replace_unless_mounted)
     before = snapshot_files(tmp_path)
     with pytest.raises(OSError, match="busy"):
-        replace_master(keyring, master)
+        replace_master(keyring, master_key_path)
     assert snapshot_files(tmp_path) == before
 
 
 def test_nodes_that_share_master_key_rotate_to_same_key(tmp_path: Path) -> None:
-    master = tmp_path / "master.key"
-    make_master_key(master)
-    keyrings = [Keyring.open_or_create(tmp_path / n, read_master_key(master)) for n in ("a", "b")]
+    master_key_path = tmp_path / "master.key"
+    make_master_key(master_key_path)
+    keyrings = [
+        Keyring.open_or_create(tmp_path / n, read_master_key(master_key_path)) for n in ("a", "b")
+    ]
     for keyring in keyrings:
-        assert replace_master(keyring, master) == 2
+        assert replace_master(keyring, master_key_path) == 2
     # The manual allows deleting the old key after a rotation.
     (tmp_path / "master.key.old").unlink()
     for name in ("a", "b"):
-        assert open_keyring(tmp_path / name, master, finish=True).key_ids == [1, 2]
+        assert open_keyring(tmp_path / name, master_key_path, finish=True).key_ids == [1, 2]
 
 
 def test_missing_keys_are_not_regenerated(tmp_path: Path) -> None:
-    for missing, message in (
+    for missing_file, message in (
         ("master.key", "master key missing"),
         ("keyring.json", "keyring missing"),
         ("store.db", "database missing"),
     ):
-        directory = tmp_path / missing / "data" / "a"
+        directory = tmp_path / missing_file / "data" / "a"
         (directory / "audit").mkdir(parents=True)
         for name in ("keyring.json", "store.db", "audit/audit.log"):
             (directory / name).write_bytes(b"")
         make_master_key(directory / "master.key")
-        (directory / missing).unlink()
+        (directory / missing_file).unlink()
         before = snapshot_files(directory)
         with pytest.raises(ConfigError, match=message):
             _load_keyring(directory)
@@ -176,8 +186,8 @@ def test_token_is_discarded_if_it_cannot_be_printed(
     path = tmp_path / "tokens.json"
     for _ in range(2):
         before = snapshot_files(tmp_path)
-        with monkeypatch.context() as m:
-            m.setattr(sys, "stdout", FullStream())
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", FullStream())
             assert script.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
         assert snapshot_files(tmp_path) == before
         assert script.main(["token", "bootstrap", str(path), "--name", "a"]) in (0, 2)
@@ -195,7 +205,7 @@ def test_restore_into_existing_directory_is_atomic(
     (target / "lost+found").mkdir()
     inode = target.stat().st_ino
 
-    def attempt() -> None:
+    def restore_into_target() -> None:
         restore(
             tmp_path / "backup",
             MASTER,
@@ -206,7 +216,7 @@ def test_restore_into_existing_directory_is_atomic(
             now_ms=0,
         )
 
-    rename = Path.rename
+    original_rename = Path.rename
     for failing_step in (1, 2, 3):
         renamed = []
 
@@ -216,14 +226,14 @@ def test_restore_into_existing_directory_is_atomic(
             renamed.append(to)
             if len(renamed) == failing_step:
                 raise OSError(errno.EIO, "Input/output error")
-            return rename(self, to)
+            return original_rename(self, to)
 
-        with monkeypatch.context() as m:
-            m.setattr(Path, "rename", failing_rename)
+        with monkeypatch.context() as patch:
+            patch.setattr(Path, "rename", failing_rename)
             with pytest.raises(OSError, match="Input"):
-                attempt()
+                restore_into_target()
         assert [p.name for p in target.iterdir()] == ["lost+found"]
-    attempt()
+    restore_into_target()
     assert target.stat().st_ino == inode
     if sys.platform != "win32":
         assert stat.S_IMODE(target.stat().st_mode) == 0o750

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no 
 
 
 @pytest.mark.parametrize(
-    ("had_terminal", "is_gone", "by_nohup", "stops"),
+    ("had_terminal", "terminal_closed", "uses_nohup", "should_stop"),
     [
         (False, False, False, False),  # A background service.
         (True, False, False, False),  # `kill -HUP` while the terminal is open.
@@ -24,18 +24,24 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no 
     ],
 )
 async def test_sighup_stops_node_only_if_terminal_is_gone(
-    monkeypatch: pytest.MonkeyPatch, had_terminal: bool, is_gone: bool, by_nohup: bool, stops: bool
+    monkeypatch: pytest.MonkeyPatch,
+    had_terminal: bool,
+    terminal_closed: bool,
+    uses_nohup: bool,
+    should_stop: bool,
 ) -> None:
     stop, reloaded = asyncio.Event(), asyncio.Event()
-    previous_handler = signal.signal(signal.SIGHUP, signal.SIG_IGN if by_nohup else signal.SIG_DFL)
+    previous_handler = signal.signal(
+        signal.SIGHUP, signal.SIG_IGN if uses_nohup else signal.SIG_DFL
+    )
     try:
         monkeypatch.setattr(os, "isatty", lambda _: had_terminal)
         server.install_sighup_handler(stop, reloaded.set)
-        monkeypatch.setattr(os, "isatty", lambda _: had_terminal and not is_gone)
+        monkeypatch.setattr(os, "isatty", lambda _: had_terminal and not terminal_closed)
         os.kill(os.getpid(), signal.SIGHUP)
-        expected_event = stop if stops else reloaded
+        expected_event = stop if should_stop else reloaded
         await asyncio.wait_for(expected_event.wait(), 20)
-        assert (stop.is_set(), reloaded.is_set()) == (stops, not stops)
+        assert (stop.is_set(), reloaded.is_set()) == (should_stop, not should_stop)
     finally:
         asyncio.get_running_loop().remove_signal_handler(signal.SIGHUP)
         signal.signal(signal.SIGHUP, previous_handler)

@@ -103,9 +103,9 @@ async def test_create_token_is_not_retried_after_unknown_outcome(tmp_path: Path)
     async with ScriptedNode(tmp_path, "a") as node:
         async with SecureClient([node.url], "t", trust=node.trust) as client:
             node.responses = [ConnectionResetError()]
-            with pytest.raises(Unavailable) as unknown:
+            with pytest.raises(Unavailable) as error_info:
                 await client.create_token(["user"])
-            assert not unknown.value.definite
+            assert not error_info.value.definite
             assert len(node.requests) == 1
             node.responses = [
                 json_response(503, '{"error":"x","definite":true}'),
@@ -204,16 +204,16 @@ async def test_token_is_absent_from_logs_errors_and_repr(
 
 
 async def test_trust_by_certificate_fingerprint_or_ca(tmp_path: Path) -> None:
-    async with ScriptedNode(tmp_path, "a") as node, ScriptedNode(tmp_path, "b") as other:
+    async with ScriptedNode(tmp_path, "a") as node, ScriptedNode(tmp_path, "b") as other_node:
         der = ssl.PEM_cert_to_DER_cert(node.cert.read_text())
         pin = hashlib.sha256(der).hexdigest()
-        colons = ":".join(pin[i : i + 2] for i in range(0, 64, 2)).upper()
+        colon_separated_pin = ":".join(pin[i : i + 2] for i in range(0, 64, 2)).upper()
         bundle = tmp_path / "both.crt"  # Two certificates, as during a renewal.
-        bundle.write_text(other.cert.read_text() + node.cert.read_text())
+        bundle.write_text(other_node.cert.read_text() + node.cert.read_text())
         for trust in (
-            Trust(cert=[other.cert, node.cert]),
+            Trust(cert=[other_node.cert, node.cert]),
             Trust(pin=[pin]),
-            Trust(pin=[colons]),
+            Trust(pin=[colon_separated_pin]),
             Trust(cert=[bundle]),
             Trust(cert=str(node.cert)),
             Trust(pin=pin),
@@ -224,16 +224,16 @@ async def test_trust_by_certificate_fingerprint_or_ca(tmp_path: Path) -> None:
             async with SecureClient([node.url], "t", trust=trust) as client:
                 assert (await client.get("k")).value == 1
         for trust in (
-            Trust(cert=[other.cert]),
+            Trust(cert=[other_node.cert]),
             Trust(pin=["00" * 32]),
-            Trust(ca=other.cert),
+            Trust(ca=other_node.cert),
             Trust(),
         ):
             async with SecureClient([node.url], "t", trust=trust) as client:
                 with pytest.raises(Untrusted):
                     await client.get("k")
         (tmp_path / "not.pem").write_text("nonsense")
-        for bad in (
+        for invalid_arguments in (
             {"cert": [tmp_path / "not.pem"]},
             {"cert": [tmp_path / "none"]},
             {"pin": ["12"]},
@@ -241,7 +241,7 @@ async def test_trust_by_certificate_fingerprint_or_ca(tmp_path: Path) -> None:
             {"ca": node.cert, "pin": [pin]},
         ):
             with pytest.raises(TrustError):
-                Trust(**bad)
+                Trust(**invalid_arguments)
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="requires openssl")
@@ -249,12 +249,12 @@ async def test_default_openssl_certificates_are_accepted(tmp_path: Path) -> None
     """Cover a private CA without keyUsage, and a leaf certificate used as its own CA."""
     san = "subjectAltName=IP:127.0.0.1"
     files = "-keyout {0}.key -out {0}.crt"
-    plain = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=x {files}"
+    self_signed_command = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=x {files}"
     commands = [
-        plain.format("ca"),
+        self_signed_command.format("ca"),
         f"req -newkey rsa:2048 -nodes -subj /CN=y -addext {san} -keyout n.key -out n.csr",
         "x509 -req -in n.csr -CA ca.crt -CAkey ca.key -copy_extensions copy -out n.crt",
-        f"{plain.format('leaf')} -addext {san} -addext basicConstraints=critical,CA:FALSE",
+        f"{self_signed_command.format('leaf')} -addext {san} -addext basicConstraints=critical,CA:FALSE",
     ]
     for command in commands:
         process = await asyncio.create_subprocess_exec(
@@ -326,7 +326,7 @@ def test_errors_can_be_pickled() -> None:
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
-async def test_client_is_opened_per_event_loop_and_blocks_nest(tmp_path: Path) -> None:
+async def test_client_opens_once_per_event_loop_and_is_reentrant(tmp_path: Path) -> None:
     async with ScriptedNode(tmp_path, "a") as node:
         node.responses = [json_response(200, '{"key":"k","value":1.10}') for _ in range(2)]
         client = SecureClient(node.url, "t", trust=node.trust)

@@ -125,9 +125,9 @@ def test_rewriting_one_entry_invalidates_later_anchors() -> None:
 
 
 def test_conflicting_checkpoints_are_reported_as_fork() -> None:
-    lines, other = make_chain(10), make_chain(10, who="nobody")
+    lines, forked_lines = make_chain(10), make_chain(10, who="nobody")
     result = verify_lines(
-        lines, checkpoint_at(lines, 4), checkpoint_at(lines, 8), checkpoint_at(other, 8)
+        lines, checkpoint_at(lines, 4), checkpoint_at(lines, 8), checkpoint_at(forked_lines, 8)
     )
     assert (result.code, result.seq) == (VerifyCode.FORK, 8)
 
@@ -145,11 +145,11 @@ def test_verification_recomputes_macs() -> None:
     lines = make_chain(6)
     parsed = [parse_line(line) for line in lines]
     body = parsed[2][1].replace(b"key-3", b"key-X")
-    forged = compute_mac(b"wrong", bytes.fromhex(parsed[1][0].mac), body)
-    lines[2] = body[:-1] + b',"mac":"' + forged.hex().encode() + b'"}\n'
-    body4 = parsed[3][1]
-    mac4 = compute_mac(KEY, forged, body4)
-    lines[3] = body4[:-1] + b',"mac":"' + mac4.hex().encode() + b'"}\n'
+    forged_mac = compute_mac(b"wrong", bytes.fromhex(parsed[1][0].mac), body)
+    lines[2] = body[:-1] + b',"mac":"' + forged_mac.hex().encode() + b'"}\n'
+    next_body = parsed[3][1]
+    next_mac = compute_mac(KEY, forged_mac, next_body)
+    lines[3] = next_body[:-1] + b',"mac":"' + next_mac.hex().encode() + b'"}\n'
     assert verify_lines(lines).code is VerifyCode.EDIT
     assert verify_lines(lines).seq == 3
 
@@ -172,9 +172,9 @@ def test_every_flipped_byte_is_detected() -> None:
 @given(st.integers(1, 12), st.data())
 def test_any_rearrangement_except_truncation_is_detected(count: int, data) -> None:
     lines = make_chain(count)
-    picked = data.draw(st.lists(st.sampled_from(range(count)), max_size=count + 2))
-    result = verify_lines([lines[i] for i in picked])
-    assert (result.code is VerifyCode.OK) is (picked == list(range(len(picked))))
+    line_indexes = data.draw(st.lists(st.sampled_from(range(count)), max_size=count + 2))
+    result = verify_lines([lines[i] for i in line_indexes])
+    assert (result.code is VerifyCode.OK) is (line_indexes == list(range(len(line_indexes))))
 
 
 @pytest.mark.parametrize(

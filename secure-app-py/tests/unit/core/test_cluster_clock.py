@@ -39,9 +39,9 @@ def test_lasting_forward_jump_and_backward_jump_are_followed() -> None:
     clock = ConservativeClock(0, 0)  # No time has been stored.
     for monotonic_ms in range(0, WINDOW_MS + 1, 10_000):
         assert clock.update(NOON_MS + monotonic_ms, monotonic_ms) == monotonic_ms
-    later = WINDOW_MS + 10_000
-    assert clock.update(NOON_MS + later, later) == NOON_MS + later
-    assert clock.update(NOON_MS - HOUR_MS, later) == NOON_MS - HOUR_MS
+    after_window_ms = WINDOW_MS + 10_000
+    assert clock.update(NOON_MS + after_window_ms, after_window_ms) == NOON_MS + after_window_ms
+    assert clock.update(NOON_MS - HOUR_MS, after_window_ms) == NOON_MS - HOUR_MS
 
 
 def test_wrong_clock_during_write_and_restart_is_ignored(tmp_path: Path) -> None:

@@ -75,72 +75,72 @@ class InMemoryStore:
 
 
 def test_versions_increase_and_last_twenty_are_kept() -> None:
-    view = InMemoryStore()
+    store = InMemoryStore()
     for i in range(1, 31):
-        assert view.write(SetOp("k", b"1")).version == i
-    numbers = [v.number for v in view.states["k"].versions]
+        assert store.write(SetOp("k", b"1")).version == i
+    numbers = [v.number for v in store.states["k"].versions]
     assert numbers == list(range(11, 31))
 
 
 def test_expected_version_must_be_current_version() -> None:
-    view = InMemoryStore()
-    view.write(SetOp("k", b"1", expected=0))
+    store = InMemoryStore()
+    store.write(SetOp("k", b"1", expected=0))
     with pytest.raises(OperationFailedError) as failed:
-        view.write(SetOp("k", b"2", expected=0))
+        store.write(SetOp("k", b"2", expected=0))
     assert isinstance(failed.value.cause, VersionConflictError)
     assert failed.value.cause.current == 1
-    view.write(SetOp("k", b"2", expected=1))
-    view.write(DeleteOp("k"))
-    view.write(SetOp("k", b"3", expected=0))
-    assert view.current("k") == 3, "version numbers are never reused"
+    store.write(SetOp("k", b"2", expected=1))
+    store.write(DeleteOp("k"))
+    store.write(SetOp("k", b"3", expected=0))
+    assert store.current("k") == 3, "version numbers are never reused"
 
 
 def test_deleted_version_can_be_restored_but_destroyed_cannot() -> None:
-    view = InMemoryStore()
-    view.write(SetOp("k", b"1"))
-    view.write(DeleteOp("k"))
-    assert view.current("k") == 0
+    store = InMemoryStore()
+    store.write(SetOp("k", b"1"))
+    store.write(DeleteOp("k"))
+    assert store.current("k") == 0
     with pytest.raises(OperationFailedError):
-        view.write(DeleteOp("k"))
-    view.write(UndeleteOp("k", None))
-    assert view.current("k") == 1
-    view.write(DestroyOp("k", 1))
-    assert view.current("k") == 0
+        store.write(DeleteOp("k"))
+    store.write(UndeleteOp("k", None))
+    assert store.current("k") == 1
+    store.write(DestroyOp("k", 1))
+    assert store.current("k") == 0
     with pytest.raises(OperationFailedError):
-        view.write(UndeleteOp("k", 1))
-    view.write(DestroyOp("k", None))
-    assert view.states["k"] is None
+        store.write(UndeleteOp("k", 1))
+    store.write(DestroyOp("k", None))
+    assert store.states["k"] is None
 
 
 def test_value_expires_at_ttl() -> None:
-    view = InMemoryStore()
-    view.write(SetOp("k", b"1", ttl_ms=500), now_ms=1000)
-    assert view.current("k", 1499) == 1
-    assert view.current("k", 1500) == 0
-    assert view.write(SetOp("k", b"2", expected=0), now_ms=1500).version == 2
+    store = InMemoryStore()
+    store.write(SetOp("k", b"1", ttl_ms=500), now_ms=1000)
+    assert store.current("k", 1499) == 1
+    assert store.current("k", 1500) == 0
+    assert store.write(SetOp("k", b"2", expected=0), now_ms=1500).version == 2
 
 
 def test_transaction_sees_own_changes_and_fails_atomically() -> None:
-    view = InMemoryStore()
-    planned = view.write(SetOp("a", b"1"), SetOp("a", b"2", expected=1), CheckOp("a", 2))
+    store = InMemoryStore()
+    planned = store.write(SetOp("a", b"1"), SetOp("a", b"2", expected=1), CheckOp("a", 2))
     assert planned.body == b"[1, 2, 2]"
     with pytest.raises(OperationFailedError) as failed:
-        view.write(SetOp("b", b"1"), CheckOp("a", 9))
+        store.write(SetOp("b", b"1"), CheckOp("a", 9))
     assert failed.value.index == 1
-    assert "b" not in view.states
+    assert "b" not in store.states
 
 
 def test_retry_is_replayed_and_reused_key_is_rejected() -> None:
-    view = InMemoryStore()
+    store = InMemoryStore()
     idempotency = Idempotency(b"scope", b"request", 5000)
-    first = view.write(SetOp("k", b"1"), idempotency=idempotency)
-    second = view.write(SetOp("k", b"1"), idempotency=idempotency)
+    first = store.write(SetOp("k", b"1"), idempotency=idempotency)
+    second = store.write(SetOp("k", b"1"), idempotency=idempotency)
     assert second.replayed
     assert second.body == first.body
     assert second.changes == ()
     with pytest.raises(IdempotencyKeyReusedError):
-        view.write(SetOp("k", b"2"), idempotency=Idempotency(b"scope", b"other", 5000))
-    assert not view.write(SetOp("k", b"1"), now_ms=5000, idempotency=idempotency).replayed, (
+        store.write(SetOp("k", b"2"), idempotency=Idempotency(b"scope", b"other", 5000))
+    assert not store.write(SetOp("k", b"1"), now_ms=5000, idempotency=idempotency).replayed, (
         "the cached response has expired"
     )
 
@@ -155,64 +155,64 @@ def make_token(accessor: str, parent: str = "", uses: int = -1, expires_ms: int 
 
 
 def test_revocation_cascades_to_descendants() -> None:
-    view = InMemoryStore()
+    store = InMemoryStore()
     for new_token in (make_token("a"), make_token("b", "a"), make_token("c", "b"), make_token("d")):
-        view.write(AddOp(new_token))
-    view.write(RevokeOp("a"))
-    assert list(view.head_tokens.by_accessor) == ["d"]
+        store.write(AddOp(new_token))
+    store.write(RevokeOp("a"))
+    assert list(store.head_tokens.by_accessor) == ["d"]
     for accessor in ("a", "b", "c"):
-        assert view.head_tokens.find(accessor.encode() * 4, 0) is None
+        assert store.head_tokens.find(accessor.encode() * 4, 0) is None
     with pytest.raises(OperationFailedError):
-        view.write(RevokeOp("a"))
+        store.write(RevokeOp("a"))
 
 
 def test_exhausted_or_expired_token_is_invalid() -> None:
-    view = InMemoryStore()
-    view.write(AddOp(make_token("a", uses=2)))
-    view.write(AddOp(make_token("e", expires_ms=100)))
-    view.write(UseTokenOp("a"))
-    view.write(UseTokenOp("a"))
+    store = InMemoryStore()
+    store.write(AddOp(make_token("a", uses=2)))
+    store.write(AddOp(make_token("e", expires_ms=100)))
+    store.write(UseTokenOp("a"))
+    store.write(UseTokenOp("a"))
     with pytest.raises(OperationFailedError):
-        view.write(UseTokenOp("a"))
-    assert view.head_tokens.find(b"aaaa", 0) is None
-    assert view.head_tokens.find(b"eeee", 99) is not None
-    assert view.head_tokens.find(b"eeee", 100) is None
+        store.write(UseTokenOp("a"))
+    assert store.head_tokens.find(b"aaaa", 0) is None
+    assert store.head_tokens.find(b"eeee", 99) is not None
+    assert store.head_tokens.find(b"eeee", 100) is None
 
 
 def test_child_token_needs_live_parent_and_inherits_expiry() -> None:
-    view = InMemoryStore()
-    view.write(AddOp(make_token("p", "file:ops", expires_ms=100)))
+    store = InMemoryStore()
+    store.write(AddOp(make_token("p", "file:ops", expires_ms=100)))
     for requested_ms, expected_ms in ((0, 100), (500, 100), (60, 60)):
-        view.write(AddOp(make_token("c", "p", expires_ms=requested_ms)))
-        assert view.head_tokens.by_accessor["c"].expires_ms == expected_ms
-        view.write(RevokeOp("c"))
-    view.write(RevokeOp("p"))
+        store.write(AddOp(make_token("c", "p", expires_ms=requested_ms)))
+        assert store.head_tokens.by_accessor["c"].expires_ms == expected_ms
+        store.write(RevokeOp("c"))
+    store.write(RevokeOp("p"))
     with pytest.raises(OperationFailedError):
-        view.write(AddOp(make_token("orphan", "p")))
+        store.write(AddOp(make_token("orphan", "p")))
 
 
 def test_expired_tokens_are_listed_until_revoked() -> None:
-    view = InMemoryStore()
+    store = InMemoryStore()
     for name, expires_ms in (("b", 20), ("a", 10), ("c", 0), ("d", 30)):
-        view.write(AddOp(make_token(name, expires_ms=expires_ms)))
-    assert view.head_tokens.expired(25, 10) == ["a", "b"]
-    assert view.head_tokens.expired(25, 1) == ["a"]
-    view.write(RevokeOp("a"))
-    assert view.head_tokens.expired(25, 10) == ["b"]
+        store.write(AddOp(make_token(name, expires_ms=expires_ms)))
+    assert store.head_tokens.expired(25, 10) == ["a", "b"]
+    assert store.head_tokens.expired(25, 1) == ["a"]
+    store.write(RevokeOp("a"))
+    assert store.head_tokens.expired(25, 10) == ["b"]
 
 
 def test_revoking_static_token_name_revokes_its_children() -> None:
-    view = InMemoryStore()
+    store = InMemoryStore()
     for new_token in (
         make_token("a", "file:ops"),
         make_token("b", "a"),
         make_token("c", "file:other"),
     ):
-        view.write(AddOp(new_token))
-    view.write(RevokeOp("file:ops"))
-    assert list(view.head_tokens.by_accessor) == ["c"]
+        store.write(AddOp(new_token))
+    store.write(RevokeOp("file:ops"))
+    assert list(store.head_tokens.by_accessor) == ["c"]
     with pytest.raises(OperationFailedError):
-        view.write(RevokeOp("file:ops"))
+        store.write(RevokeOp("file:ops"))
 
 
 ops = st.one_of(
@@ -226,64 +226,64 @@ ops = st.one_of(
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(ops, max_size=30))
 def test_random_operations_keep_version_invariants(operations) -> None:
-    view = InMemoryStore()
-    highest: dict[str, int] = {}
+    store = InMemoryStore()
+    highest_version: dict[str, int] = {}
     for op in operations:
-        before = view.current(op.key)
+        version_before = store.current(op.key)
         try:
-            planned = view.write(op)
-        except OperationFailedError as e:
-            cause = e.cause
+            planned = store.write(op)
+        except OperationFailedError as error:
+            cause = error.cause
         else:
             cause = None
         if cause is not None:
             assert isinstance(cause, (VersionConflictError, MissingError))
             if isinstance(op, SetOp):
-                assert op.expected not in (None, before)
+                assert op.expected not in (None, version_before)
             continue
         if isinstance(op, SetOp):
-            assert op.expected in (None, before)
-            assert planned.version > highest.get(op.key, 0)
-            highest[op.key] = planned.version
-        state = view.states.get(op.key)
+            assert op.expected in (None, version_before)
+            assert planned.version > highest_version.get(op.key, 0)
+            highest_version[op.key] = planned.version
+        state = store.states.get(op.key)
         if state is None:
-            highest.pop(op.key, None)  # Destroying the whole key resets its numbering.
+            highest_version.pop(op.key, None)  # Destroying the whole key resets its numbering.
         else:
             numbers = [v.number for v in state.versions]
             assert numbers == sorted(set(numbers))
 
 
-def test_version_readability() -> None:
+def test_expired_deleted_or_destroyed_version_is_unreadable() -> None:
     assert Version(1, 0).is_readable(10)
     assert not Version(1, 0, expires_ms=10).is_readable(10)
     assert not Version(1, 0, deleted_ms=1).is_readable(10)
     assert not Version(1, 0, destroyed=True).is_readable(10)
 
 
-def test_settings_apply_to_all_versions_and_may_precede_first() -> None:
-    view = InMemoryStore()
+def test_settings_can_be_set_before_first_write_and_apply_to_all_versions() -> None:
+    store = InMemoryStore()
     key_settings = KeySettings(max_versions=2, must_expect=True, ttl_ms=500, notes={"a": "b"})
-    view.write(SettingsOp("k", lambda _: key_settings))
-    assert view.current("k") == 0
+    store.write(SettingsOp("k", lambda _: key_settings))
+    assert store.current("k") == 0
     with pytest.raises(OperationFailedError):
-        view.write(SetOp("k", b"1"))
-    assert view.write(SetOp("k", b"1", newest=0)).version == 1
-    assert (view.current("k", 1499), view.current("k", 1500)) == (1, 0)
+        store.write(SetOp("k", b"1"))
+    assert store.write(SetOp("k", b"1", newest=0)).version == 1
+    assert (store.current("k", 1499), store.current("k", 1500)) == (1, 0)
     for n in (1, 2):
-        view.write(SetOp("k", b"1", expected=n))
-    view.write(DestroyOp("k", 2))
-    state = view.states["k"]
+        store.write(SetOp("k", b"1", expected=n))
+    store.write(DestroyOp("k", 2))
+    state = store.states["k"]
     assert ([v.number for v in state.versions], state.settings) == ([2, 3], key_settings)
 
 
 def test_newest_precondition_counts_deleted_versions() -> None:
-    view = InMemoryStore()
-    view.write(SetOp("k", b"1"))
-    view.write(DeleteOp("k"))
+    store = InMemoryStore()
+    store.write(SetOp("k", b"1"))
+    store.write(DeleteOp("k"))
     for wrong_version in (-1, 0, 2):
         with pytest.raises(OperationFailedError):
-            view.write(SetOp("k", b"2", newest=wrong_version))
-    assert view.write(SetOp("k", b"2", newest=1)).version == 2
+            store.write(SetOp("k", b"2", newest=wrong_version))
+    assert store.write(SetOp("k", b"2", newest=1)).version == 2
 
 
 def test_previous_release_can_decode_settings() -> None:

@@ -70,10 +70,10 @@ class ManualPair:
             self.logs[name] += getattr(op, "records", ())
         if effects.persist:
             self.last_op_number[name] = effects.persist[-1].number
-        other = "B" if name == "A" else "A"
+        peer = "B" if name == "A" else "A"
         for _, message in effects.send:
             self.sent.append((name, message))
-            self.in_transit.append((other, message))
+            self.in_transit.append((peer, message))
         for look_up in effects.look_up:
             self.feed(name, LookedUp(look_up.link, look_up.seq, None, self.now_ms))
         for fetch in effects.fetch:
@@ -102,9 +102,9 @@ class ManualPair:
         for _ in range(len(self.in_transit) + 50):
             if not self.in_transit:
                 return
-            to, message = self.in_transit.popleft()
-            if to not in self.unreachable:
-                self.feed(to, Received(1, message, self.now_ms))
+            recipient, message = self.in_transit.popleft()
+            if recipient not in self.unreachable:
+                self.feed(recipient, Received(1, message, self.now_ms))
 
     def settle(self) -> None:
         """Alternate disk writes and message delivery for enough rounds that both nodes are idle."""
@@ -188,7 +188,7 @@ def test_unresponsive_replica_times_out_after_one_second(pair: ManualPair) -> No
     assert pair.results["A"][0].degraded is True
 
 
-def test_no_degraded_ack_before_cleared_flag_is_durable(pair: ManualPair) -> None:
+def test_no_degraded_ack_until_in_step_flag_is_durably_cleared(pair: ManualPair) -> None:
     pair.unreachable = {"B"}
     pair.write(1)
     append_op = pair.last_op_number["A"]
@@ -259,15 +259,18 @@ def test_handover_waits_until_replica_has_all_records(pair: ManualPair) -> None:
     pair.write(1)
     pair.feed("B", Promote(9, False, 0))
     pair.deliver()
-    assert not any(isinstance(m, HandoverReady) for _, m in pair.sent)
+    assert not any(isinstance(message, HandoverReady) for _, message in pair.sent)
     pair.write(2)
     assert pair.results["A"][-1].reason == "The primary is handing over"
     pair.settle()
-    assert next(m for _, m in pair.sent if isinstance(m, HandoverReady)).last.seq == 2
+    assert (
+        next(message for _, message in pair.sent if isinstance(message, HandoverReady)).last.seq
+        == 2
+    )
     assert pair.states["B"].is_primary
     assert pair.states["B"].durable.epoch == 2
     assert pair.states["A"].desired.role is Role.REPLICA
-    assert any(getattr(o, "ok", False) for o in pair.results["B"])
+    assert any(getattr(outcome, "ok", False) for outcome in pair.results["B"])
 
 
 def test_rejection_reason_matches_write_outcome() -> None:
@@ -299,7 +302,7 @@ def test_primary_resumes_after_rejected_promotion(pair: ManualPair) -> None:
     pair.write(1)  # The write is never synced, so the handover times out.
     pair.feed("B", Promote(9, False, 0))
     pair.advance(2_100)
-    assert [o.ok for o in pair.results["B"]] == [False]
+    assert [outcome.ok for outcome in pair.results["B"]] == [False]
     assert pair.states["B"].session is None
     pair.feed("A", LinkDown(1, pair.now_ms))
     pair.connect()
@@ -316,12 +319,12 @@ def test_primary_of_old_epoch_is_rejected_and_demoted(pair: ManualPair) -> None:
     assert pair.states["B"].is_primary
     pair.feed("A", LinkDown(1, 0))
     pair.feed("A", LinkUp(2, True, 0))
-    hello = next(m for _, m in reversed(pair.sent) if isinstance(m, Hello))
+    hello = next(message for _, message in reversed(pair.sent) if isinstance(message, Hello))
     pair.in_transit.clear()
     pair.feed("B", Received(7, hello, 0))
-    rejected = next(m for _, m in reversed(pair.sent) if isinstance(m, Reject))
-    assert rejected.epoch == 2
-    pair.feed("A", Received(2, rejected, 0))
+    rejection = next(message for _, message in reversed(pair.sent) if isinstance(message, Reject))
+    assert rejection.epoch == 2
+    pair.feed("A", Received(2, rejection, 0))
     assert pair.states["A"].desired.role is Role.REPLICA
 
 
@@ -336,13 +339,13 @@ def test_replica_of_another_cluster_blocks_writes() -> None:
 
 
 def test_follows_checks_cluster_sequence_hash_and_epoch() -> None:
-    one = next_record("c", ORIGIN, 1, b"x")
-    two = next_record("c", one.position, 1, b"y")
-    assert follows("c", ORIGIN, (one, two))
-    assert not follows("d", ORIGIN, (one, two)), "another cluster"
-    assert not follows("c", ORIGIN, (two,)), "a gap"
-    assert not follows("c", Position(1, 1, b"z" * 32), (two,)), "wrong previous hash"
-    late = next_record("c", one.position, 3, b"y")
-    assert not follows("c", late.position, (next_record("c", late.position, 2, b"z"),)), (
-        "decreasing epoch"
-    )
+    first = next_record("c", ORIGIN, 1, b"x")
+    second = next_record("c", first.position, 1, b"y")
+    assert follows("c", ORIGIN, (first, second))
+    assert not follows("d", ORIGIN, (first, second)), "another cluster"
+    assert not follows("c", ORIGIN, (second,)), "a gap"
+    assert not follows("c", Position(1, 1, b"z" * 32), (second,)), "wrong previous hash"
+    epoch_3_record = next_record("c", first.position, 3, b"y")
+    assert not follows(
+        "c", epoch_3_record.position, (next_record("c", epoch_3_record.position, 2, b"z"),)
+    ), "decreasing epoch"

@@ -148,10 +148,12 @@ def test_rule_order_does_not_matter(rule_list: list[Rule], key: str, verb: str, 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(rules, max_size=8), rules, keys, st.sampled_from(VERBS))
-def test_adding_deny_rule_never_allows_more(rule_list, denial: Rule, key: str, verb: str) -> None:
-    denied = Rule(denial.pattern, denial.verbs, Effect.DENY)
+def test_adding_deny_rule_never_allows_more(
+    rule_list, template_rule: Rule, key: str, verb: str
+) -> None:
+    deny_rule = Rule(template_rule.pattern, template_rule.verbs, Effect.DENY)
     assert not (
-        is_allowed([*rule_list, denied], verb, key) and not is_allowed(rule_list, verb, key)
+        is_allowed([*rule_list, deny_rule], verb, key) and not is_allowed(rule_list, verb, key)
     )
 
 
@@ -185,10 +187,10 @@ def test_overly_complex_policy_counts_as_escalation() -> None:
         for index in range(24)
         for n in range(10)
     ]
-    denied = [Rule(r.pattern, r.verbs, Effect.DENY) for r in complex_rules]
+    deny_rules = [Rule(rule.pattern, rule.verbs, Effect.DENY) for rule in complex_rules]
     child = CompiledRules([*complex_rules, Rule("x", ("read",))])
     assert exceeds_permissions(
-        child, CompiledRules([*denied, Rule("*", ("read",)), *complex_rules])
+        child, CompiledRules([*deny_rules, Rule("*", ("read",)), *complex_rules])
     )
     assert not exceeds_permissions(child, CompiledRules([Rule("*", VERBS)]))
 

@@ -95,10 +95,10 @@ async def test_lost_entries_are_recovered_once(audit_dir: AuditDirectory) -> Non
     history = make_history(6)
     await decide_all(audit_dir, history)
     audit_dir.lose_lines(2)
-    for expected in (2, 0):  # The second start has nothing to recover.
+    for expected_recovered in (2, 0):  # The second start has nothing to recover.
         audit, outbox = audit_dir.open()
         records = [record for _, record in history]
-        assert outbox.recover(AuditWatermark(1, 1), records, 6) == expected
+        assert outbox.recover(AuditWatermark(1, 1), records, 6) == expected_recovered
         audit.stop()
         assert audit_dir.audited_records() == [1, 2, 3, 4, 5, 6]
 
@@ -142,8 +142,8 @@ async def test_only_receiving_node_audits_write(audit_dir: AuditDirectory) -> No
 async def test_records_after_snapshot_get_new_entries(audit_dir: AuditDirectory) -> None:
     await decide_all(audit_dir, make_history(4))
     audit, outbox = audit_dir.open()
-    old = [record for _, record in make_history(4)]
-    outbox.recover(AuditWatermark(1, 1), old, 1)
+    old_records = [record for _, record in make_history(4)]
+    outbox.recover(AuditWatermark(1, 1), old_records, 1)
     outbox.on_snapshot(2)  # The snapshot ends at record 2, so records 3 and 4 are discarded.
     assert (outbox.durable_watermark(), outbox.snapshot_count) == (AuditWatermark(2, 1), 1)
     changes = (AuditInfo("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
@@ -198,11 +198,11 @@ async def test_watermark_does_not_pass_entries_of_undecided_records(
     audit, outbox = audit_dir.open()
     assert outbox.recover(watermark, [record for _, record in history], 4) == 0
     # Records 5 and 6 have entries, but are not decided again yet.
-    saved = outbox.durable_watermark()
+    saved_watermark = outbox.durable_watermark()
     audit.stop()
-    assert saved.record == 4
+    assert saved_watermark.record == 4
     audit, outbox = audit_dir.open()
-    assert outbox.recover(saved, [record for _, record in history], 6) == 0
+    assert outbox.recover(saved_watermark, [record for _, record in history], 6) == 0
     assert outbox.durable_watermark() == AuditWatermark(6, audit.last_seq)
     audit.stop()
     assert audit_dir.audited_records() == [1, 2, 3, 4, 5, 6]

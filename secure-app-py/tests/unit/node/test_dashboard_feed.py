@@ -87,7 +87,9 @@ async def test_events_are_filtered_by_permissions(dashboards: Dashboards) -> Non
         await dashboards.next_event(subscriber, "state")
         await dashboards.next_event(subscriber, "state")
     assert not [line for _, line in dashboards.received if "closed" in line or "secret" in line]
-    assert not [line for who, line in dashboards.received if who is CLERK and "lines" in line]
+    assert not [
+        line for principal, line in dashboards.received if principal is CLERK and "lines" in line
+    ]
 
 
 async def test_policy_change_is_announced(dashboards: Dashboards) -> None:

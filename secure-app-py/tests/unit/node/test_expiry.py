@@ -143,12 +143,12 @@ class Simulation:
 
         Return the number of values that have newly expired.
         """
-        destroyed = 0
+        destroyed_count = 0
         for key, versions in self.model.keys.items():
             for version in versions:
-                due = version[1] and self.now_ms >= version[1]
-                destroyed += bool(due and not version[2])
-                version[2] = version[2] or bool(due)
+                is_expired = version[1] and self.now_ms >= version[1]
+                destroyed_count += bool(is_expired and not version[2])
+                version[2] = version[2] or bool(is_expired)
             for node in self.nodes:
                 state = node.database.key_state(key)
                 assert state is not None
@@ -163,46 +163,46 @@ class Simulation:
             assert {key for key, _ in states} == set(self.model.keys)
             expected = sorted((s.due_ms, key) for key, s in states if s.due_ms)
             assert node.database.db.execute("SELECT * FROM due").fetchall() == expected
-        return destroyed
+        return destroyed_count
 
 
 def test_exactly_expired_values_are_destroyed_on_both_nodes(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
-    destroyed = 0
+    destroyed_count = 0
     for seed in seeds(6):
-        run = Simulation(seed, tmp_path, keyring)
+        simulation = Simulation(seed, tmp_path, keyring)
         for _ in range(4):
-            for _ in range(run.rng.randrange(5, 40)):
-                run.step()
-            run.sweep()
-            destroyed += run.check_against_model()
-        for node in run.nodes:
+            for _ in range(simulation.rng.randrange(5, 40)):
+                simulation.step()
+            simulation.sweep()
+            destroyed_count += simulation.check_against_model()
+        for node in simulation.nodes:
             node.database.close()
-    assert destroyed > 5, "too few values expired for a meaningful test"
+    assert destroyed_count > 5, "too few values expired for a meaningful test"
 
 
 def test_snapshot_rebuilds_expiry_index(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
-    run = Simulation(1, tmp_path, keyring)
-    assert run.write(plan.SetOp("k", b"1", None, 50))
-    for node in run.nodes:
+    simulation = Simulation(1, tmp_path, keyring)
+    assert simulation.write(plan.SetOp("k", b"1", None, 50))
+    for node in simulation.nodes:
         node.apply_pending()
-    other = NodeStorage(tmp_path / "other.db", keyring)
-    other.open()
-    source = run.nodes[0].database
-    with other.database.transaction():
-        other.database.stage(tuple(source.snapshot_rows()), first=True)
-        other.database.install(source.applied(), source.load_state())
-    other.database.check_rows()
-    assert other.database.due(run.now_ms + 49, 10) == []
-    assert other.database.due(run.now_ms + 50, 10) == ["k"]
+    new_node = NodeStorage(tmp_path / "other.db", keyring)
+    new_node.open()
+    source = simulation.nodes[0].database
+    with new_node.database.transaction():
+        new_node.database.stage(tuple(source.snapshot_rows()), first=True)
+        new_node.database.install(source.applied(), source.load_state())
+    new_node.database.check_rows()
+    assert new_node.database.due(simulation.now_ms + 49, 10) == []
+    assert new_node.database.due(simulation.now_ms + 50, 10) == ["k"]
 
 
 def test_deleted_expiry_index_row_is_detected(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
-    run = Simulation(2, tmp_path, keyring)
-    assert run.write(plan.SetOp("k", b"1", None, 50))
-    node = run.nodes[0]
+    simulation = Simulation(2, tmp_path, keyring)
+    assert simulation.write(plan.SetOp("k", b"1", None, 50))
+    node = simulation.nodes[0]
     node.apply_pending()
     node.database.db.execute("DELETE FROM due")
     with pytest.raises(CorruptDataError):
@@ -211,13 +211,13 @@ def test_deleted_expiry_index_row_is_detected(tmp_path: Path) -> None:
 
 def test_recreated_key_is_not_destroyed_by_stale_expiry(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
-    run = Simulation(3, tmp_path, keyring)
-    assert run.write(plan.SetOp("k", b"1", None, 50))
-    run.nodes[0].apply_pending()
-    run.now_ms += 60
-    (expired,) = run.nodes[0].view.due(run.now_ms, 10)
-    assert run.write(plan.DestroyOp("k", None))
-    assert run.write(plan.SetOp("k", b"anew"))
-    before = run.last
-    assert run.write(plan.ExpireOp(*expired))
-    assert run.last == before, "a value that has time left was destroyed"
+    simulation = Simulation(3, tmp_path, keyring)
+    assert simulation.write(plan.SetOp("k", b"1", None, 50))
+    simulation.nodes[0].apply_pending()
+    simulation.now_ms += 60
+    (expired,) = simulation.nodes[0].view.due(simulation.now_ms, 10)
+    assert simulation.write(plan.DestroyOp("k", None))
+    assert simulation.write(plan.SetOp("k", b"anew"))
+    position_before = simulation.last
+    assert simulation.write(plan.ExpireOp(*expired))
+    assert simulation.last == position_before, "a value that has time left was destroyed"

@@ -98,15 +98,15 @@ async def test_restart_removes_torn_line_and_continues_chain(keyring, tmp_path) 
 
 
 async def test_new_sink_catches_up_at_start(keyring, tmp_path) -> None:
-    one, two = tmp_path / "one.log", tmp_path / "two.log"
-    log = open_log(keyring, one)
+    first_path, second_path = tmp_path / "one.log", tmp_path / "two.log"
+    log = open_log(keyring, first_path)
     await asyncio.gather(*(append_entry(log, "x") for _ in range(5)))
     log.stop()
-    log = open_log(keyring, one, two)
+    log = open_log(keyring, first_path, second_path)
     await append_entry(log, "y")
     log.stop()
-    assert one.read_bytes() == two.read_bytes()
-    assert verify_file(keyring, two) is VerifyCode.OK
+    assert first_path.read_bytes() == second_path.read_bytes()
+    assert verify_file(keyring, second_path) is VerifyCode.OK
 
 
 async def test_log_is_unavailable_without_writable_sink_and_loses_nothing(
@@ -115,21 +115,21 @@ async def test_log_is_unavailable_without_writable_sink_and_loses_nothing(
     path = tmp_path / "audit.log"
     log = open_log(keyring, path)
     await append_entry(log, "before")
-    broken = True
-    append = Sink.append
+    is_disk_full = True
+    original_append = Sink.append
 
     def failing_append(self: Sink, data: bytes) -> bool:
-        if broken:
+        if is_disk_full:
             self._unsynced += data
             self.failure = "no space left"
             return False
-        return append(self, data)
+        return original_append(self, data)
 
     monkeypatch.setattr(Sink, "append", failing_append)
     with pytest.raises(AuditUnavailableError):
         await append_entry(log, "during")
     assert log.unavailable_reason() == "no space left"
-    broken = False
+    is_disk_full = False
     async with asyncio.timeout(10):
         while log.unavailable_reason() is not None:  # noqa: ASYNC110 - there is nothing to await
             await asyncio.sleep(0.01)
@@ -149,8 +149,8 @@ async def test_segments_rotate_without_gap(keyring, tmp_path) -> None:
     log.stop()
     assert len(segments(path)) > 3
     assert verify_file(keyring, path) is VerifyCode.OK
-    actual = read_entries(path, 10, 5)
-    assert [f.split(b'"seq":')[1].split(b",")[0] for f in actual] == [
+    entries = read_entries(path, 10, 5)
+    assert [entry.split(b'"seq":')[1].split(b",")[0] for entry in entries] == [
         b"11",
         b"12",
         b"13",
@@ -239,15 +239,15 @@ async def test_log_becomes_unavailable_if_all_sinks_hang(keyring, tmp_path) -> N
 async def test_data_is_rewritten_after_failed_fsync(keyring, tmp_path) -> None:
     path = tmp_path / "a.log"
     log = AuditLog("nodeA", "log", keyring, (path,), on_state=lambda _: None)
-    real_function = audit_files.sync
-    fails = [True]
+    original_sync = audit_files.sync
+    pending_failures = [True]
 
     def fsync(fd: int) -> None:
-        if fails and threading.current_thread().name == "audit":
-            fails.clear()
+        if pending_failures and threading.current_thread().name == "audit":
+            pending_failures.clear()
             os.ftruncate(fd, os.fstat(fd).st_size - 5)  # The failed fsync loses data.
             raise OSError(5, "Input/output error")
-        real_function(fd)
+        original_sync(fd)
 
     log.start()
     with pytest.MonkeyPatch.context() as patch:
@@ -296,7 +296,7 @@ async def test_thread_takes_over_from_direct_writes_in_order(keyring, tmp_path) 
     log = open_log(keyring, path)
     sink = log._workers[0].sink
     sink._segment_bytes = 4_000  # Force rotations, which only the thread performs.
-    waited = 0
+    wait_count = 0
     for number in range(1, 200):
         log.append_read("get", "127.0.0.1", "r", "me", "k")
         line = append_write_entry(log, number)
@@ -309,10 +309,10 @@ async def test_thread_takes_over_from_direct_writes_in_order(keyring, tmp_path) 
         if number % 25 == 0:
             await append_entry(log, "denied")
         if (written := log.wait_written(line)) is not None:
-            waited += 1
+            wait_count += 1
             async with asyncio.timeout(20):
                 await written
-    assert 19 <= waited < 150, "most writes should be direct"
+    assert 19 <= wait_count < 150, "most writes should be direct"
     log.stop()
     assert len(segments(path)) > 3
     assert verify_file(keyring, path) is VerifyCode.OK
@@ -323,24 +323,24 @@ async def test_direct_write_proceeds_during_fsync(keyring, tmp_path) -> None:
     path = tmp_path / "a.log"
     log = AuditLog("nodeA", "log", keyring, (path,), on_state=lambda _: None)
     fsync_started, release = threading.Event(), threading.Event()
-    real_function = audit_files.sync
+    original_sync = audit_files.sync
 
     def fsync(fd: int) -> None:
         if threading.current_thread().name == "audit" and not release.is_set():
             fsync_started.set()
             release.wait(30)
-        real_function(fd)
+        original_sync(fd)
 
     log.start()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(audit_files, "sync", fsync)
-        first = append_entry(log, "one")
+        first_entry_durable = append_entry(log, "one")
         await asyncio.to_thread(fsync_started.wait, 20)
         line = append_write_entry(log, 1)
         log.flush()
         assert log.wait_written(line) is None, "a blocked fsync must not delay a write"
         release.set()
-        await first
+        await first_entry_durable
     log.stop()
     assert verify_file(keyring, path) is VerifyCode.OK
 
@@ -349,12 +349,12 @@ def test_data_appended_during_fsync_is_not_counted_as_durable(tmp_path) -> None:
     sink = Sink(tmp_path / "a.log")
     sink.open()
     sink.append(b"one\n")
-    real_function = audit_files.sync
+    original_sync = audit_files.sync
 
     def append_during_sync(fd: int) -> None:
         with sink.mutex:
             sink.append(b"two\n")
-        real_function(fd)
+        original_sync(fd)
 
     def failing_sync(fd: int) -> None:
         os.ftruncate(fd, 4)
@@ -422,8 +422,10 @@ def replace_file(path: Path) -> None:
 @requires_posix_files
 @pytest.mark.parametrize("tamper", [Path.unlink, truncate_file, rename_file, replace_file])
 async def test_log_continues_in_new_file_after_tampering(keyring, tmp_path, tamper) -> None:
-    path, lost = tmp_path / "audit.log", []
-    log = AuditLog("nodeA", "log", keyring, (path,), on_state=lambda _: None, on_lost=lost.append)
+    path, loss_reports = tmp_path / "audit.log", []
+    log = AuditLog(
+        "nodeA", "log", keyring, (path,), on_state=lambda _: None, on_lost=loss_reports.append
+    )
     log.start()
     for name in ("one", "two"):
         await append_entry(log, name)
@@ -434,7 +436,7 @@ async def test_log_continues_in_new_file_after_tampering(keyring, tmp_path, tamp
     assert b"\0" not in path.read_bytes()
     assert log.unavailable_reason() is None
     await asyncio.sleep(0)
-    assert len(lost) == 1
+    assert len(loss_reports) == 1
     assert stat.S_IMODE(path.stat().st_mode) == 0o640
     log.stop()
     key, archive_dir = keyring.audit_mac_key, tmp_path / "away"
@@ -447,12 +449,12 @@ async def test_truncation_on_full_disk_leaves_no_nul_bytes(keyring, tmp_path) ->
     path = tmp_path / "audit.log"
     log = open_log(keyring, path)
     await append_entry(log, "one")
-    real_function = os.write
+    original_write = os.write
 
     def write_to_full_disk(fd: int, data) -> int:
         if threading.current_thread().name == "audit":
             raise OSError(28, "No space left on device")
-        return real_function(fd, data)
+        return original_write(fd, data)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "write", write_to_full_disk)
@@ -508,15 +510,15 @@ async def test_archive_and_remaining_log_both_verify(keyring, tmp_path) -> None:
 
     await append_entries(20)
     assert archive_entries(up_to_seq=3) == 0, "recovery still needs these entries"
-    first = archive_entries()
-    assert 10 < first < 20
+    first_archived_seq = archive_entries()
+    assert 10 < first_archived_seq < 20
     assert verify_both() == (VerifyCode.OK, VerifyCode.OK)
     assert archive_entries() == 0
     await append_entries(20)
-    older = segments(path)
+    remaining_segments = segments(path)
     # Simulate a copy that an interrupted run has left behind.
-    (archive_dir / "audit.log.000099").write_bytes(older[0].read_bytes())
-    assert archive_entries() > first
+    (archive_dir / "audit.log.000099").write_bytes(remaining_segments[0].read_bytes())
+    assert archive_entries() > first_archived_seq
     assert verify_both() == (VerifyCode.OK, VerifyCode.OK)
     log.stop()
     reopened = open_log(keyring, path, tmp_path / "copy.log")
@@ -551,7 +553,7 @@ async def test_changed_line_endings_and_encoding_are_not_reported_as_edit(
     log.stop()
     raw = path.read_bytes()
     path.write_bytes(save(raw))
-    actual = verify(raw_lines(path), keyring.audit_mac_key)
-    assert (actual.code, actual.was_reformatted, actual.entries) == (VerifyCode.OK, True, 2)
+    result = verify(raw_lines(path), keyring.audit_mac_key)
+    assert (result.code, result.was_reformatted, result.entries) == (VerifyCode.OK, True, 2)
     path.write_bytes(save(raw.replace(b"one", b"eno")))
     assert verify_file(keyring, path) is VerifyCode.EDIT

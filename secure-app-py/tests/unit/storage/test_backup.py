@@ -20,15 +20,15 @@ from store_support.database import MASTER, VALUE, make_database, make_records
 
 def make_backup(tmp_path: Path) -> tuple[Path, Path, Manifest]:
     """Back up an open database. Return its directory, the backup's path and the manifest."""
-    data = tmp_path / "a"
-    data.mkdir()
-    database, keyring = make_database(data)
+    data_dir = tmp_path / "a"
+    data_dir.mkdir()
+    database, keyring = make_database(data_dir)
     tail = make_records(PutValue("late", 1, b'"in the log only"', 5, 0), start=database.last())
     database.begin()
     database.append(tail)
     database.commit()
-    manifest = create(data, keyring, tmp_path / "backup", node="a", made_at="now")
-    return data, tmp_path / "backup", manifest
+    manifest = create(data_dir, keyring, tmp_path / "backup", node="a", made_at="now")
+    return data_dir, tmp_path / "backup", manifest
 
 
 def restore_backup(path: Path, data_dir: Path, *, keep_tokens: bool = True, master: bytes = MASTER):
@@ -57,9 +57,9 @@ def test_backup_of_open_store_is_complete_and_encrypted(tmp_path) -> None:
 
 
 def test_restored_store_has_same_data_in_new_cluster(tmp_path: Path) -> None:
-    data, path, _ = make_backup(tmp_path)
+    data_dir, path, _ = make_backup(tmp_path)
     restore_backup(path, tmp_path / "b")
-    old_keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
+    old_keyring = Keyring.open_or_create(data_dir / "keyring.json", MASTER)
     keyring = Keyring.open_or_create(tmp_path / "b" / "keyring.json", MASTER)
     assert keyring.audit_mac_key != old_keyring.audit_mac_key, (
         "a restored node needs new audit keys"
@@ -85,7 +85,7 @@ def test_restored_store_has_same_data_in_new_cluster(tmp_path: Path) -> None:
 def test_corrupt_backup_or_wrong_key_is_rejected(tmp_path: Path) -> None:
     _, path, _ = make_backup(tmp_path)
     raw = path.read_bytes()
-    bad = tmp_path / "bad"
+    corrupt_path = tmp_path / "bad"
     unpack_dir = tmp_path / "into"
     # The MAC covers the whole file, so flipping a sample of the bytes is enough.
     offsets = [
@@ -96,20 +96,20 @@ def test_corrupt_backup_or_wrong_key_is_rejected(tmp_path: Path) -> None:
     for offset in offsets:
         flipped = bytearray(raw)
         flipped[offset] ^= 0x04
-        bad.write_bytes(bytes(flipped))
+        corrupt_path.write_bytes(bytes(flipped))
         unpack_dir.mkdir()
         with pytest.raises(BackupError):
-            verify(bad, MASTER, unpack_dir)
+            verify(corrupt_path, MASTER, unpack_dir)
         for leftover in unpack_dir.iterdir():
             leftover.unlink()
         unpack_dir.rmdir()
-    for cut in (0, 10, 60, len(raw) // 2, len(raw) - 1):
-        bad.write_bytes(raw[:cut])
+    for length in (0, 10, 60, len(raw) // 2, len(raw) - 1):
+        corrupt_path.write_bytes(raw[:length])
         with pytest.raises(BackupError):
-            restore_backup(bad, tmp_path / "b")
-    bad.write_bytes(raw + b"x")
+            restore_backup(corrupt_path, tmp_path / "b")
+    corrupt_path.write_bytes(raw + b"x")
     with pytest.raises(BackupError, match="trailing data"):
-        restore_backup(bad, tmp_path / "b")
+        restore_backup(corrupt_path, tmp_path / "b")
     with pytest.raises(BackupError, match="master key"):
         restore_backup(path, tmp_path / "b", master=b"x" * 32)
     assert sorted(p.name for p in tmp_path.iterdir()) == ["a", "backup", "bad"], (
@@ -118,26 +118,26 @@ def test_corrupt_backup_or_wrong_key_is_rejected(tmp_path: Path) -> None:
 
 
 def test_restore_never_overwrites_and_corrupt_store_is_not_backed_up(tmp_path: Path) -> None:
-    data, path, _ = make_backup(tmp_path)
+    data_dir, path, _ = make_backup(tmp_path)
     with pytest.raises(BackupError, match="not empty"):
-        restore_backup(path, data)
+        restore_backup(path, data_dir)
     (tmp_path / "empty").mkdir()
     restore_backup(path, tmp_path / "empty")
-    raw = sqlite3.connect(data / "store.db", isolation_level=None)
-    raw.execute("DELETE FROM vals WHERE version = 2")
-    keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
+    connection = sqlite3.connect(data_dir / "store.db", isolation_level=None)
+    connection.execute("DELETE FROM vals WHERE version = 2")
+    keyring = Keyring.open_or_create(data_dir / "keyring.json", MASTER)
     with pytest.raises(BackupError, match="corrupt"):
-        create(data, keyring, tmp_path / "second", node="a", made_at="now")
+        create(data_dir, keyring, tmp_path / "second", node="a", made_at="now")
     assert not (tmp_path / "second").exists()
 
 
 def test_disk_full_error_names_destination(tmp_path: Path, monkeypatch) -> None:
-    data, _, _ = make_backup(tmp_path)
-    keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
+    data_dir, _, _ = make_backup(tmp_path)
+    keyring = Keyring.open_or_create(data_dir / "keyring.json", MASTER)
     (tmp_path / "full").mkdir()
     sqlite_error = sqlite3.OperationalError("database or disk is full")
     sqlite_error.sqlite_errorname = "SQLITE_FULL"
     for error in (sqlite_error, OSError(errno.ENOSPC, "No space left on device")):
         monkeypatch.setattr(Database, "copy_to", mock.Mock(side_effect=error))
         with pytest.raises(BackupError, match=r"full: .*(is full|left on device)$"):
-            create(data, keyring, tmp_path / "full" / "b", node="a", made_at="now")
+            create(data_dir, keyring, tmp_path / "full" / "b", node="a", made_at="now")

@@ -88,21 +88,24 @@ def test_flipped_audit_byte_is_detected_with_or_without_anchor(tmp_path: Path) -
 
 def test_audit_truncation_is_detected_up_to_last_anchor() -> None:
     lines, checkpoints = make_chain(6)
-    first, raw = b"".join(lines[:3]), b"".join(lines[3:])
+    older_segment, newer_segment = b"".join(lines[:3]), b"".join(lines[3:])
     line_boundaries = {0, len(lines[3]), len(lines[3] + lines[4])}
-    for keep in range(len(raw)):
-        truncated = raw[:keep]
-        assert verify_segments(first, truncated, checkpoints[-1]) is VerifyCode.CUT
+    for length in range(len(newer_segment)):
+        truncated = newer_segment[:length]
+        assert verify_segments(older_segment, truncated, checkpoints[-1]) is VerifyCode.CUT
         # A documented limit: without a later anchor, the loss of whole lines goes undetected.
-        assert verify_segments(first, truncated) is (
-            VerifyCode.OK if keep in line_boundaries else VerifyCode.TORN
+        assert verify_segments(older_segment, truncated) is (
+            VerifyCode.OK if length in line_boundaries else VerifyCode.TORN
         )
-        assert verify_segments(first, truncated, checkpoints[2]) is (
-            VerifyCode.OK if keep in line_boundaries else VerifyCode.TORN
+        assert verify_segments(older_segment, truncated, checkpoints[2]) is (
+            VerifyCode.OK if length in line_boundaries else VerifyCode.TORN
         )
-    for keep in range(len(first)):  # A truncated older segment is never just a torn line.
-        assert verify_segments(first[:keep], raw) in (VerifyCode.DELETE, VerifyCode.EDIT), keep
-    assert verify_segments(None, raw) is VerifyCode.DELETE
+    for length in range(len(older_segment)):  # A truncated older segment is never just a torn line.
+        assert verify_segments(older_segment[:length], newer_segment) in (
+            VerifyCode.DELETE,
+            VerifyCode.EDIT,
+        ), length
+    assert verify_segments(None, newer_segment) is VerifyCode.DELETE
 
 
 def test_flipped_anchor_byte_is_rejected_or_harmless(tmp_path) -> None:
@@ -116,7 +119,7 @@ def test_flipped_anchor_byte_is_rejected_or_harmless(tmp_path) -> None:
             )
         )
     raw = anchors.path.read_bytes()
-    _, known = read_anchors(anchors.path)
+    _, original = read_anchors(anchors.path)
     # Skip the final newline, because a line without one is ignored as torn.
     for offset in range(0, len(raw) - 1, 3):
         flipped = bytearray(raw)
@@ -126,7 +129,7 @@ def test_flipped_anchor_byte_is_rejected_or_harmless(tmp_path) -> None:
             _, actual = read_anchors(anchors.path)
         except (AnchorError, ValueError):
             continue
-        assert [h.seq for h in actual] == [h.seq for h in known], offset
+        assert [anchor.seq for anchor in actual] == [anchor.seq for anchor in original], offset
 
 
 def test_flipped_database_byte_is_error_or_harmless(tmp_path: Path) -> None:
@@ -135,10 +138,10 @@ def test_flipped_database_byte_is_error_or_harmless(tmp_path: Path) -> None:
     database.close()
     raw = (tmp_path / "store.db").read_bytes()
     assert not (tmp_path / "store.db-wal").exists()
-    used = [offset for offset, byte in enumerate(raw) if byte]
+    nonzero_offsets = [offset for offset, byte in enumerate(raw) if byte]
     copy = tmp_path / "copy.db"
-    errors = 0
-    for offset in used[::STRIDE]:
+    error_count = 0
+    for offset in nonzero_offsets[::STRIDE]:
         flipped = bytearray(raw)
         flipped[offset] ^= 1 << offset % 8
         copy.write_bytes(bytes(flipped))
@@ -149,18 +152,18 @@ def test_flipped_database_byte_is_error_or_harmless(tmp_path: Path) -> None:
             finally:
                 opened.close()
         except CORRUPTION_ERRORS:
-            errors += 1
+            error_count += 1
             continue
         assert actual == expected, f"byte {offset}: wrong data was read"
-    assert errors > len(used[::STRIDE]) // 2
+    assert error_count > len(nonzero_offsets[::STRIDE]) // 2
 
 
-@pytest.mark.parametrize("keep", [0.2, 0.5, 0.9])
-def test_truncated_database_is_error(tmp_path: Path, keep: float) -> None:
+@pytest.mark.parametrize("remaining_fraction", [0.2, 0.5, 0.9])
+def test_truncated_database_is_error(tmp_path: Path, remaining_fraction: float) -> None:
     database, keyring = make_database(tmp_path)
     database.close()
     path = tmp_path / "store.db"
     raw = path.read_bytes()
-    path.write_bytes(raw[: int(len(raw) * keep)])
+    path.write_bytes(raw[: int(len(raw) * remaining_fraction)])
     with pytest.raises(CORRUPTION_ERRORS):
         read_contents(Database(path, keyring))

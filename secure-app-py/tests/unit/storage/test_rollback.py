@@ -112,10 +112,10 @@ async def test_shorter_log_of_higher_epoch_is_not_rollback(node: NodeFiles) -> N
 
 async def test_entries_with_foreign_mac_are_ignored(node: NodeFiles, tmp_path: Path) -> None:
     """Entries with another key's MAC may be forged, or may predate a restore from backup."""
-    other = tmp_path / "other"
-    other.mkdir()
-    older = NodeFiles(other)
-    older.write(9)
+    other_dir = tmp_path / "other"
+    other_dir.mkdir()
+    other_node = NodeFiles(other_dir)
+    other_node.write(9)
     node.write(2)
-    shutil.copy(older.log, node.log)
+    shutil.copy(other_node.log, node.log)
     assert node.detect() == ""

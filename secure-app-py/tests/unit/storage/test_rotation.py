@@ -111,66 +111,69 @@ def test_master_key_rotation_survives_crash_at_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Crash at each rename, link, unlink and fsync in turn."""
-    steps = 0
-    limit = 0
+    step_count = 0
+    crash_step = 0
 
-    def counted(real):
+    def with_crash_point(original):
         def step(*args, **kwargs):
-            nonlocal steps
-            if steps == limit:
+            nonlocal step_count
+            if step_count == crash_step:
                 raise SimulatedCrash
-            steps += 1
-            return real(*args, **kwargs)
+            step_count += 1
+            return original(*args, **kwargs)
 
         return step
 
-    for limit in range(60):
-        directory = tmp_path / str(limit)
+    for crash_step in range(60):
+        directory = tmp_path / str(crash_step)
         directory.mkdir()
-        master = directory / "master.key"
-        first = make_master_key(master)
-        keyring = Keyring.open_or_create(directory / "keyring.json", first)
+        master_key_path = directory / "master.key"
+        original_key = make_master_key(master_key_path)
+        keyring = Keyring.open_or_create(directory / "keyring.json", original_key)
         ciphertext = keyring.encrypt(b"n", b"old")
-        steps = 0
-        with monkeypatch.context() as m:
-            m.setattr(Path, "replace", counted(Path.replace))
-            m.setattr(Path, "unlink", counted(Path.unlink))
-            m.setattr(os, "link", counted(os.link))
-            m.setattr(os, "fsync", counted(os.fsync))
+        step_count = 0
+        with monkeypatch.context() as patch:
+            patch.setattr(Path, "replace", with_crash_point(Path.replace))
+            patch.setattr(Path, "unlink", with_crash_point(Path.unlink))
+            patch.setattr(os, "link", with_crash_point(os.link))
+            patch.setattr(os, "fsync", with_crash_point(os.fsync))
             if sys.platform != "win32":
-                m.setattr(os, "fdatasync", counted(os.fdatasync))
-            m.setattr(keyring_module, "sync_directory", counted(files.sync_directory))
+                patch.setattr(os, "fdatasync", with_crash_point(os.fdatasync))
+            patch.setattr(keyring_module, "sync_directory", with_crash_point(files.sync_directory))
             try:
-                replace_master(keyring, master)
+                replace_master(keyring, master_key_path)
                 completed = True
             except SimulatedCrash:
                 completed = False
-        read_only = open_keyring(directory / "keyring.json", master, finish=False)
+        read_only = open_keyring(directory / "keyring.json", master_key_path, finish=False)
         assert read_only.decrypt(b"n", ciphertext) == b"old"
-        reopened = open_keyring(directory / "keyring.json", master, finish=True)
+        reopened = open_keyring(directory / "keyring.json", master_key_path, finish=True)
         assert reopened.decrypt(b"n", ciphertext) == b"old"
-        Keyring.open_or_create(directory / "keyring.json", read_master_key(master))
+        Keyring.open_or_create(directory / "keyring.json", read_master_key(master_key_path))
         if completed:
-            assert read_master_key(master) != first
-            assert read_master_key(directory / "master.key.old") == first
+            assert read_master_key(master_key_path) != original_key
+            assert read_master_key(directory / "master.key.old") == original_key
             (directory / "master.key.old").unlink()  # The old key is no longer needed.
-            open_keyring(directory / "keyring.json", master, finish=True)
+            open_keyring(directory / "keyring.json", master_key_path, finish=True)
             break
     else:
         pytest.fail("the rotation never completed")
-    assert limit > 8
+    assert crash_step > 8
 
 
 @pytest.mark.parametrize("rotations", [1, 3])
 def test_node_sharing_master_key_adopts_new_key_at_start(tmp_path: Path, rotations: int) -> None:
-    master = tmp_path / "master[1].key"
-    one = Keyring.open_or_create(tmp_path / "one.json", make_master_key(master))
-    other = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master))
-    ciphertext = other.encrypt(b"n", b"x")
-    for _ in range(rotations):
-        replace_master(one, master)
-    assert (
-        open_keyring(tmp_path / "two.json", master, finish=True).decrypt(b"n", ciphertext) == b"x"
+    master_key_path = tmp_path / "master[1].key"
+    rotating_keyring = Keyring.open_or_create(
+        tmp_path / "one.json", make_master_key(master_key_path)
     )
-    reopened = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master))
+    other_keyring = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master_key_path))
+    ciphertext = other_keyring.encrypt(b"n", b"x")
+    for _ in range(rotations):
+        replace_master(rotating_keyring, master_key_path)
+    assert (
+        open_keyring(tmp_path / "two.json", master_key_path, finish=True).decrypt(b"n", ciphertext)
+        == b"x"
+    )
+    reopened = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master_key_path))
     assert reopened.decrypt(b"n", ciphertext) == b"x"

@@ -163,8 +163,8 @@ def test_snapshot_reproduces_state_under_another_key(tmp_path: Path) -> None:
     (tmp_path / "one").mkdir()
     (tmp_path / "two").mkdir()
     database, _ = make_database(tmp_path / "one")
-    other = Keyring.open_or_create(tmp_path / "two" / "keyring.json", b"o" * 32)
-    copy = Database(tmp_path / "two" / "store.db", other, writable=True)
+    other_keyring = Keyring.open_or_create(tmp_path / "two" / "keyring.json", b"o" * 32)
+    copy = Database(tmp_path / "two" / "store.db", other_keyring, writable=True)
     database.begin_read()
     rows = tuple(database.snapshot_rows())
     position = database.applied()
@@ -184,7 +184,7 @@ def test_snapshot_reproduces_state_under_another_key(tmp_path: Path) -> None:
     copy_path = tmp_path / "two" / "aside.db"
     copy.copy_to(copy_path)
     assert is_private(copy_path)
-    assert Database(copy_path, other).value("a", 1) == VALUE
+    assert Database(copy_path, other_keyring).value("a", 1) == VALUE
 
 
 def test_reads_see_decided_records_and_plans_see_appended(tmp_path: Path) -> None:
@@ -235,10 +235,10 @@ def test_missing_or_outdated_row_is_detected(tmp_path: Path) -> None:
     database.apply_records(records, tokens, 0)
     database.commit()
     database.check_rows()
-    last = make_records(PutValue("a", 4, b"4", 8, 0), start=database.last())
+    last_records = make_records(PutValue("a", 4, b"4", 8, 0), start=database.last())
     database.begin()
-    database.append(last)
-    database.apply_records(last, tokens, 60)  # The cached response has expired by then.
+    database.append(last_records)
+    database.apply_records(last_records, tokens, 60)  # The cached response has expired by then.
     database.trim_log(5)
     database.commit()
     database.check_rows()
@@ -262,9 +262,9 @@ def test_missing_or_outdated_row_is_detected(tmp_path: Path) -> None:
     ]
     for statement in tampering_statements:
         (tmp_path / "store.db").write_bytes(original)
-        raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
-        raw.execute(statement, {"old": old_state} if ":old" in statement else {})
-        raw.close()
+        tampering_connection = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
+        tampering_connection.execute(statement, {"old": old_state} if ":old" in statement else {})
+        tampering_connection.close()
         damaged = Database(tmp_path / "store.db", keyring)
         with pytest.raises(CorruptDataError):
             damaged.check_rows()

@@ -145,7 +145,7 @@ async def test_thread_takes_over_temporarily_on_slow_disk(tmp_path, monkeypatch)
 async def test_failed_commit_stops_all_further_writes(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
     harness = WriterHarness(tmp_path)
-    real = harness.database.commit
+    original_commit = harness.database.commit
 
     def failing_commit() -> None:
         raise sqlite3.OperationalError("disk I/O error")
@@ -153,7 +153,7 @@ async def test_failed_commit_stops_all_further_writes(tmp_path, monkeypatch) -> 
     monkeypatch.setattr(harness.database, "commit", failing_commit)
     harness.append(put("a", 1))
     await harness.wait_until(lambda: bool(harness.failures))
-    monkeypatch.setattr(harness.database, "commit", real)
+    monkeypatch.setattr(harness.database, "commit", original_commit)
     harness.append(put("b", 1))
     harness.writer.persist([SaveState(9, DurableState(epoch=4))])
     harness.writer.apply([DecidedRecord((put("a", 1),), harness.last)])
@@ -263,16 +263,16 @@ async def test_decided_records_are_applied_in_batches_without_fsync(
     for n in range(35):
         records += harness.append(put(f"k{n % 7}", n // 7 + 1, b"%d" % n))
     await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.last_op_number])
-    commits = harness.writer.commits
+    commits_before = harness.writer.commits
     harness.writer.apply(
         [
-            DecidedRecord((put(f"k{n % 7}", n // 7 + 1, b"%d" % n),), r.position)
-            for n, r in enumerate(records)
+            DecidedRecord((put(f"k{n % 7}", n // 7 + 1, b"%d" % n),), record.position)
+            for n, record in enumerate(records)
         ]
     )
     await harness.wait_until(lambda: harness.reports[-1][1] == harness.last.seq)
-    assert len([t for t in harness.reports if t[1]]) >= 4, "expected several batches"
-    assert harness.writer.commits == commits, "applying records must not fsync"
+    assert len([report for report in harness.reports if report[1]]) >= 4, "expected several batches"
+    assert harness.writer.commits == commits_before, "applying records must not fsync"
     reader = harness.open_reader()
     assert reader.applied() == harness.last
     assert reader.value("k3", 5) == b"31"
@@ -370,7 +370,7 @@ def test_unsynced_apply_is_atomic_after_power_failure(tmp_path: Path) -> None:
     records = make_records(put("n", 1, b"x" * 9_000), put("a", 3), start=database.last())
     with database.transaction():
         database.append(records)
-    synced = (tmp_path / "store.db-wal").read_bytes()
+    synced_wal = (tmp_path / "store.db-wal").read_bytes()
     tokens = database.load_tokens()
     with database.transaction(fsync=False):
         database.apply_records(records, tokens, 0)
@@ -378,30 +378,30 @@ def test_unsynced_apply_is_atomic_after_power_failure(tmp_path: Path) -> None:
     wal = (tmp_path / "store.db-wal").read_bytes()
     database_file = (tmp_path / "store.db").read_bytes()
     database.db.close()
-    lost = survived = 0
+    lost_count = survived_count = 0
     frame_bytes = 4096 + 24  # A WAL frame is a page and its header.
-    assert len(wal) == len(synced), "the WAL is preallocated"
-    starts = range(32, len(wal), frame_bytes)  # Skip the header of the WAL.
-    unsynced = [
+    assert len(wal) == len(synced_wal), "the WAL is preallocated"
+    frame_offsets = range(32, len(wal), frame_bytes)  # Skip the header of the WAL.
+    unsynced_offsets = [
         offset
-        for offset in starts
-        if wal[offset : offset + frame_bytes] != synced[offset : offset + frame_bytes]
+        for offset in frame_offsets
+        if wal[offset : offset + frame_bytes] != synced_wal[offset : offset + frame_bytes]
     ]
-    for cut in (*unsynced, len(wal)):
+    for cut in (*unsynced_offsets, len(wal)):
         directory = tmp_path / str(cut)
         directory.mkdir()
         (directory / "store.db").write_bytes(database_file)
-        (directory / "store.db-wal").write_bytes(wal[:cut] + synced[cut:])
-        after = Database(directory / "store.db", keyring)
-        assert after.last() == records[-1].position, "synced data must survive"
-        after.check_rows()
-        if after.applied() == records[-1].position:
-            survived += 1
-            assert after.value("n", 1) == b"x" * 9_000
+        (directory / "store.db-wal").write_bytes(wal[:cut] + synced_wal[cut:])
+        recovered = Database(directory / "store.db", keyring)
+        assert recovered.last() == records[-1].position, "synced data must survive"
+        recovered.check_rows()
+        if recovered.applied() == records[-1].position:
+            survived_count += 1
+            assert recovered.value("n", 1) == b"x" * 9_000
         else:
-            lost += 1
-            assert after.key_state("n") is None
-            assert after.read_log(after.applied().seq, 10, 1 << 20) == records
-        after.db.close()
-    assert lost, "some prefixes must lose the transaction"
-    assert survived, "some prefixes must keep the transaction"
+            lost_count += 1
+            assert recovered.key_state("n") is None
+            assert recovered.read_log(recovered.applied().seq, 10, 1 << 20) == records
+        recovered.db.close()
+    assert lost_count, "some prefixes must lose the transaction"
+    assert survived_count, "some prefixes must keep the transaction"

@@ -115,9 +115,11 @@ CERTIFICATE_CASES = {
 
 @pytest.mark.parametrize("case", CERTIFICATE_CASES)
 async def test_both_nodes_report_certificate_problem(certs: Path, case: str) -> None:
-    own, primary_pins, replica_pins, primary_reason, replica_reason = CERTIFICATE_CASES[case]
+    primary_cert, primary_pins, replica_pins, primary_reason, replica_reason = CERTIFICATE_CASES[
+        case
+    ]
     async with (
-        Endpoint(certs, own, primary_pins) as primary,
+        Endpoint(certs, primary_cert, primary_pins) as primary,
         Endpoint(certs, "b", replica_pins) as replica,
     ):
         primary.links.dial(replica.url)
@@ -164,8 +166,8 @@ async def test_dialing_self_or_closed_port_is_reported(certs: Path) -> None:
     async with Endpoint(certs, "a") as node:
         node.links.dial(node.url)
         await node.wait_for_reason("that is this node itself")
-        absent = Endpoint(certs, "b")
-        node.links.dial(absent.url)
+        stopped_node = Endpoint(certs, "b")
+        node.links.dial(stopped_node.url)
         await node.wait_for_reason("Connection refused")
         assert not node.up.is_set()
 
@@ -192,9 +194,9 @@ async def test_third_node_does_not_displace_link(certs: Path) -> None:
         Endpoint(certs, "a") as third,
     ):
         await primary.connect(replica)
-        number = primary.links.opened_count
+        link_number = primary.links.opened_count
         await third.connect(replica)
-        primary.links.send(number, Ping())
+        primary.links.send(link_number, Ping())
         assert await asyncio.wait_for(replica.received.get(), 20) == [Ping()]
 
 
@@ -238,9 +240,9 @@ def renewal_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     make_openssl_certificate(tmp_path, "rsa")
     make_openssl_certificate(tmp_path, "ed", key="ed25519")
     openssl(f"pkey -in {tmp_path}/rsa.key -aes256 -passout pass:x -out {tmp_path}/encrypted.key")
-    with monkeypatch.context() as m:
+    with monkeypatch.context() as patch:
         next_year = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=365)
-        m.setattr(tls, "_now", lambda: next_year)
+        patch.setattr(tls, "_now", lambda: next_year)
         make_certificate(tmp_path / "early.crt", tmp_path / "early.key", ())
     return tmp_path
 
@@ -256,12 +258,12 @@ async def test_reload_accepts_any_key_type_and_rejects_unusable_files(renewal_di
         os.mkfifo(renewal_dir / "a.key")
 
     async with Endpoint(renewal_dir, "a") as node:
-        for new in ("rsa", "ed", "rsa"):
-            install(new, new)
+        for cert_name in ("rsa", "ed", "rsa"):
+            install(cert_name, cert_name)
             assert node.tls.reload_if_changed()
             assert not node.tls.reload_if_changed()
             served = await asyncio.to_thread(fetch_certificate, node)
-            assert served == (renewal_dir / f"{new}.crt").read_text()
+            assert served == (renewal_dir / f"{cert_name}.crt").read_text()
         invalid_changes = {
             "encrypted": lambda: install("rsa", "encrypted"),
             "the key does not match the certificate": lambda: install("rsa", "ed"),
@@ -322,7 +324,7 @@ def test_unsuitable_key_usage_is_reported(certs: Path, tmp_path: Path) -> None:
         ("", "10.0.0.1", ""),
     ],
 )
-def test_resolve_peer_url(advertised: str, peer: str, expected: str) -> None:
+def test_resolve_peer_url_replaces_unusable_host(advertised: str, peer: str, expected: str) -> None:
     assert resolve_peer_url(advertised, peer) == expected
 
 
@@ -350,9 +352,9 @@ async def test_stalled_handshakes_are_evicted_at_limit(tmp_path: Path) -> None:
         await listener.accept(listening, asyncio.Protocol, None)
         address = (endpoint.config.addr.host, endpoint.config.addr.port)
         stalled = []
-        for first in (b"\x16", b"", b"\x16", b"\x16"):  # The second client sends nothing.
+        for first_byte in (b"\x16", b"", b"\x16", b"\x16"):  # The second client sends nothing.
             reader, writer = await asyncio.open_connection(*address)
-            writer.write(first)
+            writer.write(first_byte)
             await asyncio.sleep(0.05)
             stalled.append((reader, writer))
         async with asyncio.timeout(20):
