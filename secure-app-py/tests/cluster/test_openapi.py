@@ -107,21 +107,21 @@ def test_responses_match_openapi_and_rejections_change_nothing(pair: Cluster) ->
             for check in checks
             if check.failure_info is not None
         ]
-        accepted_writes = 0
+        accepted = 0
         for interaction in recorder.interactions.values():
             assert interaction.response is not None, interaction.request.uri
             sent_count += 1
             rejected_count += interaction.response.status_code >= 400
-            accepted_writes += (
+            accepted += (
                 interaction.response.status_code < 300
                 and interaction.request.method not in ("GET", "HEAD")
             )
         if event.label is None or event.label.split()[1] in UNREPLICATED_PATHS:
             continue
-        record_count, previous_count = count_client_records(pair), record_count
-        if record_count != previous_count + accepted_writes:
+        record_count, before = count_client_records(pair), record_count
+        if record_count != before + accepted:
             failures.append(
-                f"{event.label}: {accepted_writes} accepted changes are {record_count - previous_count} records"
+                f"{event.label}: {accepted} accepted changes are {record_count - before} records"
             )
     assert not failures, "\n".join(sorted(set(failures))[:20])
     assert sent_count > 400

@@ -249,12 +249,12 @@ async def test_default_openssl_certificates_are_accepted(tmp_path: Path) -> None
     """Cover a private CA without keyUsage, and a leaf certificate used as its own CA."""
     san = "subjectAltName=IP:127.0.0.1"
     files = "-keyout {0}.key -out {0}.crt"
-    self_signed_command = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=x {files}"
+    self_signed = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=x {files}"
     commands = [
-        self_signed_command.format("ca"),
+        self_signed.format("ca"),
         f"req -newkey rsa:2048 -nodes -subj /CN=y -addext {san} -keyout n.key -out n.csr",
         "x509 -req -in n.csr -CA ca.crt -CAkey ca.key -copy_extensions copy -out n.crt",
-        f"{self_signed_command.format('leaf')} -addext {san} -addext basicConstraints=critical,CA:FALSE",
+        f"{self_signed.format('leaf')} -addext {san} -addext basicConstraints=critical,CA:FALSE",
     ]
     for command in commands:
         process = await asyncio.create_subprocess_exec(
