@@ -23,7 +23,7 @@ FIRST_FORMAT = Path(__file__).parents[1] / "fixtures" / "first_format.tar.xz"
 
 
 def with_initial_members(count: int) -> Any:
-    """Return a command builder in which the first `count` nodes use `--peers`, the rest `--join`."""
+    """Return a command builder in which all but the first `count` nodes use `--join`."""
 
     def command(view: NodeView) -> list[str]:
         flags = argv()(view)

@@ -131,7 +131,7 @@ def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> 
             await child_node.set("k", 3)
 
     def child() -> int:
-        """Run `in_child` in a thread without the parent's event loop, and return the exit status."""
+        """Run `in_child` in a thread without the parent's event loop. Return the exit status."""
         failures: list[BaseException] = []
 
         def run_in_thread() -> None:

@@ -153,9 +153,7 @@ class Player:
             assert response is None, f"{call} already returned {response}"
 
     def _on_its_way(self, source: str, target: str, *kinds: str) -> None:
-        """Assert that exactly these message types are in flight from `source` to `target`, in
-        order.
-        """
+        """Assert that the messages from `source` to `target` have exactly the types `kinds`."""
         queue = [type(m).__name__ for m in self._net.in_flight.get((source, target), [])]
         assert queue == list(kinds), f"from {source} to {target}: {queue}"
 

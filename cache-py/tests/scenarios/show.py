@@ -71,7 +71,7 @@ class RecordedPlayer(runner.Player):
         self.frame(str(described), minor=True)
 
     def frame(self, event: str, *, minor: bool = False) -> None:
-        """Record a frame for `event`, with the transitions and responses since the previous frame."""
+        """Record a frame for `event`, with any new transitions and responses."""
         net = self._net
         for node, transitions in net.transitions.items():
             for transition in transitions:

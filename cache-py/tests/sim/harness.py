@@ -242,7 +242,7 @@ class SimNode:
         return Step(self.now_ms, self.host.wall_ms())
 
     def _execute(self, step: Step) -> None:
-        """Log the writes of `step`, and release its other effects once the log is durable enough."""
+        """Log the writes of `step`, and release its other effects after the flush or sync."""
         for entry in step.log:
             self.host.disk.append(entry)
             if entry.record is not None:
