@@ -179,9 +179,7 @@ def _check_tokens(context: DoctorContext) -> list[str]:
 
 
 def _check_replication(context: DoctorContext) -> list[str]:
-    """Check that the node has a peer and that the replica is in step (has every acknowledged
-    write).
-    """
+    """Check that the node has a peer and that the replica has every acknowledged write."""
     state = context.state
     if problems := _check_peer_connection(context):
         return problems

@@ -11,7 +11,9 @@ export class AuditLog {
   #lines = []; // Newest first.
   #buffered = null; // Entries that arrived while the view is paused, or null if it is not paused.
   #query = "";
-  #searchResults = null; // The results of a server-side search: {lines, before: node -> entry, isBusy}
+  // The results of a server-side search: {lines, before, isBusy, error}. `before` maps each node to
+  // the start of its next page: 0 for the newest entries, or null if no older ones remain.
+  #searchResults = null;
   #nodes = new Set();
 
   constructor(live, permissions) {

@@ -18,10 +18,10 @@ export class Pair {
   draw(localId) {
     const local = this.#states.get(localId);
     if (!local) return null;
-    const other = this.#states.get(local.peer.id);
-    const isPeerReporting = other && Date.now() - other.at < STALE_AFTER_MS;
+    const peer = this.#states.get(local.peer.id);
+    const isPeerReporting = peer && Date.now() - peer.at < STALE_AFTER_MS;
     const unreachablePeer = local.peer.id || local.peer.url ? { id: local.peer.id || "peer", url: local.peer.url } : null;
-    const nodes = [local, isPeerReporting ? other : unreachablePeer].filter(Boolean);
+    const nodes = [local, isPeerReporting ? peer : unreachablePeer].filter(Boolean);
     if (nodes[1]?.role === "primary" || local.role === "replica") nodes.reverse();
     const [primary, replica] = nodes;
     // The write rate at each sample, averaged over the preceding window.

@@ -37,7 +37,7 @@ class CheckpointExchange:
         self._public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
     def next_checkpoint(self, link: int) -> AuditCheckpoint | None:
-        """Return a signed checkpoint for `link`, or None if the latest one was already sent on it."""
+        """Return a signed checkpoint, or None if the latest one was already sent on `link`."""
         seq = self.audit.seq
         if self._sent.get(link) == seq:
             return None

@@ -1,8 +1,11 @@
-"""The transactional outbox that guarantees an audit entry for every decided write.
+"""The transactional outbox that guarantees an audit entry for every decided (committed) write.
 
 A write's record contains the data for its audit entry (`changes.AuditInfo`). The node that received
-the request writes the entry when the record is decided. At startup, the node checks the records
-after the saved `AuditWatermark` and writes any entries that a crash has lost.
+the request writes the entry when the record is decided.
+
+The *watermark* marks the record up to which all entries are durable, and the audit line after which
+the entries of later records appear. At startup, the node checks the records after the saved
+watermark and writes any entries that a crash has lost.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ class AuditOutbox:
     def __init__(self, node_id: str, audit: AuditLog) -> None:
         self._node_id = node_id
         self._audit = audit
-        # Entries from the previous run, by record, for records that this run has not decided yet.
+        # The (request ID, timestamp) of entries from the previous run, keyed by the sequence number
+        # of their record. Only records that this run has not decided yet are included.
         self._existing: dict[int, set[tuple[str, str]]] = {}
         # Watermarks in order, each with the entry that must be durable before it can be saved.
         self._pending_watermarks: deque[tuple[AuditWatermark, int]] = deque()
@@ -71,7 +75,8 @@ class AuditOutbox:
         if changes and isinstance(info := changes[-1], AuditInfo):
             entry_seq = self._write(info, seq, epoch, detail, existing)
         last_entry = self._audit.last_seq
-        # Recovery scans only after the watermark, so it must not move past unmatched entries.
+        # Recovery scans only the lines after the watermark. While entries from the previous run
+        # still wait for their record, the watermark's line must therefore stay where it is.
         watermark = AuditWatermark(seq, self._watermark.line if self._existing else last_entry)
         if (
             self._pending_watermarks
@@ -85,6 +90,10 @@ class AuditOutbox:
     def _write(
         self, info: AuditInfo, seq: int, epoch: int, detail: str, existing: set[tuple[str, str]]
     ) -> int:
+        """Append a record's entry and return its sequence number.
+
+        Return 0 if the entry already exists or another node received the request.
+        """
         if info.node != self._node_id:
             return 0
         if (info.request_id, self._audit.format_timestamp(info.at_ms)) in existing:

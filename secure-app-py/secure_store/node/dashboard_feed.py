@@ -78,7 +78,7 @@ class DashboardFeed:
             self._push_task = asyncio.create_task(self._push_loop(), name="pages")
 
     def on_decided(self, changes: Sequence[Change]) -> None:
-        """Collect the keys that a decided record changes, and announce policy changes."""
+        """Collect the keys that a committed record changes, and announce policy changes."""
         if not self._events.subscribers_of("keys"):
             return
         for change in changes:
@@ -138,6 +138,7 @@ class DashboardFeed:
         lines = [(_seq_decoder.decode(line).seq, msgspec.Raw(line)) for line in raw]
         for subscriber in subscribers:
             entries = [line for seq, line in lines if seq > subscriber.line_seq]
+            # `line_seq` is -1 for a new subscriber, which has missed nothing.
             missed = 0 if subscriber.line_seq < 0 else max(0, first - subscriber.line_seq)
             subscriber.send_event(
                 "lines", {"node": self._node.node_id, "entries": entries, "missed": missed}

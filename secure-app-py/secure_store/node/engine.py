@@ -2,6 +2,10 @@
 
 Each event goes through `machine.step()`. The engine then persists, sends and responds to clients,
 in that order. Everything here runs on the event loop.
+
+A record is *decided* when it is durable on enough nodes to be acknowledged and read. The *head
+view* also includes undecided records, and is used to plan new writes. A `link` is the number of a
+peer connection.
 """
 
 from __future__ import annotations
@@ -133,8 +137,9 @@ class Engine:
         self._is_stepping = False
         self.pending = PendingRequests()
         self._undecided: deque[tuple[Record, tuple[Change, ...]]] = deque()
+        # The (sequence number, changes) of writes that are planned but not appended yet.
         self._planned: deque[tuple[int, tuple[Change, ...]]] = deque()
-        self._head_seq = 0
+        self._head_seq = 0  # The last record in the head view.
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
         self._batching = BatchScheduler(
@@ -191,7 +196,7 @@ class Engine:
         return await future
 
     async def hand_over(self) -> None:
-        """Hand over to the replica before a shutdown, if it is in step."""
+        """Hand over to the replica before a shutdown, if the replica has caught up."""
         request, future = self.pending.add_shutdown()
         self.feed(Shutdown(request, monotonic_ms()))
         await future
@@ -316,7 +321,8 @@ class Engine:
         """Hold appended records until they are decided, and apply them to the head view.
 
         The head view is updated immediately, even on a replica or on a primary that is recovering
-        its tail. A record may be decided in this same step, and the next plan must see it.
+        records from its replica. A record may be decided in this same step, and the next plan must
+        see it.
         """
         for record in records:
             if self._planned and self._planned[0][0] == record.seq:
@@ -389,7 +395,7 @@ class Engine:
         for request in requests:
             try:
                 write_plan = plan.plan(self.pending.get_write(request), self.view, now_ms)
-                # This can fail, so do it before updating the view.
+                # Encoding can fail, so it must precede the update of the view.
                 payload = encode_changes(write_plan.changes)
             except Exception as e:  # noqa: BLE001 - any error fails only this write
                 self.pending.respond_after(seq, self.state.visible_seq, request, e)

@@ -93,7 +93,7 @@ class ExpirySweeper:
         return can_admit(self._engine.state, monotonic_ms())
 
     async def _expire(self, values: Sequence[tuple[str, int]]) -> bool:
-        """Destroy the given versions in one audited write. Return whether that succeeded."""
+        """Destroy the (key, version) pairs in one audited write. Return whether that succeeded."""
         keys = " ".join(self._audit_key(key) for key in dict.fromkeys(key for key, _ in values))
         who = f"node:{self._node_id}"
         info = AuditInfo(self._node_id, "expire", "", keys, "", wall_ms(), who)

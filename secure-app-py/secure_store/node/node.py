@@ -1,4 +1,10 @@
-"""The node, which implements the API's operations with the engine, view, audit log and keyring."""
+"""The node, which implements the API's operations with the engine, view, audit log and keyring.
+
+A write is *decided* when it is durable on enough nodes to be acknowledged and read. A restarted
+primary has an *unconfirmed tail* of undecided records until it reaches its replica. The view's
+`head_*` attributes include undecided records. The replica is *in step* while it has every
+acknowledged write.
+"""
 
 from __future__ import annotations
 
@@ -162,10 +168,10 @@ class StoreNode:
         keyed_digest = token_hash(view.token_key or b"", token)
         stored_principal = view.tokens.find(keyed_digest, wall_ms())
         if stored_principal is not None and self.engine.state.has_unconfirmed_tail():
-            stored_principal = view.head_tokens.find(
-                keyed_digest, wall_ms()
-            )  # Honor an undecided revocation.
+            # Honor a revocation that is not decided yet.
+            stored_principal = view.head_tokens.find(keyed_digest, wall_ms())
         principal = static_principal or stored_principal
+        # Cache only tokens without a use limit (-1), because a use count changes on every request.
         if principal is not None and principal.uses_left < 0:
             if len(self._token_cache) >= MAX_CACHED_TOKENS:
                 self._token_cache.clear()
@@ -174,7 +180,7 @@ class StoreNode:
 
     def is_still_valid(self, principal: Principal) -> bool:
         """Return whether the principal's token is still valid, for streams that are open."""
-        if not principal.accessor:
+        if not principal.accessor:  # A static token never expires and cannot be revoked.
             return True
         token = self._view.tokens.by_accessor.get(principal.accessor)
         return token is not None and not (token.expires_ms and wall_ms() >= token.expires_ms)
@@ -332,6 +338,7 @@ class StoreNode:
         metrics = self.metrics
         metrics.writes += 1
         try:
+            # While only the reserve is left, reject new values but allow other writes.
             if self._is_full() and (
                 self.engine.writer.is_full or any(isinstance(op, plan.SetOp) for op in write.ops)
             ):

@@ -1,4 +1,7 @@
-"""Futures for the requests that wait for the replication state machine."""
+"""Futures for the requests that wait for the replication state machine.
+
+A write is *decided* when it is durable on enough nodes to be acknowledged and read.
+"""
 
 from __future__ import annotations
 
@@ -80,9 +83,10 @@ class PendingRequests:
     def respond_after(
         self, seq: int, visible_seq: int, request: int, error: Exception | None
     ) -> None:
-        """Complete a write that changed nothing, once the records that it saw are decided.
+        """Complete a write that changed nothing, once the records up to `seq` are decided.
 
-        Responding earlier could reveal a write that is never decided.
+        The write was planned against those records, so an earlier response could reveal a write
+        that is never decided. If `error` is not None, the write fails with it.
         """
         barrier = _Barrier(seq, request, error, time.monotonic())
         if seq <= visible_seq:
@@ -155,7 +159,7 @@ class PendingRequests:
         self._fail_barriers(time.monotonic() - BARRIER_TIMEOUT_S)
 
     def _fail_barriers(self, older_than_s: float) -> None:
-        """Reject withheld responses. These writes changed nothing, so the rejection is definite."""
+        """Reject withheld responses. These writes changed nothing, so a retry is safe."""
         while self._barriers and self._barriers[0].since_s <= older_than_s:
             error = plan.WriteRejectedError("Replica did not confirm in time", not_primary=False)
             self._fail(self._barriers.popleft().request, error)

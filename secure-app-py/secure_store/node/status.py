@@ -31,7 +31,10 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
 
 
 def replication(state: PairState, config: Config, disconnect_reason: str) -> dict[str, object]:
-    """Return the body of `GET /replication`. `disconnect_reason` is "" while connected."""
+    """Return the body of `GET /replication`. `disconnect_reason` is "" while connected.
+
+    `api.responses.Replication` describes the fields.
+    """
     session = state.session
     desired = state.desired
     last_contact_ms = state.last_contact_ms

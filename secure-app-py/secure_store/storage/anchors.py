@@ -1,9 +1,9 @@
 """Anchors: signed checkpoints of the peer's audit log, stored on this node.
 
-An attacker who controls only the peer cannot modify them. There is one file per peer. Its first
-line pins the peer's public key, as received on first contact over mutual TLS. Every further line is
-a checkpoint with a valid signature. If checkpoints arrive in quick succession, only the newest is
-written.
+An attacker who controls only the peer cannot modify the anchors. There is one file per peer. Its
+first line pins the peer's public key, as received on first contact over mutual TLS. Every further
+line is a checkpoint with a valid signature. If checkpoints arrive in quick succession, only the
+newest is written.
 """
 
 from __future__ import annotations

@@ -51,6 +51,7 @@ def archive(
         The first remaining sequence number and the number of moved segments, or None if there was
         nothing to do.
     """
+    # (segment, first sequence number, first line). The last candidate stays and starts the log.
     candidates: list[tuple[Path, int, bytes]] = []
     for segment in segments(log):
         first = _read_first_line(segment)
@@ -80,7 +81,7 @@ def _copy_segments(log: Path, to_move: list[Path], directory: Path) -> None:
         write_durably(start_marker_path(target), start_marker_path(log).read_bytes())
     archived = {_read_first_line(existing) for existing in segments(target)}
     for segment in to_move:
-        # An interrupted run may have copied it already.
+        # Skip a segment that an interrupted run has already copied.
         if _read_first_line(segment) not in archived:
             _copy_file(segment, segment_path(target, max(segment_numbers(target), default=0) + 1))
     sync_directory(directory)

@@ -47,20 +47,20 @@ class Sink:
         self.path = path
         self.mutex = threading.Lock()
         self._segment_bytes = segment_bytes
-        self._fd = -1
+        self._fd = -1  # -1 while the file is closed.
         self._durable_bytes = 0  # Durable size of the current segment.
         self._unsynced = bytearray()  # The data after the durable part.
         self._written_bytes = 0  # How much of `_unsynced` has been passed to the OS.
         self._needs_truncate = False  # Whether the file may contain garbage after the durable part.
         self.failure: str | None = None
-        self.loss_reports: deque[str] = deque()  # Messages that the log has not collected yet.
+        self.loss_reports: deque[str] = deque()  # Messages that `AuditLog` has not collected.
 
     def open(self) -> None:
         """Open the current segment for appending."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         self._fd = os.open(self.path, flags | getattr(os, "O_BINARY", 0), 0o600)
-        sync(self._fd)  # A killed process may have left data in the page cache.
+        sync(self._fd)  # A killed process may have left unsynced data in the page cache.
         self._durable_bytes = os.fstat(self._fd).st_size
         sync_directory(self.path.parent)
 

@@ -1,8 +1,9 @@
 """The audit log of a running node.
 
-Entries are chained on the event loop, so their sequence numbers are known immediately. Each sink
-has its own writer thread, and an entry counts as written when any one sink has it. A sink that
-fails or hangs therefore cannot block the others (compare Vault issue 18943).
+Entries are chained on the event loop, so their sequence numbers are known immediately. A *sink* is
+one copy of the log on disk. Each sink has its own writer thread, and an entry counts as written
+when any one sink has it. A sink that fails or hangs therefore cannot block the others (compare
+Vault issue 18943).
 
 There are three levels of urgency:
 
@@ -92,6 +93,7 @@ class AuditLog:
         """A description of the entries that were lost since the last run, if any."""
         self.has_broken_chain = False
         sinks = [Sink(path) for path in paths]
+        # The (sequence number, MAC) of the last appended entry and of the last durable entry.
         self._chain_end = self._durable_end = self._recover(sinks, known_seq)
         self._written_seq = self._durable_end[0]
         self._workers = [SinkWorker(sink, self._durable_end, self._on_progress) for sink in sinks]
@@ -103,11 +105,12 @@ class AuditLog:
         self._failure: str | None = None
         self._rejected_count = 0
         self._watchdog: asyncio.TimerHandle | None = None
+        # Both caches start at -1, which matches no sequence number and no timestamp.
         self._checkpoint = Checkpoint(log_id, "", node_id, -1)
         self._cached_second: tuple[int, str] = (-1, "")
 
     def _recover(self, sinks: list[Sink], known_seq: int) -> ChainEnd:
-        """Repair torn and shorter sinks, and return the end of the longest one.
+        """Repair sinks that end in an incomplete line or lag behind, and return the chain's end.
 
         If entries up to `known_seq` are missing, start new files and skip ahead to sequence numbers
         that no checkpoint can have covered.

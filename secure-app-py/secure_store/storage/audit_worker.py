@@ -1,4 +1,7 @@
-"""The writer thread of one audit sink, with a fast path for the event loop."""
+"""The writer thread of one audit sink (one copy of the audit log on disk).
+
+The event loop may also write to the sink directly, which avoids waking the thread.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +121,7 @@ class SinkWorker:
             self._condition.notify()
 
     def stop(self) -> None:
-        """Ask the thread to write the remaining lines and exit."""
+        """Signal the thread to write the remaining lines and exit."""
         with self._condition:
             self._stopping = True
             self._condition.notify()
@@ -171,5 +174,6 @@ class SinkWorker:
             self._sync_deadline = time.monotonic() + BATCH_INTERVAL_S if has_pending else None
 
     def _report(self, failure: str | None) -> None:
+        """Report progress to the event loop. `failure` is None after a successful write."""
         self.failure = failure
         self._on_progress(self)

@@ -1,4 +1,7 @@
-"""The queue of decided records that have not been applied to the state tables yet."""
+"""The queue of decided records that have not been applied to the state tables yet.
+
+A record is *decided* when it is durable on enough nodes to be acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _ENTRY_BYTES = 300  # Estimated write-ahead log usage per changed row.
 
 
 class Backlog:
-    """A queue that the event loop fills and the current owner of the database drains."""
+    """A queue that the event loop fills and that the thread using the database drains."""
 
     def __init__(self, database: Database, now_ms: Callable[[], int]) -> None:
         self._database = database

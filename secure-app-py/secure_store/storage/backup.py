@@ -235,7 +235,7 @@ def read_manifest(path: Path) -> Manifest:
 
 
 def _read_manifest(f: BinaryIO, path: Path) -> tuple[Manifest, bytes]:
-    """Return the manifest and all bytes of the file up to its end."""
+    """Return the manifest, and the bytes from the start of the file to the manifest's end."""
     header = f.read(len(MAGIC) + 4)
     size = int.from_bytes(header[len(MAGIC) :], "big")
     if header[: len(MAGIC)] != MAGIC or len(header) != len(MAGIC) + 4 or size > MAX_MANIFEST_BYTES:
@@ -348,7 +348,7 @@ def _start_new_cluster(
     with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
         old_state, position = database.load_state(), database.last()
         database.begin()
-        tail = database.read_log(database.applied().seq, 1 << 62, 1 << 62)
+        tail = database.read_log(database.applied().seq, 1 << 62, 1 << 62)  # No limits.
         if tail is None:
             raise CorruptDataError("the log has a gap")
         database.apply_records(tail, database.load_tokens(), now_ms)

@@ -52,7 +52,7 @@ class Database(StateTables):
         return DurableState() if raw is None else _decode_durable(raw)
 
     def save_watermark(self, watermark: AuditWatermark) -> None:
-        """Store the audit watermark."""
+        """Store the audit watermark, which marks the last record whose audit entry is durable."""
         self.put_meta(_WATERMARK_ROW, encode(watermark))
 
     def load_watermark(self) -> AuditWatermark:
@@ -297,7 +297,7 @@ class Database(StateTables):
         temp_path.unlink(missing_ok=True)
         try:
             write_private(temp_path, b"")  # SQLite fills an empty file and keeps its mode.
-            # VACUUM INTO needs this, but changes nothing.
+            # VACUUM INTO fails in query-only mode, although it does not modify this database.
             self.db.execute("PRAGMA query_only = OFF")
             self.db.execute("VACUUM INTO ?", (str(temp_path),))
             with temp_path.open("rb+") as f:

@@ -39,7 +39,7 @@ class DiskReserve:
     def _check(self, reserve_fraction: float) -> None:
         try:
             total, _, free = disk_usage(self._directory)
-        except OSError as e:  # Do not reject writes for this. A failed disk also fails the commit.
+        except OSError as e:  # Keep the last result. A failed disk is detected by the next commit.
             log.debug("cannot determine the free space in %s: %s", self._directory, e)
             return
         was_full = self._is_full

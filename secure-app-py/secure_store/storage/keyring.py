@@ -282,7 +282,7 @@ def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyr
             write_durably(
                 master_path, append_suffix(master_path, suffix).read_bytes(), is_secret=True
             )
-        elif finish and suffix:
+        elif finish and suffix:  # The keyring is still wrapped with a previous master key.
             keyring.rewrap(read_master_key(master_path))
         if finish and append_suffix(master_path, ".was").exists():
             _archive_previous_master(master_path)

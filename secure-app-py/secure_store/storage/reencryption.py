@@ -34,8 +34,9 @@ BATCH_BYTES = 256 << 10  # Bytes re-encrypted per batch.
 class _Table:
     """The queries and row identities for one table.
 
-    `columns` starts with the sort column. `aad` and `row_id` are called with the values of
-    `columns`. `row_id` is None for tables that the set hash does not cover.
+    `columns` starts with the sort column. `aad` returns the associated data of a row's encryption.
+    `row_id` returns the row's identity in the integrity summary (see `connection.py`), and is None
+    for tables that the summary's hash does not cover. Both are called with the values of `columns`.
     """
 
     def __init__(
@@ -131,7 +132,8 @@ class ReencryptionJob:
     def retire(self, keyring: Keyring, data_dir: Path) -> str:
         """Retire the old data keys. Return the reason if they must be kept, or else ""."""
         if self.corrupt_rows:
-            # Released audit text: the rows cannot be decrypted.
+            # This text reaches the audit log, so it keeps its released wording. "Do not open" means
+            # that the rows cannot be decrypted.
             return f"{self.corrupt_rows} rows do not open: run {command_line('doctor')}"
         if any(data_dir.glob("quarantine-*.db")):
             return "there are quarantined copies"
@@ -144,6 +146,10 @@ class ReencryptionJob:
     def _reencrypt_row(
         self, database: Database, table: _Table, identity: list[Any], header: bytes
     ) -> int:
+        """Re-encrypt one row and return its size in bytes, or 0 if it cannot be decrypted.
+
+        `header` is the key ID and nonce of the old ciphertext.
+        """
         (ciphertext,) = database.db.execute(table.read_sql, identity[:1]).fetchone()
         aad = table.aad(*identity)
         try:

@@ -20,8 +20,9 @@ from secure_store.storage.database import Database
 def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes) -> str:
     """Return a description of the rollback, or "" if the database is as new as the audit log.
 
-    Only entries after the stored watermark are examined. The node may be running, provided that no
-    transaction is open, because the database is read after the audit entries.
+    Only entries after the watermark (the audit position stored in the database) are examined. The
+    node may be running, because the database's position is read after the audit entries. For that
+    reason, `database` must have no open transaction.
 
     Raises:
         ConfigError: An audit file cannot be read.

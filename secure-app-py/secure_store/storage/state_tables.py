@@ -1,7 +1,7 @@
 """The state tables: keys, values, tokens, policies and cached responses.
 
-They contain the result of applying all decided records up to the `applied` position. The
-replication log may contain later records.
+The tables contain the result of applying all *decided* (committed) records up to the `applied`
+position. The replication log may contain later records. `connection.py` defines the schema.
 """
 
 from __future__ import annotations
@@ -66,7 +66,10 @@ class StoredResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotRow(msgspec.Struct, frozen=True, array_like=True):
-    """One row of a snapshot. The payload is plaintext, protected only by mutual TLS."""
+    """One row of a snapshot. The payload is plaintext, protected only by mutual TLS.
+
+    `number` is the version of a value, the expiry time of a cached response, or 0 for other rows.
+    """
 
     table: str
     name: str
@@ -88,7 +91,7 @@ class _KeyUpdate:
 
     def __init__(self, before: KeyState | None, row: bytes) -> None:
         self.before = self.state = before
-        self.row = row
+        self.row = row  # The ciphertext of the key's stored row, or b"" if there is none.
         self.values: dict[int, bytes] = {}  # New values to insert.
         self.destroyed: list[int] = []  # Versions whose rows must be deleted.
         # Whether the whole key was destroyed, which restarts its numbering.
@@ -99,7 +102,7 @@ class _KeyUpdate:
         match change:
             case PutValue(_, version, value):
                 self.values[version] = value
-            case Destroy(_, 0):
+            case Destroy(_, 0):  # Version 0 stands for the whole key.
                 self.values.clear()
                 self.destroyed.clear()
                 self.was_destroyed = True

@@ -73,7 +73,11 @@ def read_tokens_file(path: Path) -> list[StaticToken]:
 
 
 def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:
-    """Return the rules of each role in `--policies_file`, or raise `ConfigError`."""
+    """Return the rules of each role in `--policies_file`, or None if that flag is not set.
+
+    Raises:
+        ConfigError: The file cannot be read or is invalid.
+    """
     if config.policies_file is None:
         return None
     path = config.policies_file

@@ -6,7 +6,8 @@ The view has three layers:
 * The *visible* overlay adds records that are decided but not applied yet. Reads see it.
 * The *head* overlay adds all appended records, decided or not. Only planning sees it.
 
-An overlay entry is dropped when the tables have caught up with it.
+A record is *decided* when it is durable on enough nodes to be acknowledged. An overlay entry is
+dropped when the tables have caught up with it.
 """
 
 from __future__ import annotations
@@ -43,7 +44,11 @@ _ENTRY_BYTES = 300  # Estimated overhead of a cache entry, excluding the key and
 
 
 class _Overlay:
-    """Key states that are newer than the tables, each with the record that produced it."""
+    """Key states that are newer than the tables.
+
+    `states` maps a key to its state (None if destroyed) and the sequence number of the record that
+    produced that state.
+    """
 
     def __init__(self) -> None:
         self.states: dict[str, tuple[KeyState | None, int]] = {}
@@ -72,6 +77,7 @@ class StoreView:
         """Rebuild the view from the tables, at startup or after a snapshot."""
         self._head = _Overlay()
         self._visible = _Overlay()
+        # Decided values that are not in the tables yet: (key, version) -> (JSON text, record seq).
         self._values: dict[tuple[str, int], tuple[bytes, int]] = {}
         self._values_order: deque[tuple[int, tuple[str, int]]] = deque()
         self._responses: dict[bytes, StoredResponse] = {}
@@ -181,7 +187,7 @@ class StoreView:
                     self.policies.put(role, rules)
                 case CacheResponse() | AuditInfo():
                     pass
-                case _:
+                case _:  # Genesis, the first record of a cluster.
                     self.token_key = change.token_key
 
     def on_applied(self, seq: int) -> None:

@@ -75,8 +75,9 @@ class _Job(NamedTuple):
 class Writer:
     """The writer of the database. Methods and callbacks run on the event loop unless noted.
 
-    `on_durable(op_number, applied_seq)` is called after each commit. `on_failed(reason)` is called
-    once if the disk fails, and nothing is written afterward.
+    `on_durable(op_number, applied_seq)` is called after each commit. `op_number` is 0 if the commit
+    contained no persist operation. `on_failed(reason)` is called once if the disk fails, and
+    nothing is written afterward.
     """
 
     def __init__(
@@ -149,15 +150,16 @@ class Writer:
             self._loop.call_soon(self._commit_inline)
 
     def apply(self, decided: Sequence[DecidedRecord]) -> None:
-        """Queue decided records to be applied to the state tables later."""
+        """Queue decided (committed) records to be applied to the state tables later."""
         self._backlog.put(decided)
         self._schedule_apply()
 
     def update_watermark(self, watermark: AuditWatermark, snapshot_count: int) -> None:
         """Save the audit watermark with the next batch of applied records.
 
-        `snapshot_count` is the number of snapshot installations that the caller has seen. The
-        watermark is ignored if another snapshot has been installed since.
+        The watermark marks the last record whose audit entry is durable. `snapshot_count` is the
+        number of snapshot installations that the caller has seen. The watermark is ignored if
+        another snapshot has been installed since.
         """
         with self._condition:
             if snapshot_count == self._snapshot_count:
@@ -359,9 +361,9 @@ class Writer:
             self._loop.call_soon_threadsafe(callback, *arguments)
 
     def _wait_for_work(self) -> tuple[list[PersistOp], list[Callable[[], None]], int] | None:
-        """Wait for submitted work, or return None to stop.
+        """Wait for work. Return (operations, tasks, number of submissions), or None to stop.
 
-        The result is empty if only the background job is due.
+        The lists are empty if only the background job is due.
         """
         with self._condition:
             while not (self._submissions or self._stopping):
@@ -436,7 +438,7 @@ class Writer:
             case InstallSnapshot(_, begin, state):
                 self._database.install(begin.position, state)
                 self._log_first, self._log_count, self._log_bytes = 0, 0, 0
-                self._wal_bytes_left = -1
+                self._wal_bytes_left = -1  # Force a checkpoint.
 
     def _commit_watermark(self) -> None:
         with self._database.transaction(fsync=False):

@@ -151,7 +151,7 @@ class ReplicationLinks:
         """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
         link = self._usable.get(number)
         if link is not None and not link.send(message):
-            # Released audit text: the send queue is full.
+            # The send queue is full. The reason keeps its released wording.
             self.close(number, "the link does not keep up")
 
     async def drained(self, number: int) -> bool:
@@ -206,6 +206,7 @@ class ReplicationLinks:
                 on_ended()
 
     def _admit(self, incarnation: _Incarnation, certificate: bytes | None) -> str | None:
+        """Return the reason for rejecting a peer, or None to accept it."""
         if not self._tls.is_peer(certificate):
             return CONNECTION_BROKEN if certificate is None else NOT_PINNED
         if incarnation == self._incarnation:
@@ -295,7 +296,7 @@ class ReplicationLinks:
             )
 
     def _record_certificate_error(self, host: str, reason: str) -> None:
-        """Remember why a host's certificate was rejected, so that the host can ask for it."""
+        """Remember why a host's certificate was rejected, to report it in a later 403 response."""
         self._monitor.set_reason(f"the certificate of the node from {host} is refused: {reason}")
         if len(self._certificate_errors) >= MAX_REJECTED_HOSTS:
             self._certificate_errors.clear()

@@ -1,8 +1,9 @@
 """TLS contexts, certificate pinning and certificate generation.
 
 A node uses one certificate for clients and for its peer. Peers do not rely on a certificate
-authority. Each node pins the set of certificates that the other may present. By default that is its
-own certificate, which both nodes share in the walkthrough. During a renewal, there are two.
+authority. Each node pins the set of certificates that its peer may present. By default, a node pins
+its own certificate, because both nodes share one in the README's walkthrough. During a renewal,
+both the old and the new certificate are pinned.
 
 OpenSSL verifies the chain up to a pinned certificate, which may be the leaf itself. The leaf is
 then compared with the pins. Host names are not checked, because a pin is stricter and the
@@ -186,7 +187,7 @@ def _load_pins(config: Config) -> dict[bytes, bytes]:
 
 
 def _has_issued(authority: x509.Certificate, other: x509.Certificate) -> bool:
-    """Return whether `authority` issued `other`, and `other` is a different certificate."""
+    """Return whether `authority` issued `certificate`. Self-signing does not count."""
     if authority == other:
         return False
     try:

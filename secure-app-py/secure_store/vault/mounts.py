@@ -86,6 +86,7 @@ async def _read_enabled(request: RequestContext) -> tuple[int, list[str]]:
 
 
 def _contains(mount: str, path: str) -> bool:
+    """Return whether `path` is `mount` itself or lies below it."""
     return f"{path}/".startswith(f"{mount}/")
 
 

@@ -4,8 +4,11 @@ The mount and the secret's path together form the key (see mounts.py). A Vault s
 object, but the store accepts any JSON value. A value that is not an object is therefore returned as
 `{"value": ...}`.
 
-Vault's `cas` refers to the newest version, even if that version is deleted. The native API's
-`expected_version` refers to the version that a read would return.
+Vault's `cas` (check-and-set) option refers to the newest version, even if that version is deleted.
+The native API's `expected_version` refers to the version that a read would return.
+
+A key that has settings but was never written has a placeholder version with number 0, which is not
+listed among its versions.
 """
 
 from __future__ import annotations
@@ -85,8 +88,8 @@ class _MetadataBody(msgspec.Struct, frozen=True):
 
 
 class _Query(msgspec.Struct, frozen=True):
-    version: int = 0
-    depth: int = 0
+    version: int = 0  # 0 selects the newest version.
+    depth: int = 0  # 0 means no limit.
     list: str = ""
 
 
@@ -287,7 +290,7 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
         raise ApiError(400, CAS_REQUIRED if cas is None else CAS_MISMATCH) from None
     state = request.service.key_state(key)
     version = state.find(written.version) if state is not None else None
-    # This is a retry, and the version that it wrote has since been discarded.
+    # The version may be gone if this request is a retry of an earlier write.
     if state is None or version is None:
         return envelope(request, _encode({"version": written.version}), headers=headers)
     data = {**_version_metadata(version), "custom_metadata": _custom_metadata(state)}

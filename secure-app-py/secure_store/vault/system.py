@@ -73,7 +73,7 @@ async def leader(request: RequestContext) -> Response:
     url = None
     if find_token(request.headers):
         access.authenticate(request)
-        if request.principal.uses_left >= 0:
+        if request.principal.uses_left >= 0:  # -1 means that the token has no use limit.
             await access.consume_token_use(request)
         url = service.status()["url"] if is_self else service.primary_url()
     data = {

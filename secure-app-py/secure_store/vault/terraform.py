@@ -125,6 +125,7 @@ async def delete(request: RequestContext) -> Response:
     if request.body or "Content-MD5" in request.headers:
         return await unlock(request)
     key = _state_key(request)
+    # An address such as `<state>/lock` means "unlock", unless a state is stored under that name.
     if key != _locked_state_key(key) and await _current_version(request, key) == 0:
         return await unlock(request)
     _authorize(request, "delete", key)
@@ -140,7 +141,7 @@ async def lock(request: RequestContext) -> Response:
     for _ in range(MAX_ATTEMPTS):
         current = await _read_lock(request, key + LOCK_SUFFIX)
         if current.version:
-            # The holder repeats its request if the first response was lost.
+            # A matching ID means that the holder is retrying after a lost response.
             return OK if current.id == lock_id else Response(current.document, 423)
         try:
             await submit_write(request, (SetOp(current.key, document, expected=0),))
@@ -237,6 +238,7 @@ def _authorize(request: RequestContext, verb: Verb, key: str) -> str:
 
 
 async def _current_version(request: RequestContext, key: str) -> int:
+    """Return the current version of a key, or 0 if it has no value."""
     await request.service.wait_until_decided(key)
     stored = request.service.read(key, None)
     return 0 if stored is None else stored[0]
