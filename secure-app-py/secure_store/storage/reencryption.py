@@ -69,8 +69,8 @@ _TABLES = (
     _Table(
         "vals",
         "id, key, version",
-        lambda _, k, v: value_aad(k, v),
-        lambda _, k, v: value_aad(k, v),
+        lambda _, key, version: value_aad(key, version),
+        lambda _, key, version: value_aad(key, version),
     ),
     _Table("tokens", "name", _named_aad("tokens"), _named_aad("tokens")),
     _Table("policies", "name", _named_aad("policies"), _named_aad("policies")),
@@ -93,6 +93,7 @@ class ReencryptionJob:
         self.corrupt_rows = 0
         self._table_index = 0
         self._after = _TABLES[0].before_first
+        # The position and both row counts before the current batch, for `undo`.
         self._saved_progress = self._table_index, self._after, 0, 0
 
     def run_batch(self, database: Database) -> bool:
