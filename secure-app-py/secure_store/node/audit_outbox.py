@@ -74,17 +74,17 @@ class AuditOutbox:
         entry_seq = 0
         if changes and isinstance(info := changes[-1], AuditInfo):
             entry_seq = self._write(info, seq, epoch, detail, existing)
-        last_entry = self._audit.last_seq
+        last_entry_seq = self._audit.last_seq
         # Recovery scans only the lines after the watermark. While entries from the previous run
         # still wait for their record, the watermark's line must therefore stay where it is.
-        watermark = AuditWatermark(seq, self._watermark.line if self._existing else last_entry)
+        watermark = AuditWatermark(seq, self._watermark.line if self._existing else last_entry_seq)
         if (
             self._pending_watermarks
-            and self._pending_watermarks[-1][1] == last_entry
+            and self._pending_watermarks[-1][1] == last_entry_seq
             and self._pending_watermarks[-1][0].line == watermark.line
         ):
             self._pending_watermarks.pop()
-        self._pending_watermarks.append((watermark, last_entry))
+        self._pending_watermarks.append((watermark, last_entry_seq))
         return entry_seq
 
     def _write(

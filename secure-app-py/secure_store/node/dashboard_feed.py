@@ -123,24 +123,26 @@ class DashboardFeed:
         return any(version.readable for version in versions[-1:])
 
     async def _push_audit_lines(self) -> None:
-        newest = self._node.audit_seq
+        newest_seq = self._node.audit_seq
         subscribers = [
             subscriber
             for subscriber in self._events.subscribers_of("lines")
-            if subscriber.line_seq < newest
+            if subscriber.line_seq < newest_seq
             and self._node.allows(subscriber.principal, "audit", "audit")
         ]
         if not subscribers:
             return
         # A subscriber that falls behind gets the newest entries and a count of the missed ones.
-        first = max(0, min(subscriber.line_seq for subscriber in subscribers), newest - MAX_LINES)
-        raw = await self._node.audit_entries(first, MAX_LINES)
-        lines = [(_seq_decoder.decode(line).seq, msgspec.Raw(line)) for line in raw]
+        after_seq = max(
+            0, min(subscriber.line_seq for subscriber in subscribers), newest_seq - MAX_LINES
+        )
+        raw_lines = await self._node.audit_entries(after_seq, MAX_LINES)
+        lines = [(_seq_decoder.decode(line).seq, msgspec.Raw(line)) for line in raw_lines]
         for subscriber in subscribers:
             entries = [line for seq, line in lines if seq > subscriber.line_seq]
             # `line_seq` is -1 for a new subscriber, which has missed nothing.
-            missed = 0 if subscriber.line_seq < 0 else max(0, first - subscriber.line_seq)
+            missed = 0 if subscriber.line_seq < 0 else max(0, after_seq - subscriber.line_seq)
             subscriber.send_event(
                 "lines", {"node": self._node.node_id, "entries": entries, "missed": missed}
             )
-            subscriber.line_seq = max(lines[-1][0] if lines else newest, subscriber.line_seq)
+            subscriber.line_seq = max(lines[-1][0] if lines else newest_seq, subscriber.line_seq)

@@ -287,14 +287,14 @@ class StoreNode:
         now_ms = wall_ms()
         return tuple(
             VersionInfo(
-                v.number,
-                v.created_ms,
-                v.expires_ms or None,
-                v.deleted_ms or None,
-                v.destroyed,
-                v.is_readable(now_ms),
+                version.number,
+                version.created_ms,
+                version.expires_ms or None,
+                version.deleted_ms or None,
+                version.destroyed,
+                version.is_readable(now_ms),
             )
-            for v in state.versions
+            for version in state.versions
         )
 
     def tokens(self) -> tuple[PutToken, ...]:
@@ -319,13 +319,13 @@ class StoreNode:
 
     # Writes
 
-    def _is_full(self) -> bool:
+    def _is_disk_full(self) -> bool:
         is_low = self._disk_reserve.is_full(time.monotonic(), is_primary=self.accepts_writes())
         return is_low or self.engine.writer.is_full
 
     def is_full_replica(self) -> bool:
         """Return whether this node is a replica that has run out of disk space."""
-        return not self.accepts_writes() and self._is_full()
+        return not self.accepts_writes() and self._is_disk_full()
 
     def _reject_unless_retry(self, write: plan.Write) -> None:
         """Reject a write because the disk is full, unless it retries a committed write."""
@@ -339,7 +339,7 @@ class StoreNode:
         metrics.writes += 1
         try:
             # While only the reserve is left, reject new values but allow other writes.
-            if self._is_full() and (
+            if self._is_disk_full() and (
                 self.engine.writer.is_full or any(isinstance(op, plan.SetOp) for op in write.ops)
             ):
                 self._reject_unless_retry(write)
@@ -583,7 +583,7 @@ class StoreNode:
         if self.is_full_replica():  # The primary polls for this reason before it reconnects.
             return DISK_FULL
         reason = status.not_ready_reason(self.engine.state, self.audit.unavailable_reason())
-        return reason or (DISK_FULL if self._is_full() else None)
+        return reason or (DISK_FULL if self._is_disk_full() else None)
 
     def is_degraded(self) -> bool:
         """Return whether this is a primary whose replica is not in step."""

@@ -158,9 +158,9 @@ class PendingRequests:
         """Time out responses that have waited too long for other writes."""
         self._fail_barriers(time.monotonic() - BARRIER_TIMEOUT_S)
 
-    def _fail_barriers(self, older_than_s: float) -> None:
+    def _fail_barriers(self, cutoff_s: float) -> None:
         """Reject withheld responses. These writes changed nothing, so a retry is safe."""
-        while self._barriers and self._barriers[0].since_s <= older_than_s:
+        while self._barriers and self._barriers[0].since_s <= cutoff_s:
             error = plan.WriteRejectedError("Replica did not confirm in time", not_primary=False)
             self._fail(self._barriers.popleft().request, error)
 

@@ -58,8 +58,8 @@ def replication(state: PairState, config: Config, disconnect_reason: str) -> dic
         "sealed": state.handing_over or desired.handover_position is not None,
     }
     if desired.role is Role.PRIMARY and session is not None:
-        live = session.phase in (Phase.CATCHUP, Phase.LIVE)
-        body["replica_lag"] = state.last.seq - session.acked_seq if live else None
+        is_sending_records = session.phase in (Phase.CATCHUP, Phase.LIVE)
+        body["replica_lag"] = state.last.seq - session.acked_seq if is_sending_records else None
     return body
 
 

@@ -50,8 +50,8 @@ class AnchorFile:
         self.path = directory / f"anchors-{peer_id}.jsonl"
         self.public_key = public_key
         if self.path.exists():
-            pin = read_pinned_key(self.path)
-            if pin.public_key != public_key.hex():
+            pinned_key = read_pinned_key(self.path)
+            if pinned_key.public_key != public_key.hex():
                 raise AnchorError(f"the audit key of {peer_id} differs from the pinned key")
         else:
             directory.mkdir(parents=True, exist_ok=True)
@@ -94,10 +94,10 @@ class AnchorFile:
         This loses no protection, because truncating or rewriting the log also invalidates the
         newest checkpoints.
         """
-        pin, checkpoints = read_anchors(self.path)
+        pinned_key, checkpoints = read_anchors(self.path)
         half = len(checkpoints) // 2
         retained = checkpoints[:half:2] + checkpoints[half:]
-        write_durably(self.path, msgspec.json.Encoder().encode_lines([pin, *retained]))
+        write_durably(self.path, msgspec.json.Encoder().encode_lines([pinned_key, *retained]))
 
 
 def read_pinned_key(path: Path) -> PinnedKey:
@@ -114,9 +114,9 @@ def read_anchors(path: Path) -> tuple[PinnedKey, list[Checkpoint]]:
 
     An incomplete last line is ignored, because a crash can leave one.
     """
-    pin = read_pinned_key(path)
+    pinned_key = read_pinned_key(path)
     lines = path.read_bytes().split(b"\n")
-    return pin, parse_checkpoints(pin, lines[1:-1])
+    return pinned_key, parse_checkpoints(pinned_key, lines[1:-1])
 
 
 def parse_checkpoints(pin: PinnedKey, lines: Iterable[bytes]) -> list[Checkpoint]:

@@ -54,10 +54,10 @@ def archive(
     # (segment, first sequence number, first line). The last candidate stays and starts the log.
     candidates: list[tuple[Path, int, bytes]] = []
     for segment in segments(log):
-        first = _read_first_line(segment)
-        if first is None or (candidates and first[0] - 1 > up_to_seq):
+        first_entry = _read_first_line(segment)
+        if first_entry is None or (candidates and first_entry[0] - 1 > up_to_seq):
             break
-        candidates.append((segment, *first))
+        candidates.append((segment, *first_entry))
     if not candidates:
         return None
     *to_move, (_, seq, line) = candidates

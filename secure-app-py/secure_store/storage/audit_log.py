@@ -126,24 +126,24 @@ class AuditLog:
                     remove_torn_line(sink.path, tail.torn_line)
                     self.torn_bytes += len(tail.torn_line)
                 self.has_broken_chain = self.has_broken_chain or not tail.is_chain_valid
-            longest = max(range(len(tails)), key=lambda i: tails[i].seq)
+            longest_index = max(range(len(tails)), key=lambda i: tails[i].seq)
             for sink, tail in zip(sinks, tails, strict=True):
                 sink.open()
-                if tail.seq < tails[longest].seq:
+                if tail.seq < tails[longest_index].seq:
                     _copy_lines(
-                        (raw for _, raw in entries_after(sinks[longest].path, tail.seq)), sink
+                        (raw for _, raw in entries_after(sinks[longest_index].path, tail.seq)), sink
                     )
-            if tails[longest].seq < known_seq:
+            if tails[longest_index].seq < known_seq:
                 # Released audit text, in which "it" is the log.
                 self.loss_description = (
-                    f"it ended with entry {tails[longest].seq}, and {known_seq} was written"
+                    f"it ended with entry {tails[longest_index].seq}, and {known_seq} was written"
                 )
                 for sink in sinks:
                     sink.rotate()
-                return known_seq + SEQ_SKIP_AFTER_LOSS, tails[longest].mac
+                return known_seq + SEQ_SKIP_AFTER_LOSS, tails[longest_index].mac
         except OSError as e:
             raise ConfigError(f"audit file {e.filename}: {e.strerror or e}") from None
-        return tails[longest].seq, tails[longest].mac
+        return tails[longest_index].seq, tails[longest_index].mac
 
     def start(self) -> None:
         """Start the writer threads."""
@@ -356,23 +356,31 @@ class AuditLog:
         for worker in self._workers:
             while worker.sink.loss_reports:
                 self._on_lost(worker.sink.loss_reports.popleft())
-        active = [w for w in self._workers if not w.abandoned]
-        durable = max((w.durable for w in self._workers), key=lambda end: end[0])
-        written_seq = max(w.written[0] for w in self._workers)
+        active = [sink_worker for sink_worker in self._workers if not sink_worker.abandoned]
+        durable = max(
+            (sink_worker.durable for sink_worker in self._workers), key=lambda end: end[0]
+        )
+        written_seq = max(sink_worker.written[0] for sink_worker in self._workers)
         if durable[0] > self._durable_end[0] or written_seq > self._written_seq:
             self._stalled_checks = 0
         self._durable_end = durable
         self._written_seq = max(written_seq, durable[0])
         _resolve_waiters(self._fsync_waiters, durable[0])
         _resolve_waiters(self._write_waiters, self._written_seq)
-        failures = [w.failure for w in active if w.failure is not None]
+        failures = [
+            sink_worker.failure for sink_worker in active if sink_worker.failure is not None
+        ]
         if len(failures) == len(active):
             self._fail("; ".join(failures))
         elif self._failure is not None and self.seq == self._chain_end[0]:
             self._failure = None
             self._on_state(None)
             self._log_rejections()
-        up_to_date = [w for w in active if w.durable[0] == durable[0] and w.failure is None]
+        up_to_date = [
+            sink_worker
+            for sink_worker in active
+            if sink_worker.durable[0] == durable[0] and sink_worker.failure is None
+        ]
         for candidate in active:
             if (
                 candidate not in up_to_date

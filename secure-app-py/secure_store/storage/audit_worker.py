@@ -52,8 +52,8 @@ class SinkWorker:
         self._on_progress = on_progress
         self._condition = threading.Condition()
         self._lines: list[bytes] = []
-        self._bytes = 0
-        self._last = end
+        self._queued_bytes = 0
+        self._queued_end = end
         self._urgency = FlushUrgency.BATCHED
         self._sync_deadline: float | None = None  # Monotonic time by which to fsync.
         self._stopping = False
@@ -64,8 +64,8 @@ class SinkWorker:
         """Queue encoded lines. `end` identifies the last of them."""
         with self._condition:
             self._lines.append(line)
-            self._bytes += len(line)
-            self._last = end
+            self._queued_bytes += len(line)
+            self._queued_end = end
             if self._sync_deadline is None:
                 self._sync_deadline = time.monotonic() + BATCH_INTERVAL_S
                 self._condition.notify()
@@ -83,13 +83,13 @@ class SinkWorker:
             self._direct_writes_to_skip = max(0, self._direct_writes_to_skip - 1)
             return False
         try:
-            if not self.sink.can_append_directly(self._bytes):
+            if not self.sink.can_append_directly(self._queued_bytes):
                 return False
-            data, last = self._take_lines()
+            data, queued_end = self._take_lines()
             started_at = time.monotonic()
             if not self.sink.append(data):
                 return False  # The thread retries and reports the failure.
-            self.written = last
+            self.written = queued_end
             if time.monotonic() - started_at > SLOW_WRITE_S:
                 self._direct_writes_to_skip = THREAD_WRITES_AFTER_SLOW
         finally:
@@ -105,13 +105,13 @@ class SinkWorker:
 
     def _take_lines(self) -> tuple[bytes, ChainEnd]:
         with self._condition:
-            lines, self._lines, self._bytes = self._lines, [], 0
-            return b"".join(lines), self._last
+            lines, self._lines, self._queued_bytes = self._lines, [], 0
+            return b"".join(lines), self._queued_end
 
     @property
     def backlog_bytes(self) -> int:
         """The number of bytes that are queued or not yet durable."""
-        return self._bytes + self.sink.backlog_bytes
+        return self._queued_bytes + self.sink.backlog_bytes
 
     def abandon(self) -> None:
         """Stop writing to a sink that is too far behind. The next start repairs it."""
@@ -129,10 +129,10 @@ class SinkWorker:
     def _run(self) -> None:
         while (needs_sync := self._wait_for_work()) is not None:
             with self.sink.mutex:  # Keep direct writes from overtaking these lines.
-                data, last = self._take_lines()
+                data, queued_end = self._take_lines()
                 succeeded = self.sink.append(data)
                 if succeeded:
-                    self.written = last
+                    self.written = queued_end
             if succeeded:
                 if not needs_sync:
                     self._report(None)
@@ -140,7 +140,7 @@ class SinkWorker:
                 succeeded = self.sink.sync()
                 self.fsyncs += 1
             if succeeded:
-                self.durable = last
+                self.durable = queued_end
                 self._reset_sync_deadline()
                 self._report(None)
                 continue
@@ -170,7 +170,7 @@ class SinkWorker:
 
     def _reset_sync_deadline(self) -> None:
         with self._condition:
-            has_pending = self._last != self.durable
+            has_pending = self._queued_end != self.durable
             self._sync_deadline = time.monotonic() + BATCH_INTERVAL_S if has_pending else None
 
     def _report(self, failure: str | None) -> None:

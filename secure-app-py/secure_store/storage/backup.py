@@ -153,7 +153,7 @@ def _copy_database(
                 f"{data_dir} is corrupt (run {command_line('doctor')}): {problems[0]}"
             )
         last, durable = database.last(), database.load_state()
-        keys = database.db.execute("SELECT count(*) FROM keys").fetchone()[0]
+        key_count = database.db.execute("SELECT count(*) FROM keys").fetchone()[0]
     if durable.role is Role.UNJOINED:
         raise BackupError(f"{data_dir} contains no data yet")
     if durable.visible_limit is not None:
@@ -172,7 +172,7 @@ def _copy_database(
         durable.epoch,
         last.seq,
         last.hash.hex(),
-        keys,
+        key_count,
         audit_tail.seq,
         audit_tail.mac.hex(),
         parts,

@@ -122,7 +122,7 @@ class Connection:
         self._rows = 0
         self._log_end = ORIGIN
         self._log_rows = 0
-        self._loaded = False
+        self._is_summary_loaded = False
         self._changed = False
         try:
             self.db = sqlite3.connect(
@@ -172,7 +172,7 @@ class Connection:
     def begin(self) -> None:
         """Start a write transaction. Raise `CorruptDataError` if the summary is unreadable."""
         self.db.execute("BEGIN IMMEDIATE")
-        if not self._loaded:
+        if not self._is_summary_loaded:
             self._load_summary()
 
     def begin_read(self) -> None:
@@ -195,7 +195,7 @@ class Connection:
 
     def rollback(self) -> None:
         """Roll back the transaction and discard the in-memory summary."""
-        self._loaded = self._changed = False
+        self._is_summary_loaded = self._changed = False
         if self.db.in_transaction:
             self.db.execute("ROLLBACK")
 
@@ -295,15 +295,17 @@ class Connection:
                 summary.log_end,
                 summary.log_rows,
             )
-        self._loaded = True
+        self._is_summary_loaded = True
 
     # The meta table
 
     def put_meta(self, name: str, plaintext: bytes) -> None:
         """Encrypt and store a metadata value."""
-        old = self.db.execute(f"SELECT {HEADER_SQL} FROM meta WHERE name = ?", (name,)).fetchone()  # noqa: S608 - constant
-        if old is not None:
-            self.track_delete(meta_aad(name), old[0])
+        old_row = self.db.execute(
+            f"SELECT {HEADER_SQL} FROM meta WHERE name = ?", (name,)
+        ).fetchone()  # noqa: S608 - constant
+        if old_row is not None:
+            self.track_delete(meta_aad(name), old_row[0])
         ciphertext = self.keyring.encrypt(meta_aad(name), plaintext)
         self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, ciphertext))
         self.track_insert(meta_aad(name), ciphertext)

@@ -133,8 +133,8 @@ class Database(StateTables):
         summary = self.read_summary()
         set_hash, rows = 0, 0
         try:
-            for name, header in self._iter_row_headers():
-                set_hash ^= self.row_hash(name, header)
+            for row_id, header in self._iter_row_headers():
+                set_hash ^= self.row_hash(row_id, header)
                 rows += 1
         except (TypeError, AttributeError):  # Corruption has changed the SQLite type of a column.
             raise CorruptDataError("a stored row has the wrong type") from None
@@ -161,8 +161,10 @@ class Database(StateTables):
         for key, header in self.db.execute(f"SELECT key, {HEADER_SQL} FROM keys"):  # noqa: S608 - constant
             yield key_aad(key), header
         # Go through the index that reads use, so that corruption of the index is detected too.
-        values = f"SELECT key, version, {HEADER_SQL} FROM vals INDEXED BY sqlite_autoindex_vals_1 "  # noqa: S608 - constant
-        for key, version, header in self.db.execute(values + "ORDER BY key, version"):
+        values_sql = (
+            f"SELECT key, version, {HEADER_SQL} FROM vals INDEXED BY sqlite_autoindex_vals_1 "  # noqa: S608 - constant
+        )
+        for key, version, header in self.db.execute(values_sql + "ORDER BY key, version"):
             yield value_aad(key, version), header
         for table in ("tokens", "policies"):
             for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM {table}"):  # noqa: S608 - constants
@@ -284,9 +286,9 @@ class Database(StateTables):
     def rebuild_summary(self) -> None:
         """Recompute the integrity summary. The caller must have verified the rows."""
         self.reset_summary()
-        for name, header in self._iter_row_headers():
-            if not name.startswith(b"meta\0"):
-                self.track_insert(name, header)
+        for row_id, header in self._iter_row_headers():
+            if not row_id.startswith(b"meta\0"):
+                self.track_insert(row_id, header)
 
     def copy_to(self, path: Path) -> None:
         """Atomically write a durable, consistent copy of the database to `path`.

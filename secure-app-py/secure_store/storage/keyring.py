@@ -76,10 +76,13 @@ class Keyring:
         self._path = path
         self._master = AESGCM(master)
         self._lock = threading.Lock()
-        self._data_keys = {int(i): self._unwrap(f"data/{i}", w) for i, w in file.data_keys.items()}
+        self._data_keys = {
+            int(key_id): self._unwrap(f"data/{key_id}", wrapped)
+            for key_id, wrapped in file.data_keys.items()
+        }
         if not self._data_keys:
             raise CorruptDataError("the keyring contains no data key")
-        self._ciphers = {i: AESGCM(raw) for i, raw in self._data_keys.items()}
+        self._ciphers = {key_id: AESGCM(raw) for key_id, raw in self._data_keys.items()}
         self._active_id = max(self._ciphers)
         self._nonces: deque[bytes] = deque()  # popleft() is atomic, so no nonce is used twice.
         self.audit_mac_key = self._unwrap("audit_mac", file.audit_mac)
@@ -178,7 +181,10 @@ class Keyring:
         """Write the keyring file, then adopt the given keys in memory."""
         cipher = self._master if master is None else AESGCM(master)
         file = _KeyringFile(
-            {str(i): _wrap(cipher, f"data/{i}", raw) for i, raw in data_keys.items()},
+            {
+                str(key_id): _wrap(cipher, f"data/{key_id}", raw)
+                for key_id, raw in data_keys.items()
+            },
             _wrap(cipher, "audit_mac", self.audit_mac_key),
             _wrap(cipher, "audit_sign", self._sign_seed),
         )

@@ -92,9 +92,9 @@ class ReencryptionJob:
         self.reencrypted_rows = 0
         self.corrupt_rows = 0
         self._table_index = 0
-        self._after = _TABLES[0].before_first
+        self._last_sort_value = _TABLES[0].before_first
         # The position and both row counts before the current batch, for `undo`.
-        self._saved_progress = self._table_index, self._after, 0, 0
+        self._saved_progress = self._table_index, self._last_sort_value, 0, 0
 
     def run_batch(self, database: Database) -> bool:
         """Re-encrypt the next rows in the caller's transaction. Return True when the pass is done.
@@ -103,15 +103,15 @@ class ReencryptionJob:
         """
         self._saved_progress = (
             self._table_index,
-            self._after,
+            self._last_sort_value,
             self.reencrypted_rows,
             self.corrupt_rows,
         )
         table = _TABLES[self._table_index]
-        rows = database.db.execute(table.page_sql, (self._after,)).fetchall()
+        rows = database.db.execute(table.page_sql, (self._last_sort_value,)).fetchall()
         size = 0
         for *identity, header in rows:
-            self._after = identity[0]
+            self._last_sort_value = identity[0]
             if int.from_bytes(header[:ID_BYTES], "big") >= self.target:
                 continue
             size += self._reencrypt_row(database, table, identity, header)
@@ -121,12 +121,12 @@ class ReencryptionJob:
             self._table_index += 1
             if self._table_index == len(_TABLES):
                 return True
-            self._after = _TABLES[self._table_index].before_first
+            self._last_sort_value = _TABLES[self._table_index].before_first
         return False
 
     def undo(self) -> None:
         """Rewind to the start of the last batch, because its transaction was rolled back."""
-        self._table_index, self._after, self.reencrypted_rows, self.corrupt_rows = (
+        self._table_index, self._last_sort_value, self.reencrypted_rows, self.corrupt_rows = (
             self._saved_progress
         )
 

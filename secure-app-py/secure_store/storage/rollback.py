@@ -32,14 +32,14 @@ def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes)
         if not path.is_file():
             continue  # The file does not exist yet, or is a pipe, which would block.
         try:
-            epoch, record, entry = newest_record(path, key, watermark.line)
+            epoch, record_seq, entry_seq = newest_record(path, key, watermark.line)
         except OSError as e:
             raise ConfigError(f"audit file {e.filename}: {e.strerror or e}") from None
         last = database.last()
-        if (epoch, record) > (last.epoch, last.seq):
+        if (epoch, record_seq) > (last.epoch, last.seq):
             return (
                 f"the database ends at record {last.seq} of epoch {last.epoch}, but audit entry "
-                f"{entry} refers to record {record} of epoch {epoch}: the database was replaced "
+                f"{entry_seq} refers to record {record_seq} of epoch {epoch}: the database was replaced "
                 "with an older copy"
             )
     return ""

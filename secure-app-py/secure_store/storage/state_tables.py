@@ -152,7 +152,10 @@ class StateTables(Connection):
         rows = self.db.execute(
             "SELECT key, sealed FROM keys WHERE key >= ? ORDER BY key LIMIT ?", (start, limit)
         ).fetchall()
-        return [(k, _decode_state(self.keyring.decrypt(key_aad(k), s))) for k, s in rows]
+        return [
+            (key, _decode_state(self.keyring.decrypt(key_aad(key), ciphertext)))
+            for key, ciphertext in rows
+        ]
 
     def due(self, now_ms: int, limit: int) -> list[str]:
         """Return up to `limit` keys that have an expired value, earliest expiry first."""

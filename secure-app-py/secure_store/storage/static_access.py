@@ -34,7 +34,10 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
     if config.tokens_file is None:
         if not config.demo_tokens:
             return {}
-        return {plain_hash(t): Principal(f"demo:{r}", (r,)) for t, r in DEMO_TOKENS.items()}
+        return {
+            plain_hash(token): Principal(f"demo:{role}", (role,))
+            for token, role in DEMO_TOKENS.items()
+        }
     path = config.tokens_file
     entries = read_tokens_file(path)
     tokens: dict[bytes, Principal] = {}
@@ -44,7 +47,7 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         try:
             for role in entry.roles:
                 check_role_name(role)
-            hashed = bytes.fromhex(entry.sha256) if entry.sha256 else b""
+            digest = bytes.fromhex(entry.sha256) if entry.sha256 else b""
         except (PolicyError, ValueError) as e:
             raise ConfigError(f"{label}: {e}") from None
         if bool(entry.token) == bool(entry.sha256) or not entry.name.isprintable():
@@ -58,12 +61,12 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
             if len(entry.token) < 22:
                 raise ConfigError(f"{label}: a token needs at least 22 characters (128 bits)")
             _check_private(path)
-            hashed = plain_hash(entry.token)
-        if len(hashed) != 32 or hashed in tokens:
+            digest = plain_hash(entry.token)
+        if len(digest) != 32 or digest in tokens:
             raise ConfigError(f"{label}: sha256 is not 64 hex digits, or is given twice")
-        if hashed in {plain_hash(t) for t in DEMO_TOKENS}:
+        if digest in {plain_hash(token) for token in DEMO_TOKENS}:
             raise ConfigError(f"{label}: the demo tokens are public and cannot be used here")
-        tokens[hashed] = Principal(f"file:{entry.name}", entry.roles)
+        tokens[digest] = Principal(f"file:{entry.name}", entry.roles)
     return tokens
 
 

@@ -463,12 +463,12 @@ class Writer:
         """Delete some old records if the log is too long. Keep unapplied and unaudited ones."""
         if self._log_count <= MAX_LOG_RECORDS and self._log_bytes <= MAX_LOG_BYTES:
             return
-        below = min(
+        below_seq = min(
             self._log_first + TRIM_RECORDS, self._backlog.applied_seq, self._watermark.record + 1
         )
-        if below > self._log_first:
-            count, size = self._database.trim_log(below)
-            self._log_first = below
+        if below_seq > self._log_first:
+            count, size = self._database.trim_log(below_seq)
+            self._log_first = below_seq
             self._log_count -= count
             self._log_bytes -= size
 

@@ -186,12 +186,12 @@ def _load_pins(config: Config) -> dict[bytes, bytes]:
     return pins
 
 
-def _has_issued(authority: x509.Certificate, other: x509.Certificate) -> bool:
+def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
     """Return whether `authority` issued `certificate`. Self-signing does not count."""
-    if authority == other:
+    if authority == certificate:
         return False
     try:
-        other.verify_directly_issued_by(authority)
+        certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):
         return False
     return True
@@ -213,9 +213,9 @@ def ensure_certificate(config: Config) -> bool:
     if config.cert.exists() and config.key.exists():
         return False
     if not config.make_cert:
-        missing = config.key if config.cert.exists() else config.cert
+        missing_path = config.key if config.cert.exists() else config.cert
         raise ConfigError(
-            f"--cert/--key: {missing} does not exist ({command_line('cert')} creates both)"
+            f"--cert/--key: {missing_path} does not exist ({command_line('cert')} creates both)"
         )
     with FileLock(config.cert.with_name(f".{config.cert.name}.lock")):
         if config.cert.exists() and config.key.exists():

@@ -169,9 +169,9 @@ async def enable_mount(request: RequestContext) -> Response:
         raise ApiError(400, "only KV version 2 can be enabled: use the type kv-v2")
 
     def add(enabled: Collection[str]) -> list[str]:
-        for other in (ROOT_MOUNT, *RESERVED, *enabled):
-            if _contains(other, mount) or _contains(mount, other):
-                raise ApiError(400, f"path is already in use at {other}/")
+        for existing_mount in (ROOT_MOUNT, *RESERVED, *enabled):
+            if _contains(existing_mount, mount) or _contains(mount, existing_mount):
+                raise ApiError(400, f"path is already in use at {existing_mount}/")
         return sorted([*enabled, mount])
 
     return await _update_enabled(request, add)

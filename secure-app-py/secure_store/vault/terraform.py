@@ -139,12 +139,12 @@ async def lock(request: RequestContext) -> Response:
     document = await _compact_body(request, "lock")
     key = _authorize(request, "write", _locked_state_key(_state_key(request)))
     for _ in range(MAX_ATTEMPTS):
-        current = await _read_lock(request, key + LOCK_SUFFIX)
-        if current.version:
+        current_lock = await _read_lock(request, key + LOCK_SUFFIX)
+        if current_lock.version:
             # A matching ID means that the holder is retrying after a lost response.
-            return OK if current.id == lock_id else Response(current.document, 423)
+            return OK if current_lock.id == lock_id else Response(current_lock.document, 423)
         try:
-            await submit_write(request, (SetOp(current.key, document, expected=0),))
+            await submit_write(request, (SetOp(current_lock.key, document, expected=0),))
         except OperationFailedError:
             continue
         return OK
@@ -161,13 +161,13 @@ async def unlock(request: RequestContext) -> Response:
     lock_id = (await read_large_json(request, _LockDocument)).ID if request.body else None
     key = _authorize(request, "write", _locked_state_key(_state_key(request)))
     for _ in range(MAX_ATTEMPTS):
-        current = await _read_lock(request, key + LOCK_SUFFIX)
-        if not current.version:
+        current_lock = await _read_lock(request, key + LOCK_SUFFIX)
+        if not current_lock.version:
             return OK
-        if lock_id not in (None, current.id):
-            return Response(current.document, 409)
+        if lock_id not in (None, current_lock.id):
+            return Response(current_lock.document, 409)
         try:
-            await submit_write(request, (DeleteOp(current.key, current.version),))
+            await submit_write(request, (DeleteOp(current_lock.key, current_lock.version),))
         except OperationFailedError:
             continue
         return OK
@@ -206,9 +206,9 @@ async def _find_lock(request: RequestContext, lock_id: str) -> _Lock:
         for key in page.keys:
             if (
                 key.endswith(LOCK_SUFFIX)
-                and (found := await _read_lock(request, key)).id == lock_id
+                and (stored_lock := await _read_lock(request, key)).id == lock_id
             ):
-                return found
+                return stored_lock
         after = page.next and (service.cursor_key(page.next) or page.next)
     raise ApiError(409, "The lock is no longer held", ID=lock_id)
 
