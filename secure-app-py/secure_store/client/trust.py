@@ -57,9 +57,8 @@ class NodeContext(ssl.SSLContext):
     ) -> ssl.SSLObject:
         """Create a TLS connection that resumes the last session. The event loop calls this."""
         if session is None and self._last_connection is not None:
-            session = (
-                self._last_connection.session
-            )  # In TLS 1.3, the ticket arrives after the handshake.
+            # Read the session only now, because a TLS 1.3 ticket arrives after the handshake.
+            session = self._last_connection.session
         name: Any = server_hostname
         connection = super().wrap_bio(incoming, outgoing, server_side, name, session)
         self._last_connection = connection

@@ -302,8 +302,9 @@ class Connection:
     def put_meta(self, name: str, plaintext: bytes) -> None:
         """Encrypt and store a metadata value."""
         old_row = self.db.execute(
-            f"SELECT {HEADER_SQL} FROM meta WHERE name = ?", (name,)
-        ).fetchone()  # noqa: S608 - constant
+            f"SELECT {HEADER_SQL} FROM meta WHERE name = ?",  # noqa: S608 - constant
+            (name,),
+        ).fetchone()
         if old_row is not None:
             self.track_delete(meta_aad(name), old_row[0])
         ciphertext = self.keyring.encrypt(meta_aad(name), plaintext)

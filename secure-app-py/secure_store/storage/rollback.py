@@ -39,7 +39,7 @@ def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes)
         if (epoch, record_seq) > (last.epoch, last.seq):
             return (
                 f"the database ends at record {last.seq} of epoch {last.epoch}, but audit entry "
-                f"{entry_seq} refers to record {record_seq} of epoch {epoch}: the database was replaced "
-                "with an older copy"
+                f"{entry_seq} refers to record {record_seq} of epoch {epoch}: the database "
+                "was replaced with an older copy"
             )
     return ""
