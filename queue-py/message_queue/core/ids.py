@@ -25,7 +25,7 @@ _ID: Final = re.compile(
 
 
 class ParsedId(NamedTuple):
-    """The partition and LSN that a message ID encodes."""
+    """The partition and the log sequence number (LSN) that a message ID encodes."""
 
     partition: int
     lsn: int
@@ -55,7 +55,7 @@ _HEX_PAIRS: Final = [b"%02x" % low for low in range(256)]
 _CHECKSUM_DELTAS: Final = int.from_bytes(
     b"".join([((crc32(pair) ^ crc32(b"00")) & 0xFFFF).to_bytes(2) for pair in _HEX_PAIRS])
 )
-"""For each of a block's 256 IDs, its checksum XOR the checksum of the block's first ID.
+"""For each ID in a block of 256 consecutive IDs, its checksum XOR that of the first ID.
 
 The 256 values, of two bytes each, are packed into one integer. They are the same for every block,
 because a CRC is linear.

@@ -219,7 +219,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     candidacies: tuple[tuple[PartitionId, Count], ...]  # The pairs that it is a candidate for.
     ring: Count = 0  # The version of the sender's ring.
     moving: tuple[PartitionId, ...] = ()  # Partitions that it leads and has yet to move.
-    uncapped_ms: Count = 0  # See `ClusterClock.uncapped_ms`.
+    uncapped_ms: Count = 0  # The sender's cluster time plus any time that it has missed.
 
 
 @final
@@ -252,7 +252,7 @@ class PreVoteReply(Struct, frozen=True, array_like=True, tag=4):
     granted: bool
     current_epoch: Count
     status: ReplicaStatus
-    sealed: Count = 0  # This and the next two fields are as in `Summary`.
+    sealed: Count = 0  # `sealed`, `replicas` and `old_replicas` are as in `Summary`.
     replicas: tuple[Position, ...] = ()
     old_replicas: tuple[Position, ...] = ()
 

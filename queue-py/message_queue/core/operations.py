@@ -33,7 +33,7 @@ MAX_LIFETIME_MS: Final = 10 * 365 * 24 * 3600 * 1000
 
 Name = Annotated[str, Meta(min_length=1, max_length=256)]
 Lsn = Annotated[int, Meta(ge=0)]
-"""A message's position within its partition, packed by `ids.pack_lsn`."""
+"""A message's log sequence number (LSN) within its partition, packed by `ids.pack_lsn`."""
 
 
 class NewMessage(Struct, frozen=True, array_like=True):
@@ -300,7 +300,10 @@ The leader accepts the sender's ordered operations again from here on.
 
 @final
 class Forward(Struct, frozen=True, array_like=True, tag=101):
-    """An operation that a node forwards for a client. The response echoes `number`."""
+    """An operation that a node forwards for a client. The response echoes `number`.
+
+    `order` is `IN_ORDER`, `RESUME_ORDER`, or 0 if the operation needs no ordering.
+    """
 
     number: Count
     operation: Operation

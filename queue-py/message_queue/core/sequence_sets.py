@@ -1,5 +1,7 @@
 """Sets of LSNs: `SequenceSet` for sets with many holes and `Intervals` for sets with few.
 
+An LSN (log sequence number) is a pair (epoch, seq) that identifies a record.
+
 `SequenceSet` is a bitmap. For each epoch, it stores every chunk of 1,024 sequence numbers as one
 integer, and it omits empty chunks. Adding or removing an LSN copies at most 128 bytes. Intervals
 would be smaller while consumers ack in order, but they fragment and need a search otherwise. A
@@ -116,6 +118,7 @@ class SequenceSet:
         return True
 
     def _store(self, epoch: int, chunks: dict[int, int], number: int, bits: int) -> None:
+        """Set the bits of a chunk, and delete the chunk and its epoch if they become empty."""
         if bits:
             chunks[number] = bits
             return

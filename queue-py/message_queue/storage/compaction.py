@@ -5,7 +5,8 @@ four steps:
 
 1. Write a checkpoint of every partition. All earlier records are then redundant, except for the
    bodies that are still needed.
-2. Copy the live puts of mostly dead segments to the end of the log.
+2. Copy the live puts (the stored messages that are still needed) of mostly dead segments to the end
+   of the log.
 3. Write a snapshot that does not depend on those segments.
 4. Delete the segments.
 
@@ -300,7 +301,8 @@ class Compactor:
     async def _live_puts(self, segment: int, partition: int) -> list[tuple[int, int, int]]:
         """Return the (LSN, locator, body size) of a partition's live puts in a segment.
 
-        They come from the index, so dead records are never read.
+        A locator packs a frame's segment, offset and length into one integer. The puts come from
+        the index, so dead records are never read.
         """
         puts = []
         for count, (key, block) in enumerate(list(self._index.blocks(partition).items())):

@@ -1,8 +1,11 @@
 """The in-memory index, which maps (partition, LSN) to the location of a put in the log.
 
-It contains only live puts, which are those that replication holds or has copied. A million of them
-must fit into memory, so there is no object per put. Instead, a block of up to 1,024 consecutive
-sequence numbers stores columns as arrays, at 30 bytes per put.
+A put is a record that stores a message, and its log sequence number (LSN) identifies it. Its meta
+holds the fields other than the body.
+
+The index contains only live puts, which are those that replication holds or has copied. A million
+of them must fit into memory, so there is no object per put. Instead, a block of up to 1,024
+consecutive sequence numbers stores columns as arrays, at 30 bytes per put.
 
 A put that is not a plain message (it has a group, delay or TTL, or is a dedupe mark) also has an
 "extra": its reduced meta, kept in a dict. Headers and bodies are read from the segment on demand.
@@ -121,7 +124,7 @@ class Block:
         return self.rows, self.frames, self.lengths, self.sizes, self.kinds, self.times
 
     def find(self, row: int) -> int:
-        """Return the position of a row, whether live or dead, or -1."""
+        """Return the position of a row, whether live or dead, or -1 if the block lacks it."""
         rows = self.rows
         position = bisect_left(rows, row)
         return position if position < len(rows) and rows[position] == row else -1

@@ -101,7 +101,10 @@ ALWAYS, INTERVAL, NEVER = Fsync
 
 
 class WrittenRecord(Struct, Generic[T], frozen=True):
-    """A record that has reached the disk: the caller's token and the record's location."""
+    """A record that has reached the disk: the caller's token and the record's location.
+
+    `locator` packs the segment, offset and length (see `segments.pack_locator`).
+    """
 
     token: T
     locator: int

@@ -2,7 +2,10 @@
 
 A payload is either a `LogRecord` of the replication core or a `Moved` record, as indicated by its
 first byte. Compaction writes `Moved` records. They change where bodies are stored, but never which
-puts are held.
+messages exist.
+
+A put stores one message as a body and a meta (its other fields), and is identified by its log
+sequence number (LSN). A run consists of consecutive puts that share a meta.
 """
 
 from __future__ import annotations

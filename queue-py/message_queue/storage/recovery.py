@@ -253,12 +253,13 @@ def _replay(
         state = recovered.states[record.partition] = PartitionState(record.partition)
     state.apply(record)
     if isinstance(record, CheckpointRecord | SealRecord):
-        # Like a checkpoint, a seal contains the partition's complete state.
+        # Like a checkpoint, a seal contains the partition's complete state, so earlier damage no
+        # longer matters.
         checkpointed.add(record.partition)
 
 
 def _prune(recovered: RecoveryResult) -> None:
-    """Remove the puts that no state needs from the index, one block at a time."""
+    """Remove the puts (stored messages) that no state needs from the index, block by block."""
     for partition in recovered.index.partitions():
         state = recovered.states.get(partition)
         needed = state.bodies() if state is not None else SequenceSet()

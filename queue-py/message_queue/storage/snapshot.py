@@ -50,7 +50,10 @@ class SnapshotState(Struct, frozen=True, array_like=True, tag=1):
 
 
 class SnapshotBlock(Struct, frozen=True, array_like=True):
-    """One block of the index, with its columns in their in-memory byte layout."""
+    """One block of the index, with its columns in their in-memory byte layout.
+
+    `extras` holds the metadata of the rows that do not fit into the columns (see `index`).
+    """
 
     partition: PartitionId
     epoch: Count
@@ -126,7 +129,7 @@ def pages(index: Index) -> Iterator[SnapshotPage]:
                 extras = dict(block.extras or {})
                 epoch, first = unpack_lsn(key << BLOCK_BITS)
                 number = first >> BLOCK_BITS
-                # There are always six columns.
+                # There are always six columns, which mypy cannot infer from a list.
                 blocks.append(SnapshotBlock(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]
                 names |= index.names_in(block)
             yield SnapshotPage(tuple(blocks), names)

@@ -1,8 +1,9 @@
 """The node's durable store, which combines the log, the index and compaction.
 
-The node persists records in the order of the core's effects, and `on_durable(batch)` reports how
-far they are on disk. Message bodies are read back by LSN. Compaction reclaims the space of dead
-records in the background.
+The node persists records in the order in which the replication core produces them, and
+`on_durable(batch)` reports how far they are on disk. A put is a record that stores a message, and
+it is read back by its log sequence number (LSN). Compaction reclaims the space of dead records in
+the background.
 """
 
 from __future__ import annotations
@@ -337,6 +338,7 @@ class Store:
     async def flush(self) -> None:
         """Wait until all records appended so far are durable and indexed."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        # Records are reported in order, so repeating the latest clock record acts as a barrier.
         self.log.append(encode(self._clock), _AppendToken(0, waiting=done))
         await done
 

@@ -135,7 +135,8 @@ class PeerTransport(Generic[M]):
     def send_all(self, messages: Sequence[tuple[int, M]], spare: Container[int] = ()) -> None:
         """Queue several messages and flush immediately, after any that were queued earlier.
 
-        Messages to a `spare` peer may be delayed briefly.
+        `spare` holds the peers that the last commit did not need. Messages to them may be delayed
+        briefly.
         """
         was_batching, self._batching = self._batching, True
         try:

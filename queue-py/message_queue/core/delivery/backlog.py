@@ -1,12 +1,16 @@
 """Messages that are waiting for delivery: the ready list and the backlog.
 
 The ready list holds messages that have a `MessageEntry`. The backlog holds plain messages, which
-have no group, delay or TTL, and uses only one bit for each. That is enough, because the LSN
-determines a message's position and the remaining data is either on disk (`IndexView`) or in memory
-with the rest of its run (`WaitingBatch`).
+have no group, delay or TTL, and uses only one bit for each. That is enough, because the log
+sequence number (LSN) determines a message's position and the remaining data is either on disk
+(`IndexView`) or in memory (`WaitingBatch`).
 
 A message leaves the backlog when it is about to be delivered or a request refers to its ID. It then
 gets an entry or becomes part of an in-flight batch.
+
+A chunk is an aligned range of 1,024 LSNs. A meta holds a message's stored fields other than its
+body, and a run consists of consecutive messages that share one meta. The package docstring defines
+the other terms.
 """
 
 from __future__ import annotations
@@ -71,7 +75,7 @@ class IndexView(Protocol):
 
 
 class IndexChunk(NamedTuple):
-    """The held puts in one chunk of LSNs, as a new leader reads them from the index."""
+    """The stored records (puts) in one chunk of LSNs, as a new leader reads them from the index."""
 
     base: int
     """The chunk's first LSN."""
@@ -155,7 +159,7 @@ class ReadyList:
         """Discard entries that are no longer READY, in amortized O(1).
 
         Stale entries at the front are always discarded. The rest are discarded once they clearly
-        outnumber the `live` ones.
+        outnumber `live`, the number of entries that may still be in use.
         """
         for level in range(self._levels.bit_length()):
             fresh, returned = self._fresh[level], self._returned[level]

@@ -18,7 +18,11 @@ class Mark(Struct, eq=False, gc=False):
     """The in-memory record of a dedupe ID that is in use. `DedupeMark` is its stored form."""
 
     message_lsn: int
-    """This and `mark_lsn` are 0 until the message has been proposed."""
+    """The log sequence number (LSN) of the message.
+
+    This field and `mark_lsn`, the LSN of the stored mark, are 0 until the message has been proposed
+    for replication.
+    """
     mark_lsn: int
     until_ms: int
 

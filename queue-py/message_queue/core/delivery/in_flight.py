@@ -45,9 +45,10 @@ _first = attrgetter("first")
 
 @final
 class InFlightBatch(Struct, eq=False, gc=False):
-    """Messages with consecutive LSNs that are in their first delivery and were leased together.
+    """Messages that are in their first delivery and were leased together.
 
-    A batch never crosses a multiple of 1,024. Its messages are either all LEASED or all SETTLING.
+    The messages have consecutive log sequence numbers (LSNs), starting at `first`. A batch never
+    crosses a multiple of 1,024. Its messages are either all LEASED or all SETTLING (being removed).
     Times are in cluster time.
     """
 
@@ -65,7 +66,7 @@ class InFlightBatch(Struct, eq=False, gc=False):
     leased_ms: int = 0
     due_ms: int = 0
     meta: MessageMeta | None = None
-    """The shared meta, or None if it and the bodies are only on disk."""
+    """The stored fields that the messages share, or None if the messages are only on disk."""
     bodies: list[bytes] | None = None
     settling: bool = False
     prefetched: bool = False

@@ -1,4 +1,9 @@
-"""The consumer operations of a partition: leasing, long polls, acks, nacks and extensions."""
+"""The consumer operations of a partition: leasing, long polls, acks, nacks and extensions.
+
+A message is identified by its log sequence number (LSN), and a span is an inclusive range of LSNs.
+To settle a message is to ack it. The `message` module defines the states, such as READY and
+SETTLING.
+"""
 
 from __future__ import annotations
 
@@ -178,7 +183,10 @@ class LeasingQueues(QueueTable):
     # Acks, nacks, extensions
 
     def settle(self, lsn: int, receipt: Receipt | None) -> Verdict:
-        """Start acking a message. If the verdict is DONE, the message is now SETTLING."""
+        """Start acking a message. If the verdict is DONE, the message is now SETTLING.
+
+        If `receipt` is None, the ack applies regardless of which consumer holds the lease.
+        """
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
             return entry
@@ -288,7 +296,7 @@ class LeasingQueues(QueueTable):
         """Make a lease expire `visibility_ms` from now.
 
         An expired lease is resumed if the message has not been delivered again, because its holder
-        is still the only consumer. See `Extend` for `begun`.
+        is still the only consumer. `begun` reports that work on a prefetched message is starting.
         """
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:

@@ -15,6 +15,8 @@ this node is no longer the leader and did nothing, so the caller can retry elsew
 means that no caller waits for a response.
 
 A change is batched until the node calls `take_batch`, and then proposed until it has committed.
+A draft is a log entry that has no sequence number yet. The package docstring defines LSN, span,
+meta, run and held.
 """
 
 from __future__ import annotations
@@ -127,7 +129,7 @@ class PartitionMachine:
         self.batched = 0
         """The approximate number of operations that wait to be proposed.
 
-        It is exact when it is 0.
+        A value of 0 reliably means that no operation is waiting.
         """
         self.batched_bytes = 0
         """The total body size of those operations."""
@@ -204,7 +206,7 @@ class PartitionMachine:
                 case MessageMeta():
                     self.queues.put(build_entry(lsn, meta, None, body_bytes), now_ms)
                 case DedupeMark(queue, dedupe_id, distance, until_ms, moved):
-                    # The mark expired while the partition was down and no client could retry, so
+                    # If the mark expired while the partition was down, no client could retry, so
                     # start a new window.
                     if until_ms <= now_ms:
                         until_ms = now_ms + DEDUPE_WINDOW_MS
@@ -577,7 +579,8 @@ class PartitionMachine:
     def on_leadership_lost(self, clean: bool) -> None:
         """Fail all pending operations because the leadership has ended.
 
-        Operations that were already proposed have an unknown outcome, unless `clean` is set.
+        Operations that were already proposed have an unknown outcome. The exception is a `clean`
+        loss, in which replication had no proposal in flight.
         """
         for item in self._batched:
             self._finish(item, None)
@@ -619,7 +622,7 @@ def _group_by_receipt(
     lsns: Sequence[int], receipts: Sequence[str | None]
 ) -> Iterator[tuple[int, int, str | None]]:
     """Yield (first, last, receipt) for each run of consecutive LSNs with the same receipt."""
-    first, last, receipt = -1, -2, None
+    first, last, receipt = -1, -2, None  # No run has started, and no LSN can follow -2.
     for lsn, next_receipt in zip(lsns, receipts, strict=False):
         if lsn != last + 1 or next_receipt != receipt:
             if first >= 0:

@@ -14,7 +14,9 @@ An ack, expiry or purge moves a message to SETTLING from any earlier state. It b
 removal commits, or returns to its previous state if the removal is rejected. `TRANSITIONS` lists
 every allowed change.
 
-Replication stores a message as a put with a body and a small `meta`. It treats both as opaque.
+Replication stores a message as a record called a put, which has a body and a small `meta` with the
+other fields. Replication treats both as opaque. The put's log sequence number (LSN) identifies the
+message, and the message is held until its removal commits.
 """
 
 from __future__ import annotations
@@ -58,7 +60,8 @@ class State(IntEnum):
     """The message is not held. Lists that still refer to its entry skip it."""
 
 
-# In Python 3.11, looking up an enum member on its class costs as much as three calls.
+# These aliases exist for speed. In Python 3.11, looking up an enum member on its class costs as
+# much as three calls.
 BEHIND, DELAYED, READY, LEASED, SETTLING, GONE = State
 
 TRANSITIONS: dict[State, frozenset[State]] = {
@@ -198,7 +201,7 @@ class Verdict(StrEnum):
 
     DONE = "done"
     UNKNOWN = "unknown"
-    """The message is not held. Only the replicated context can tell whether it ever existed."""
+    """The message is not held. Only the replication layer knows whether it ever existed."""
     SETTLING = "settling"
     """The message is already being removed."""
     OVERTAKEN = "overtaken"

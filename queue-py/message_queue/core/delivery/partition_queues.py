@@ -271,6 +271,7 @@ class PartitionQueues(LeasingQueues):
         if lease.due_ms > now_ms:
             due_ms = min(lease.due_ms, entry.leased_ms + MAX_LEASE_MS)
             self._lease_until(queue, entry, due_ms)
+        # A `due_ms` of 0 means that the lease had already ended under the previous leader.
         elif queue.expire_lease(entry) if lease.due_ms else queue.is_exhausted(entry):
             self._begin_removal(queue, entry, EXHAUSTED)
 
@@ -369,7 +370,10 @@ class PartitionQueues(LeasingQueues):
     # Time
 
     def next_due_ms(self) -> int | None:
-        """Return the earliest time at which `tick` may have work to do, or None."""
+        """Return the earliest time at which `tick` may have work to do.
+
+        Return 0 if work is due immediately, and None if nothing is scheduled.
+        """
         if self._needs_retention_timer or self._expiring:
             return 0
         due_ms = self.timers.next_ms()

@@ -53,8 +53,9 @@ class Group:
 class QueueState:
     """The state of one queue.
 
-    READY entries are in `ready`. Plain messages that have no entry yet are in `backlog`. A message
-    that has an entry or is in an in-flight batch is called active.
+    READY entries are in `ready`. Plain messages, which have no group, delay or TTL, wait in
+    `backlog` until they need an entry. A message that has an entry or is in an in-flight batch is
+    called active.
     """
 
     __slots__ = (

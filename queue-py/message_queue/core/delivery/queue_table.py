@@ -1,7 +1,8 @@
 """The bookkeeping of a partition's messages as entries, in-flight batches and backlogs.
 
 A message that has an entry or is in an in-flight batch is called active. Activating a backlog
-message means creating an entry for it.
+message means creating an entry for it. Messages are identified by their log sequence number (LSN).
+The package docstring describes the three representations.
 """
 
 from __future__ import annotations
@@ -351,6 +352,7 @@ class QueueTable:
                 batches.append(batch)
                 first += batch.count
             if first <= last:
+                # Put back what did not fit. Its size was never subtracted, so add 0 bytes.
                 queue.backlog.add_run(first, last + 1 - first, head[0], 0)
         return batches
 

@@ -55,7 +55,10 @@ def initial_ring(
 
 
 def nodes(ring: Membership) -> dict[int, Member]:
-    """Return all participating nodes by position, including a node that is leaving."""
+    """Return all participating nodes, including one that is leaving, keyed by position.
+
+    A position is the number that permanently identifies a node in the cluster.
+    """
     members = dict(ring.members)
     if ring.leaving is not None:
         members[ring.leaving[0]] = ring.leaving[1]

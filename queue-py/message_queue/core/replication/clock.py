@@ -71,7 +71,11 @@ class ClusterClock:
             self.ms += elapsed_ms
 
     def apply_missed_time(self, others: Iterable[int], majority: int) -> None:
-        """Add the time that a majority has missed. `others` holds the peers' `uncapped_ms`."""
+        """Add the time that a majority has missed.
+
+        `others` holds the peers' `uncapped_ms`, and `majority` is the number of nodes that form a
+        majority.
+        """
         readings = sorted((self.uncapped_ms, *others), reverse=True)
         if len(readings) >= majority:
             self.observe(readings[majority - 1])

@@ -6,10 +6,10 @@ PRE_VOTE ── majority agrees ──▶ VOTE ── durable votes ──▶ FE
     └────────── retry later ◀────┴──── rejected or timed out (LOST)
 ```
 
-Each vote carries the voter's stored state. Only the states with the latest seal count. That seal
-was built from a majority's votes, so it contains everything that was committed before it. An older
-record that it omits is permanently void, which prevents a failed produce from reappearing next to
-its retry.
+A seal is the state with which a leader starts its epoch (its term). Each vote carries the voter's
+stored state, and only the states with the latest seal count. That seal was built from a majority's
+votes, so it contains everything that was committed before it. An older record that the seal omits
+is permanently void, which prevents a failed produce from reappearing next to its retry.
 
 The states with the latest seal are merged by union. Read and write quorums overlap, so the union
 contains every committed put and ack. This is the view change of Viewstamped Replication (Liskov and

@@ -176,7 +176,10 @@ class Heartbeats:
                 self._replicas[partition].abandon_old_epochs()
 
     def _update_peer(self, peer: Peer, sender: int, message: Heartbeat) -> None:
-        """Record what a heartbeat reveals about its sender and the sender's view of this node."""
+        """Record what a heartbeat reveals about its sender and the sender's view of this node.
+
+        An incarnation is a number that increases each time a node starts.
+        """
         step, config = self._step, self._step.config
         peer.beat = message.beat
         peer.knows_my_incarnation = message.peer_incarnation == config.incarnation
@@ -208,7 +211,7 @@ class Heartbeats:
                 step.emit("disk_lost", partition, epoch)
 
     def _is_participant(self, replica: Replica, epoch: int) -> bool:
-        """Return whether this node is a replica or a learner of the partition."""
+        """Return whether this node is a replica of the partition, or a learner that has copied it."""
         state = replica.state
         return (
             state.status is ReplicaStatus.VOTER and state.sealed == epoch

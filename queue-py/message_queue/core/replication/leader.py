@@ -7,9 +7,10 @@ propose ─▶ assign seq ─▶ own log ─────────────
                             committed = highest seq that a majority has stored
 ```
 
-An epoch begins with its seal. The leader starts serving once a majority has installed the seal. If
-it fails before that, the next candidate simply takes over. Followers acknowledge prefixes of the
-epoch, so an acknowledgment costs the same however many records it covers.
+An epoch (one leader's term) begins with its seal, the state that the election produced. The leader
+starts serving once a majority has installed the seal. If the leader fails before that, the next
+candidate simply takes over. Followers acknowledge prefixes of the epoch, so an acknowledgment costs
+the same however many records it covers.
 
 Under load, followers that the last commit did not need are called spare. The node may buffer
 messages to them for a few milliseconds, so that they sync once for many batches.
@@ -117,7 +118,7 @@ class Leadership:
         self.consumer_leases = b""
         """The encoded consumer leases: first the previous leader's, later this leader's own."""
         self.higher_epoch = 0
-        """The epoch of a follower that has voted in a later election and now rejects this leader.
+        """The epoch of a follower that has voted in a later election and rejects this leader, or 0.
         """
         self.transfer_to: int | None = None
         """The successor, while a leadership transfer is in progress."""

@@ -1,8 +1,9 @@
 """Membership changes: moving partitions between nodes, and nodes that join or leave the ring.
 
-The ring determines where a partition should be (`ReplicaPlacement`). The partition's latest seal
-determines which nodes decide for it (`Quorum`). Because the two are separate, safety never depends
-on which ring version a node knows.
+The ring determines where a partition should be (`ReplicaPlacement`). The partition's latest seal,
+which is the state that a leader starts its epoch with, determines which nodes vote for the
+partition (`Quorum`). Because the two are separate, safety never depends on which ring version a
+node knows.
 
 A partition moves in these steps:
 
@@ -76,7 +77,8 @@ class Rebalancer:
     def tick(self, routes: dict[int, tuple[int, int]]) -> None:
         """Start any transfers, moves and release requests that are due.
 
-        `routes` is `Heartbeats.routes`.
+        `routes` maps each partition to its last announced leader's epoch and the time of that
+        announcement.
         """
         step = self._step
         transfers_due = step.now_ms >= self._leaders_due_ms

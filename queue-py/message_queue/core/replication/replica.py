@@ -19,6 +19,9 @@ the transitions between roles, and the follower. A follower accepts:
   when the batch is durable, and acknowledges only a prefix without gaps.
 
 No reply is sent before the state that it reports is durable (see `Step.defer`).
+
+An epoch is one leader's term, a seal is the state with which that leader starts, and a put is a
+record that stores a message. `core.messages` defines the other terms.
 """
 
 from __future__ import annotations
@@ -139,7 +142,8 @@ class Replica:
     def may_vote_for(self, node: int) -> bool:
         """Return whether this replica may vote for `node`.
 
-        It may not while another node holds its lease, or while it holds a leader lease itself.
+        A vote is forbidden while a third node holds a lease from this replica, and while this
+        replica is a leader with a valid lease.
         """
         leadership = self.leadership
         return not self.is_leased_to_other(node) and (
@@ -409,7 +413,7 @@ class Replica:
         if not step.clock.ms and step.config.wall_ms:
             # The first leader of a new cluster starts cluster time from its wall clock.
             step.clock.observe(step.config.wall_ms + step.now_ms - step.started_ms)
-        step.defer(OwnWrite(state.partition, epoch, 0))
+        step.defer(OwnWrite(state.partition, epoch, 0))  # 0 stands for the seal.
         for peer in self.leadership.followers:
             self.leadership.send_seal(peer)
 

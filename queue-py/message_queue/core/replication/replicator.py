@@ -193,8 +193,9 @@ class Replicator:
     ) -> Effects:
         """Handle all messages of one frame from an authenticated peer.
 
-        The step persists one batch and sends at most one `AppendReply` per partition. Invalid and
-        outdated messages are ignored.
+        `incarnation` is a number that increases each time the sender starts. The step persists one
+        batch and sends at most one `AppendReply` per partition. Invalid and outdated messages are
+        ignored.
         """
         effects = self._begin(now_ms)
         peer = self.peers.get(sender)

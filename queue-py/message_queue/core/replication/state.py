@@ -8,6 +8,9 @@ The records form an observed-remove set without tombstones (Bieniusa et al., "An
 conflict-free replicated set", 2012). The context covers every record that this node has verified on
 its own disk. A put that is covered but not held has been acked. No tombstone is needed: receiving
 the put again, or merging with a node that missed the ack, does not restore it.
+
+A put is a record that stores a message, and it is held until it is acked. `core.messages` defines
+the other terms, such as LSN, epoch and seal.
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ The core is never notified of a failed write or fsync. Storage either retries un
 durable or halts the node.
 
 The rest of the module holds what all roles share: `Quorum`, `ReplicaPlacement`, `Peer` and `Step`.
+`core.messages` defines the terms, such as epoch, LSN, put and seal.
 """
 
 from __future__ import annotations
@@ -290,7 +291,10 @@ class Quorum(Struct, frozen=True):
 
     @property
     def required_witnesses(self) -> int:
-        """The number of witnesses needed so that they overlap with every past election's voters."""
+        """The number of replicas that must confirm the epoch before a recovering replica counts.
+
+        That many witnesses overlap with the voters of every past election.
+        """
         return len(self.replicas) - len(self.replicas) // 2
 
 
