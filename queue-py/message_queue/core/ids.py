@@ -189,7 +189,9 @@ def parse_batch_receipt(text: str) -> tuple[int, list[tuple[int, int, int, int]]
         if len(fields) != 7 or len(part) > 96:
             return None
         try:
-            partition, epoch, seq, count, leader_epoch, attempt = (int(f, 16) for f in fields[:6])
+            partition, epoch, seq, count, leader_epoch, attempt = (
+                int(field, 16) for field in fields[:6]
+            )
         except ValueError:
             return None
         if not (0 <= partition < 4096 and 0 < epoch <= MAX_EPOCH and 0 < leader_epoch <= MAX_EPOCH):

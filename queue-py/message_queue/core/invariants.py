@@ -55,9 +55,9 @@ def check_leaders(nodes: Iterable[tuple[Replicator, int]]) -> None:
     for node, now_ms in nodes:
         for partition in node.replicas:
             if node.may_serve(partition, now_ms):
-                other = serving.setdefault(partition, node.config.node)
-                assert other == node.config.node, (
-                    f"partition {partition} is served by nodes {other} and {node.config.node}"
+                serving_node = serving.setdefault(partition, node.config.node)
+                assert serving_node == node.config.node, (
+                    f"partition {partition} is served by nodes {serving_node} and {node.config.node}"
                 )
 
 

@@ -645,7 +645,10 @@ def _is_valid_replica_set(replicas: tuple[int, ...], old_replicas: tuple[int, ..
     """
     if old_replicas and not replicas:
         return False
-    return all(len(s) <= MAX_MEMBERS and len(set(s)) == len(s) for s in (replicas, old_replicas))
+    return all(
+        len(group) <= MAX_MEMBERS and len(set(group)) == len(group)
+        for group in (replicas, old_replicas)
+    )
 
 
 def is_valid_ring(ring: Membership) -> bool:
@@ -709,7 +712,7 @@ def is_valid_message(sender: int, message: PeerMessage) -> bool:
         case Pull(_, _, wanted):
             return well_formed(wanted)
         case Copies(_, _, copies, missing):
-            return well_formed(missing) and all(c.seq > 0 and c.epoch > 0 for c in copies)
+            return well_formed(missing) and all(copy.seq > 0 and copy.epoch > 0 for copy in copies)
         case Seal(_, epoch, _, summary):
             return epoch > 0 and leader_of(epoch) == sender and is_valid_summary(summary, epoch)
         case TransferLeadership(_, epoch, _, _, target):

@@ -147,11 +147,11 @@ class SequenceSet:
         for number in self._chunk_numbers(chunks, first, last):
             bits = chunks.get(number, 0)
             base = number << 10
-            hit = bits & mask(first - base, last - base)
-            if hit:
-                removed.extend(runs_in(epoch, base, hit))
-                self._count -= hit.bit_count()
-                self._store(epoch, chunks, number, bits ^ hit)
+            removed_bits = bits & mask(first - base, last - base)
+            if removed_bits:
+                removed.extend(runs_in(epoch, base, removed_bits))
+                self._count -= removed_bits.bit_count()
+                self._store(epoch, chunks, number, bits ^ removed_bits)
         return join_spans(removed)
 
     @staticmethod
@@ -174,8 +174,8 @@ class SequenceSet:
         result: list[Span] = []
         for number in self._chunk_numbers(chunks, first, last):
             base = number << 10
-            hit = chunks.get(number, 0) & mask(first - base, last - base)
-            result.extend(runs_in(epoch, base, hit))
+            matching_bits = chunks.get(number, 0) & mask(first - base, last - base)
+            result.extend(runs_in(epoch, base, matching_bits))
         return join_spans(result)
 
     def outside(self, spans: Spans) -> Spans:
@@ -204,18 +204,18 @@ class SequenceSet:
 
     def first(self, limit: int) -> list[tuple[int, int]]:
         """Return up to `limit` of the smallest LSNs. O(chunks + limit)."""
-        found: list[tuple[int, int]] = []
+        lsns: list[tuple[int, int]] = []
         for epoch in sorted(self._epochs):
             chunks = self._epochs[epoch]
             for number in sorted(chunks):
-                found += islice(_lsns_in(epoch, number << 10, chunks[number]), limit - len(found))
-                if len(found) >= limit:
-                    return found
-        return found
+                lsns += islice(_lsns_in(epoch, number << 10, chunks[number]), limit - len(lsns))
+                if len(lsns) >= limit:
+                    return lsns
+        return lsns
 
     def after(self, epoch: int, seq: int, limit: int) -> list[Span]:
         """Return up to `limit` of the LSNs that follow (epoch, seq), as sorted spans. O(chunks)."""
-        found: list[Span] = []
+        spans: list[Span] = []
         for span_epoch in sorted(candidate for candidate in self._epochs if candidate >= epoch):
             low = seq + 1 if span_epoch == epoch else 0
             chunks = self._epochs[span_epoch]
@@ -224,11 +224,11 @@ class SequenceSet:
                 bits = chunks[number] & ~((1 << max(0, low - base)) - 1)
                 for _, first, last in runs_in(span_epoch, base, bits):
                     last = min(last, first + limit - 1)
-                    found.append((span_epoch, first, last))
+                    spans.append((span_epoch, first, last))
                     limit -= last - first + 1
                     if not limit:
-                        return found
-        return found
+                        return spans
+        return spans
 
     def take_first(self, limit: int, below: tuple[int, int] | None = None) -> list[Span]:
         """Remove up to `limit` of the smallest LSNs and return them as sorted spans.
@@ -259,9 +259,9 @@ class SequenceSet:
         """Add the LSNs in `bits` to the chunk that starts at the packed LSN `lsn`."""
         epoch, seq = unpack_lsn(lsn)
         chunks = self._epochs.setdefault(epoch, {})
-        old = chunks.get(seq >> 10, 0)
-        self._count += (bits & ~old).bit_count()
-        chunks[seq >> 10] = old | bits
+        old_bits = chunks.get(seq >> 10, 0)
+        self._count += (bits & ~old_bits).bit_count()
+        chunks[seq >> 10] = old_bits | bits
 
     def chunk(self, lsn: int) -> int:
         """Return the bits of the chunk that starts at the packed LSN `lsn`."""
@@ -310,9 +310,9 @@ class SequenceSet:
         for epoch, chunks in other._epochs.items():
             own_chunks = self._epochs.setdefault(epoch, {})
             for number, bits in chunks.items():
-                old = own_chunks.get(number, 0)
-                self._count += (bits & ~old).bit_count()
-                own_chunks[number] = old | bits
+                old_bits = own_chunks.get(number, 0)
+                self._count += (bits & ~old_bits).bit_count()
+                own_chunks[number] = old_bits | bits
 
     def difference(self, other: SequenceSet) -> SequenceSet:
         """Return a new set with the LSNs that are not in `other`."""
@@ -320,9 +320,9 @@ class SequenceSet:
         for epoch, chunks in self._epochs.items():
             other_chunks = other._epochs.get(epoch, {})
             remaining = {
-                number: left
+                number: remaining_bits
                 for number, bits in chunks.items()
-                if (left := bits & ~other_chunks.get(number, 0))
+                if (remaining_bits := bits & ~other_chunks.get(number, 0))
             }
             if remaining:
                 result._epochs[epoch] = remaining

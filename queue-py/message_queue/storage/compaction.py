@@ -238,9 +238,9 @@ class Compactor:
         return min(live.bytes, self._log.sizes[segment]) if live is not None else 0
 
     def _is_compaction_due(self) -> bool:
-        closed_segments = [s for s in self._log.sizes if s != self._log.segment]
-        live_bytes = sum(self._live_bytes(s) for s in closed_segments)
-        total_bytes = sum(self._log.sizes[s] for s in closed_segments)
+        closed_segments = [segment for segment in self._log.sizes if segment != self._log.segment]
+        live_bytes = sum(self._live_bytes(segment) for segment in closed_segments)
+        total_bytes = sum(self._log.sizes[segment] for segment in closed_segments)
         # Keep dead data below half of a large log. Also limit the number of segments, because every
         # restart leaves a small one.
         too_many = (
@@ -253,7 +253,7 @@ class Compactor:
 
     async def compact(self) -> None:
         """Run one round: checkpoint all partitions, then rewrite and delete closed segments."""
-        closed_segments = [s for s in self._log.sizes if s != self._log.segment]
+        closed_segments = [segment for segment in self._log.sizes if segment != self._log.segment]
         quarantined = self._quarantine & set(closed_segments)
         for state in list(self._states.values()):
             # Take and append the checkpoint without yielding, so that its position in the log

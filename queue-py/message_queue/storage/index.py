@@ -286,18 +286,18 @@ class Index:
 
     def get(self, partition: int, lsn: int) -> Location | None:
         """Return the location of a put, or None if it is not indexed."""
-        found = self.row(partition, lsn)
-        if found is None:
+        indexed_row = self.row(partition, lsn)
+        if indexed_row is None:
             return None
-        block, position = found
+        block, position = indexed_row
         return self._location(block, position)
 
     def locator(self, partition: int, lsn: int) -> int | None:
         """Return the locator of a put's frame, or None if the put is not indexed."""
-        found = self.row(partition, lsn)
-        if found is None:
+        indexed_row = self.row(partition, lsn)
+        if indexed_row is None:
             return None
-        block, position = found
+        block, position = indexed_row
         return block.frames[position] << 32 | block.lengths[position]
 
     def locators(self, partition: int, lsns: Sequence[int]) -> list[int]:
@@ -504,10 +504,10 @@ class PartitionIndexView:
 
     def index_entry(self, lsn: int) -> IndexEntry | None:
         """Return the index entry of a stored plain message, or None for any other LSN."""
-        found = self._index.row(self._partition, lsn)
-        if found is None:
+        indexed_row = self._index.row(self._partition, lsn)
+        if indexed_row is None:
             return None
-        block, position = found
+        block, position = indexed_row
         kind = block.kinds[position]
         if not kind:
             return None
@@ -552,22 +552,22 @@ class PartitionIndexView:
     def _describe_mixed_chunk(self, base: int, block: Block, bits: int) -> IndexChunk:
         groups: dict[int, tuple[int, int]] = {}
         others: list[tuple[int, bytes, int]] = []
-        seen = 0
+        indexed_bits = 0
         for row, kind, size, length in zip(
             block.rows, block.kinds, block.sizes, block.lengths, strict=True
         ):
             bit = 1 << row
             if not length or not bits & bit:
                 continue
-            seen |= bit
+            indexed_bits |= bit
             if kind:
-                group, total = groups.get(kind, (0, 0))
-                groups[kind] = group | bit, total + size
+                group_bits, body_bytes = groups.get(kind, (0, 0))
+                groups[kind] = group_bits | bit, body_bytes + size
             else:
                 others.append((base + row, (block.extras or {})[row], size))
         names = self._index.names
         plain = tuple(
-            (names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK, group, total)
-            for kind, (group, total) in groups.items()
+            (names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK, group_bits, body_bytes)
+            for kind, (group_bits, body_bytes) in groups.items()
         )
-        return IndexChunk(base, plain, tuple(others), bits & ~seen)
+        return IndexChunk(base, plain, tuple(others), bits & ~indexed_bits)

@@ -222,14 +222,17 @@ class SegmentLog(Generic[T]):
             with suppress(FileNotFoundError):
                 parts = await read_at(path, spans, executor=self._read_thread)
                 for locator, part in zip(segment_locators, parts, strict=True):
-                    found_frame = frame_at(part, 0)
-                    if found_frame is not None and found_frame.end == span_of(locator)[1]:
-                        payloads[locator] = bytes(found_frame.payload)
+                    frame = frame_at(part, 0)
+                    if frame is not None and frame.end == span_of(locator)[1]:
+                        payloads[locator] = bytes(frame.payload)
         return payloads
 
     def segment_ends(self) -> list[SegmentEnd]:
         """Return the size and CRC of the reported part of every segment."""
-        return [SegmentEnd(n, size, self.crcs.get(n, 0)) for n, size in self.sizes.items()]
+        return [
+            SegmentEnd(segment, size, self.crcs.get(segment, 0))
+            for segment, size in self.sizes.items()
+        ]
 
     async def force_sync(self) -> None:
         """Sync the open segment to disk, regardless of the `fsync` setting."""
@@ -263,8 +266,8 @@ class SegmentLog(Generic[T]):
             with suppress(asyncio.CancelledError):
                 await self._monitor
         if self._writer is not None:
-            done, _ = await asyncio.wait({self._writer}, timeout=2)
-            if not done:
+            finished_tasks, _ = await asyncio.wait({self._writer}, timeout=2)
+            if not finished_tasks:
                 self._writer.cancel()
             with suppress(asyncio.CancelledError):
                 await self._writer

@@ -133,8 +133,8 @@ def decode(payload: bytes | memoryview) -> LogRecord | Moved:
             return record
         if kind == _MOVED:
             return _moved_decoder.decode(rest)
-    except msgspec.MsgspecError as e:
-        raise UnreadableRecordError(str(e)) from e
+    except msgspec.MsgspecError as error:
+        raise UnreadableRecordError(str(error)) from error
     raise UnreadableRecordError(f"unknown record kind {kind!r}")
 
 

@@ -96,12 +96,14 @@ def recover(directory: Path) -> RecoveryResult:
     stored_snapshot: Snapshot | None = None
     try:
         stored_snapshot = snapshot.read(snapshot.snapshot_path(directory))
-    except SnapshotUnreadableError as e:
+    except SnapshotUnreadableError as error:
         recovered.has_unusable_snapshot = True
-        recovered.warnings.append(f"the index snapshot is damaged, the whole log is replayed: {e}")
+        recovered.warnings.append(
+            f"the index snapshot is damaged, the whole log is replayed: {error}"
+        )
     snapshot_states: dict[int, PartitionState] = {}
     segment_ends: dict[int, SegmentEnd] = {}
-    start = (0, 0)
+    replay_from = (0, 0)
     if stored_snapshot is not None:
         mismatched = _mismatched_segments(directory, stored_snapshot)
         if mismatched:
@@ -124,16 +126,16 @@ def recover(directory: Path) -> RecoveryResult:
             recovered.crcs = {
                 segment_end.segment: segment_end.crc for segment_end in stored_snapshot.end.marks
             }
-            start = stored_snapshot.end.replay_from
+            replay_from = stored_snapshot.end.replay_from
     checkpointed: set[int] = set()
     for number in numbers:
-        if number < start[0] and number not in recovered.snapshot_segments:
+        if number < replay_from[0] and number not in recovered.snapshot_segments:
             # Compaction had finished with this segment but was interrupted before deleting it.
             unlink(segment_path(directory, number))
     for number, data, crc in _load_segments(
-        directory, [n for n in numbers if n >= start[0]], segment_ends
+        directory, [number for number in numbers if number >= replay_from[0]], segment_ends
     ):
-        offset = start[1] if number == start[0] else 0
+        offset = replay_from[1] if number == replay_from[0] else 0
         recovered.crcs[number] = crc
         _read_segment(
             recovered, directory, number, data, offset, number == numbers[-1], checkpointed

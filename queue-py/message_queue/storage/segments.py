@@ -74,17 +74,19 @@ def encode_frame(payload: bytes) -> bytes:
 
 def frame_at(data: bytes | memoryview, start: int) -> LogFrame | None:
     """Return the valid frame that starts at `start`, or None if there is none."""
-    body = start + _FRAME_HEADER.size
-    if body + len(MARK) > len(data):
+    mark_offset = start + _FRAME_HEADER.size
+    if mark_offset + len(MARK) > len(data):
         return None
     length, crc = _FRAME_HEADER.unpack_from(data, start)
-    if not len(MARK) < length <= MAX_PAYLOAD_BYTES + len(MARK) or body + length > len(data):
+    if not len(MARK) < length <= MAX_PAYLOAD_BYTES + len(MARK) or mark_offset + length > len(data):
         return None
-    if bytes(data[body : body + len(MARK)]) != MARK:
+    if bytes(data[mark_offset : mark_offset + len(MARK)]) != MARK:
         return None
-    if crc32(data[body : body + length], crc32(data[start : start + 4])) != crc:
+    if crc32(data[mark_offset : mark_offset + length], crc32(data[start : start + 4])) != crc:
         return None
-    return LogFrame(start, body + length, data[body + len(MARK) : body + length])
+    return LogFrame(
+        start, mark_offset + length, data[mark_offset + len(MARK) : mark_offset + length]
+    )
 
 
 def scan(data: bytes, position: int = 0) -> Iterator[LogFrame | Damage]:
@@ -97,12 +99,12 @@ def scan(data: bytes, position: int = 0) -> Iterator[LogFrame | Damage]:
     if not position and data[: len(HEADER)] == HEADER:
         position = len(HEADER)
     if not position:
-        found = _next_valid_frame(data, 0)
-        if found is None:
+        first_frame = _next_valid_frame(data, 0)
+        if first_frame is None:
             yield Damage(0, len(data), torn=True)
             return
-        yield Damage(0, found.start, torn=False)
-        position = found.start
+        yield Damage(0, first_frame.start, torn=False)
+        position = first_frame.start
     view = memoryview(data)
     while position < len(data):
         valid_frame = frame_at(view, position)

@@ -184,8 +184,8 @@ def parse(data: bytes) -> Snapshot:
                         )
                     snapshot.end = part
                     return snapshot
-        except (msgspec.MsgspecError, ValueError, KeyError) as e:
-            raise SnapshotUnreadableError(f"at byte {offset}: {e}") from e
+        except (msgspec.MsgspecError, ValueError, KeyError) as error:
+            raise SnapshotUnreadableError(f"at byte {offset}: {error}") from error
         frames += 1
     raise SnapshotUnreadableError("the end frame is missing")
 

@@ -296,7 +296,7 @@ class Store:
         frames |= await self._read_frames(
             [locator for locator, puts in frames.items() if puts is None]
         )
-        found: list[StoredPut] = []
+        stored_puts: list[StoredPut] = []
         damaged: list[tuple[int, int]] = []
         moved: list[tuple[int, int]] = []
         for locator, frame_lsns in lsns_by_locator.items():
@@ -304,7 +304,7 @@ class Store:
             if puts is not None:
                 for epoch, seq in frame_lsns:
                     meta, body = puts.find(pack_lsn(epoch, seq))
-                    found.append((epoch, seq, meta, body))
+                    stored_puts.append((epoch, seq, meta, body))
                 continue
             for lsn in frame_lsns:
                 current_locator = self._index.locator(partition, pack_lsn(*lsn))
@@ -312,9 +312,9 @@ class Store:
                     # Compaction may have moved the put between the lookup and the read.
                     (damaged if current_locator == locator else moved).append(lsn)
         if moved:
-            moved_found, moved_damaged = await self.read(partition, moved)
-            return found + moved_found, damaged + moved_damaged
-        return found, damaged
+            moved_puts, moved_damaged = await self.read(partition, moved)
+            return stored_puts + moved_puts, damaged + moved_damaged
+        return stored_puts, damaged
 
     async def _read_frames(self, locators: list[int]) -> dict[int, RecordPuts | None]:
         """Read and cache frames. A frame is None if it is unreadable or its segment was deleted."""
@@ -337,10 +337,10 @@ class Store:
 
     async def flush(self) -> None:
         """Wait until all records appended so far are durable and indexed."""
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        flushed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # Records are reported in order, so repeating the latest clock record acts as a barrier.
-        self.log.append(encode(self._clock), _AppendToken(0, waiting=done))
-        await done
+        self.log.append(encode(self._clock), _AppendToken(0, waiting=flushed))
+        await flushed
 
     # Statistics
 

@@ -93,7 +93,9 @@ class PeerTransport(Generic[M]):
     ) -> None:
         self._scheduler = scheduler if scheduler is not None else StepScheduler()
         self._me = me
-        self._urls: dict[int, tuple[str, ...]] = {n: (url,) for n, url in urls.items()}
+        self._urls: dict[int, tuple[str, ...]] = {
+            position: (url,) for position, url in urls.items()
+        }
         self._on_batch = on_batch
         self._on_up = on_up
         self._on_down = on_down

@@ -148,7 +148,7 @@ class ReadyList:
         entries: dict[int, MessageEntry] = {}
         for level in range(PRIORITIES - 1, -1, -1):
             fresh, returned = self._fresh[level] or (), _in_order(self._returned[level] or [])
-            for _, entry in merge(((e.lsn, e) for e in fresh), returned):
+            for _, entry in merge(((candidate.lsn, candidate) for candidate in fresh), returned):
                 if len(entries) >= limit:
                     return list(entries.values())
                 if entry.state is READY:
@@ -168,7 +168,7 @@ class ReadyList:
             while returned and returned[0][1].state is not READY:
                 heappop(returned)
             if fresh is not None and len(fresh) > 2 * live + 64:
-                self._fresh[level] = deque(e for e in fresh if e.state is READY)
+                self._fresh[level] = deque(entry for entry in fresh if entry.state is READY)
             if returned is not None and len(returned) > 2 * live + 64:
                 remaining = [item for item in returned if item[1].state is READY]
                 heapify(remaining)
@@ -334,7 +334,7 @@ class Backlog:
 
     def oldest(self) -> int | None:
         """Return the smallest LSN of any priority."""
-        firsts = [self.first(p)[0] for p, level in enumerate(self._levels) if level]
+        firsts = [self.first(priority)[0] for priority, level in enumerate(self._levels) if level]
         return min(firsts, default=None)
 
     def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
@@ -523,8 +523,12 @@ class WaitingBatches:
         """Return the total body size of the messages in a chunk that `bits` selects."""
         # Expand the bitmap to one byte per LSN, lowest bit first, as `compress` expects.
         selectors = f"{bits:b}"[::-1].encode().replace(b"0", b"\0")
-        view = self._index_view
-        sizes = view.sizes(base, len(selectors)) if view is not None else [0] * len(selectors)
+        index_view = self._index_view
+        sizes = (
+            index_view.sizes(base, len(selectors))
+            if index_view is not None
+            else [0] * len(selectors)
+        )
         indexed_sizes = list(compress(sizes, selectors))
         if all(indexed_sizes):
             return sum(indexed_sizes)

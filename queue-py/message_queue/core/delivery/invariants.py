@@ -58,7 +58,7 @@ def check(queues: PartitionQueues) -> None:
         )
         all_waiting |= waiting
         _check_queue(queues, queue, waiting)
-    resident = [e.body_bytes for e in queues.entries.values() if e.body is not None]
+    resident = [entry.body_bytes for entry in queues.entries.values() if entry.body is not None]
     resident += [batch.body_bytes for batch in queues.in_flight if batch.bodies is not None]
     assert queues.resident_bytes == sum(resident), "resident_bytes is wrong"
     # Every cached body belongs to a message that is waiting or being purged.
@@ -76,7 +76,7 @@ def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) 
     assert actual_counts == queue.counts, (
         f"{queue.name}: counts are {queue.counts}, expected {actual_counts}"
     )
-    sizes = [e.body_bytes for e in entries] + [batch.body_bytes for batch in batches]
+    sizes = [entry.body_bytes for entry in entries] + [batch.body_bytes for batch in batches]
     assert queue.bytes == sum(sizes)
     assert len(waiting) == queue.backlog.count
     index_entries = [queues.waiting_batches.entry(lsn) for lsn in waiting]
@@ -98,8 +98,10 @@ def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) 
             continue
         group_entries = [entry for entry in entries if entry.group == name]
         assert group.head in group_entries
-        assert group.head.lsn == min(e.lsn for e in group_entries), (
+        assert group.head.lsn == min(entry.lsn for entry in group_entries), (
             "a group's head is not its first member"
         )
-        deliverable = [e for e in group_entries if e.state not in (State.BEHIND, State.SETTLING)]
+        deliverable = [
+            entry for entry in group_entries if entry.state not in (State.BEHIND, State.SETTLING)
+        ]
         assert deliverable in ([], [group.head])

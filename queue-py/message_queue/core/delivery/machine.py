@@ -186,8 +186,8 @@ class PartitionMachine:
                 continue
             try:
                 self.queues.configure(name, _settings_decoder.decode(value), now_ms)
-            except msgspec.MsgspecError as e:
-                unreadable.append(f"settings of {name}: {e}")
+            except msgspec.MsgspecError as error:
+                unreadable.append(f"settings of {name}: {error}")
         return unreadable
 
     def restore_messages(self, held: Iterable[tuple[int, bytes, int]], now_ms: int) -> list[str]:
@@ -199,8 +199,8 @@ class PartitionMachine:
         for lsn, raw, body_bytes in held:
             try:
                 meta = decode_meta(raw)
-            except msgspec.MsgspecError as e:
-                unreadable.append(f"message {message_id(self.partition, lsn)}: {e}")
+            except msgspec.MsgspecError as error:
+                unreadable.append(f"message {message_id(self.partition, lsn)}: {error}")
                 continue
             match meta:
                 case MessageMeta():
@@ -352,8 +352,8 @@ class PartitionMachine:
             new_settings = msgspec.convert(
                 {**msgspec.to_builtins(old_settings), **changes}, Settings
             )
-        except msgspec.ValidationError as e:
-            return error_response(400, "Invalid field", detail=str(e))
+        except msgspec.ValidationError as error:
+            return error_response(400, "Invalid field", detail=str(error))
         response = Response(200, _json.encode({"queue": op.queue, "settings": new_settings}))
         draft = SetDraft(SETTINGS_PREFIX + op.queue, _json.encode(new_settings))
         self._add(SettingChange(token, response, draft, op.queue, new_settings))
@@ -407,14 +407,14 @@ class PartitionMachine:
         self.batched += 1
 
     def _add_removal(
-        self, token: int, messages: LsnSpans, response: Response | None, expired: int = 0
+        self, token: int, spans: LsnSpans, response: Response | None, expired: int = 0
     ) -> None:
         """Add spans to the pending removal, or start one. `expired` counts expired messages."""
         item = self._batched[-1] if self._batched else None
         if type(item) is not RemovalBatch:
             item = RemovalBatch()
             self._batched.append(item)
-        item.spans += messages
+        item.spans += spans
         item.expired += expired
         if token:
             item.responses.append((token, response))

@@ -300,7 +300,7 @@ class PartitionQueues(LeasingQueues):
         queue = self.by_name.get(queue_name)
         if queue is None:
             return [], None, budget
-        held = (e for e in queue.entries() if e.state < SETTLING and e.lsn <= upto)
+        held = (entry for entry in queue.entries() if entry.state < SETTLING and entry.lsn <= upto)
         spans: list[tuple[int, int]] = []
         for entry in islice(held, budget):
             self._transition(queue, entry, SETTLING)
@@ -329,9 +329,11 @@ class PartitionQueues(LeasingQueues):
                 bits |= level_bits
             self.purging.add_chunk(base, bits)
             body_bytes += self.waiting_batches.body_bytes(base, bits)
-            spans = (bits & ~(bits << 1)).bit_count()  # Count the first bit of each span.
+            span_count = (bits & ~(bits << 1)).bit_count()  # Count the first bit of each span.
             budget -= (
-                CHUNK_COST + SPAN_COST * spans + self.waiting_batches.batches_in_chunk(base) // 2
+                CHUNK_COST
+                + SPAN_COST * span_count
+                + self.waiting_batches.batches_in_chunk(base) // 2
             )
         if not levels:
             return None, budget

@@ -46,7 +46,7 @@ class Group:
         """
         self.gone += 1
         if self.gone > len(self.behind) // 2 + 64:
-            self.behind = deque(e for e in self.behind if e.state is not GONE)
+            self.behind = deque(entry for entry in self.behind if entry.state is not GONE)
             self.gone = 0
 
 
@@ -114,8 +114,8 @@ class QueueState:
                 entries.popleft()
         held = sum(self.counts)
         if len(self.arrivals) + len(self.activated) > 2 * held + 64:
-            self.arrivals = deque(e for e in self.arrivals if e.state is not GONE)
-            self.activated = deque(e for e in self.activated if e.state is not GONE)
+            self.arrivals = deque(entry for entry in self.arrivals if entry.state is not GONE)
+            self.activated = deque(entry for entry in self.activated if entry.state is not GONE)
         self.ready.trim(held)
 
     def is_exhausted(self, entry: MessageEntry, additional: int = 0) -> bool:

@@ -108,7 +108,7 @@ class QueueTable:
 
     def queue_names(self) -> list[str]:
         """Return the queues that are configured or have held a message in this epoch."""
-        return [q.name for q in self.by_name.values() if q.configured or q.used]
+        return [queue.name for queue in self.by_name.values() if queue.configured or queue.used]
 
     def exists(self, queue_name: str) -> bool:
         """Return whether a queue is in `queue_names`. O(1)."""
@@ -149,7 +149,7 @@ class QueueTable:
     @property
     def held(self) -> int:
         """The number of messages in all queues. O(queues)."""
-        waiting = sum(q.backlog.held for q in self.by_name.values())
+        waiting = sum(queue.backlog.held for queue in self.by_name.values())
         return len(self.entries) + self.in_flight.messages + waiting
 
     @property

@@ -67,7 +67,9 @@ def nodes(ring: Membership) -> dict[int, Member]:
 
 def with_announced(ring: Membership, announced: Mapping[int, Member]) -> Membership:
     """Return the ring with the addresses and IDs that nodes announced, or `ring` if unchanged."""
-    members = tuple((p, announced.get(p, member)) for p, member in ring.members)
+    members = tuple(
+        (position, announced.get(position, member)) for position, member in ring.members
+    )
     leaving = ring.leaving
     if leaving is not None:
         leaving = (leaving[0], announced.get(leaving[0], leaving[1]))

@@ -54,9 +54,9 @@ class HashRing:
         self.virtual_nodes = virtual_nodes
         self.version = version
         points = sorted(
-            (stable_hash(f"node/{node}/{v}"), node)
+            (stable_hash(f"node/{node}/{virtual_node}"), node)
             for node in self.members
-            for v in range(virtual_nodes)
+            for virtual_node in range(virtual_nodes)
         )
         self._points = [point for point, _ in points]
         self._owners = [node for _, node in points]

@@ -160,9 +160,9 @@ class Election:
 
         Return True if the quorum changed.
         """
-        current = self.quorum
+        old_quorum = self.quorum
         # A node with the same seal may already have stored the `LeaveJoint` entry.
-        left_joint = current.old_replicas and not self._target and not reported.old_replicas
+        left_joint = old_quorum.old_replicas and not self._target and not reported.old_replicas
         if not (
             sealed > self._latest_seal_epoch
             or self._latest_seal_epoch == 0
@@ -176,7 +176,7 @@ class Election:
         self.quorum = Quorum(self._target, reported.replicas) if self._target else reported
         if self._step.me not in self.quorum.replicas:
             self.phase = Phase.LOST  # This node is no longer a replica.
-        return self.quorum != current
+        return self.quorum != old_quorum
 
     # Pre-votes
 
@@ -331,9 +331,13 @@ class Election:
             self.phase = Phase.LOST
             return
         self.origin = origins.pop() if origins else step.random_bits() % 2**53 or 1
-        latest = max(summary.sealed for summary in summaries)
+        latest_seal_epoch = max(summary.sealed for summary in summaries)
         self.records = merge_records(
-            [RecordSet.from_summary(s) for s in summaries if s.sealed == latest]
+            [
+                RecordSet.from_summary(summary)
+                for summary in summaries
+                if summary.sealed == latest_seal_epoch
+            ]
         )
         self.records.drop_removed_settings()
         self.phase = Phase.FETCH

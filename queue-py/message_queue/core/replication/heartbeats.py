@@ -114,8 +114,8 @@ class Heartbeats:
             if partition not in moving and placement.in_place.get(partition) != version:
                 placement.in_place[partition] = version
                 if partition in placement.moved:
-                    done, total = placement.progress()
-                    self._step.emit("ring_moved", partition, version, f"{done}/{total}")
+                    moved_count, total = placement.progress()
+                    self._step.emit("ring_moved", partition, version, f"{moved_count}/{total}")
 
     def _send_ring_if_newer(self, peer: int, version: int) -> None:
         """Send the ring to a peer whose version is older."""

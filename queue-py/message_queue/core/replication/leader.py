@@ -137,7 +137,9 @@ class Leadership:
         for group in self.quorum.groups:
             # The number of followers that form a majority, counting this node if it is a member.
             if needed := len(group) // 2 + (me not in group):
-                renewal_times = sorted([self.followers[n].renewed_ms for n in group if n != me])
+                renewal_times = sorted(
+                    [self.followers[node].renewed_ms for node in group if node != me]
+                )
                 until_ms = min(until_ms, renewal_times[-needed] + config.lease_ms - config.drift_ms)
         self.lease_until_ms = until_ms
 

@@ -259,8 +259,8 @@ class RingCoordinator:
         if not is_changing(ring):
             if any(self._leader(partition) is None for partition in placement.preference):
                 return ChangeRejected(503, "Not every partition has an owner")
-            up = [n for n, _ in new_ring.members if n == step.me or step.is_up(n)]
-            if new_ring.leaving is not None and not placement.is_viable(new_ring, up):
+            up_nodes = [node for node, _ in new_ring.members if node == step.me or step.is_up(node)]
+            if new_ring.leaving is not None and not placement.is_viable(new_ring, up_nodes):
                 return ChangeRejected(409, "Too few of the remaining nodes are up")
         self._propose(new_ring)
         return new_ring
@@ -283,7 +283,9 @@ class RingCoordinator:
         if (
             self.pending is None
             and is_changing(placement.ring)
-            and all(placement.in_place.get(p) == version for p in placement.preference)
+            and all(
+                placement.in_place.get(partition) == version for partition in placement.preference
+            )
         ):
             self._propose(finish(placement.ring))
 
@@ -308,8 +310,8 @@ class RingCoordinator:
         """Adopt the ring stored in the partition's settings, if it is valid."""
         try:
             ring = _decoder.decode(stored)
-        except msgspec.MsgspecError as e:
-            self._step.emit("implausible", RING_PARTITION, 0, f"stored ring: {e}")
+        except msgspec.MsgspecError as error:
+            self._step.emit("implausible", RING_PARTITION, 0, f"stored ring: {error}")
             return
         if is_valid_ring(ring):
             self.adopt(ring)
@@ -322,7 +324,7 @@ class RingCoordinator:
         if ring.version <= placement.ring.version:
             return
         participants = nodes(ring)
-        for node in [n for n in peers if n not in participants]:
+        for node in [node for node in peers if node not in participants]:
             step.send(node, RingUpdate(ring))  # This final message tells the node that it has left.
             del peers[node]
         for node in participants:

@@ -576,7 +576,9 @@ class Replica:
         leadership, step = self.leadership, self.step
         if leadership is None or leadership.transfer_to is not None:
             return
-        others = [n for n in leadership.quorum.replicas if n != step.me and step.is_up(n)]
+        others = [
+            node for node in leadership.quorum.replicas if node != step.me and step.is_up(node)
+        ]
         ready = [node for node in others if leadership.is_up_to_date(node)]
         self.transfer(next(iter(ready or others), step.me))
 

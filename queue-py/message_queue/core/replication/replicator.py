@@ -136,7 +136,11 @@ class Replicator:
 
     def leading(self) -> tuple[int, ...]:
         """Return the partitions that this node leads or is a candidate for."""
-        return tuple(p for p, r in self.replicas.items() if r.leadership or r.election)
+        return tuple(
+            partition
+            for partition, replica in self.replicas.items()
+            if replica.leadership or replica.election
+        )
 
     def state(self, partition: int) -> PartitionState:
         """Return this node's stored state of a partition. The caller must not modify it."""

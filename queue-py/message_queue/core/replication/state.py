@@ -77,7 +77,7 @@ class RecordSet:
             origin=origin,
             context=self.context.spans(),
             held=self.held.chunks(),
-            settings=tuple(sorted(self.settings.values(), key=lambda s: s.key)),
+            settings=tuple(sorted(self.settings.values(), key=lambda setting: setting.key)),
             replicas=replicas,
             old_replicas=old_replicas,
         )
@@ -113,8 +113,8 @@ class RecordSet:
                     removed.extend(removed_spans)
                 return join_spans(removed)
             case Set(_, key, value):
-                old = self.settings.get(key)
-                if old is None or (old.epoch, old.seq) < (epoch, seq):
+                old_setting = self.settings.get(key)
+                if old_setting is None or (old_setting.epoch, old_setting.seq) < (epoch, seq):
                     # Keep an empty value until the next election, so that an older setting that
                     # arrives late cannot restore the key.
                     self.settings[key] = Setting(epoch, seq, key, value)
@@ -140,21 +140,24 @@ class RecordSet:
 
 def merge_records(record_sets: Sequence[RecordSet]) -> RecordSet:
     """Return the union of record sets. A put is held if any set holds it and none has acked it."""
-    result = RecordSet()
+    merged = RecordSet()
     for records in record_sets:
-        result.context.update(records.context)
-        result.held.update(records.held)
+        merged.context.update(records.context)
+        merged.held.update(records.held)
     # A put that a set covers but does not hold was acked there.
     for records in record_sets:
-        for span in result.held.difference(records.held).runs():
+        for span in merged.held.difference(records.held).runs():
             for acked in records.context.within(span):
-                result.held.remove_range(*acked)
+                merged.held.remove_range(*acked)
     for records in record_sets:
         for key, setting in records.settings.items():
-            old = result.settings.get(key)
-            if old is None or (old.epoch, old.seq) < (setting.epoch, setting.seq):
-                result.settings[key] = setting
-    return result
+            old_setting = merged.settings.get(key)
+            if old_setting is None or (old_setting.epoch, old_setting.seq) < (
+                setting.epoch,
+                setting.seq,
+            ):
+                merged.settings[key] = setting
+    return merged
 
 
 class PartitionState:

@@ -265,7 +265,7 @@ class Quorum(Struct, frozen=True):
 
     def has_majority(self, agreed: Collection[int]) -> bool:
         """Return whether `agreed` contains a majority of each group."""
-        return all(sum(n in agreed for n in group) > len(group) // 2 for group in self.groups)
+        return all(sum(node in agreed for node in group) > len(group) // 2 for group in self.groups)
 
     def is_unanimous(self, agreed: Collection[int]) -> bool:
         """Return whether `agreed` contains every node."""
@@ -274,7 +274,7 @@ class Quorum(Struct, frozen=True):
     def is_blocked_by(self, refused: Collection[int]) -> bool:
         """Return whether some group cannot reach a majority without the nodes in `refused`."""
         return any(
-            len(group) - sum(n in refused for n in group) <= len(group) // 2
+            len(group) - sum(node in refused for node in group) <= len(group) // 2
             for group in self.groups
         )
 
@@ -285,7 +285,7 @@ class Quorum(Struct, frozen=True):
                 (len(self.replicas) - 1) // 2
             ]
         return min(
-            sorted((stored_seqs[n] for n in group), reverse=True)[len(group) // 2]
+            sorted((stored_seqs[node] for node in group), reverse=True)[len(group) // 2]
             for group in self.groups
         )
 
@@ -316,16 +316,20 @@ class ReplicaPlacement:
             config.nodes,
             1,
             3,
-            tuple((n, Member("")) for n in range(config.nodes)),
+            tuple((node, Member("")) for node in range(config.nodes)),
             next_position=config.nodes,
         )
         self._initial_placement = self._place(ring)
         # Reconstruct the initial placement. It depends only on the positions, so a placeholder can
         # stand in for initial members that have left.
-        founders = {p: member for p, member in nodes(ring).items() if p < ring.founders}
+        founders = {
+            position: member for position, member in nodes(ring).items() if position < ring.founders
+        }
         if ring.version > 1 and founders:
             placeholder = next(iter(founders.values()))
-            all_founders = tuple((p, founders.get(p, placeholder)) for p in range(ring.founders))
+            all_founders = tuple(
+                (position, founders.get(position, placeholder)) for position in range(ring.founders)
+            )
             self._initial_placement = self._place(replace(ring, members=all_founders))
         self.adopt(ring)
 
@@ -339,8 +343,12 @@ class ReplicaPlacement:
         self.preference = self._place(ring)
         self.moved = frozenset()
         if is_changing(ring):
-            old = self._place(before_change(ring))
-            self.moved = frozenset(p for p, n in self.preference.items() if set(n) != set(old[p]))
+            old_preference = self._place(before_change(ring))
+            self.moved = frozenset(
+                partition
+                for partition, replicas in self.preference.items()
+                if set(replicas) != set(old_preference[partition])
+            )
 
     def is_viable(self, ring: Membership, up: Collection[int]) -> bool:
         """Return whether every partition would have a majority of nodes in `up` under `ring`."""
@@ -378,7 +386,7 @@ class ReplicaPlacement:
         preferred = self.preference[partition]
         if replicas == preferred:
             return replicas
-        rank = {node: i for i, node in enumerate(preferred)}
+        rank = {node: index for index, node in enumerate(preferred)}
         return tuple(sorted(replicas, key=lambda node: (rank.get(node, len(rank)), node)))
 
     def rank(self, state: PartitionState, node: int) -> int:
@@ -389,7 +397,9 @@ class ReplicaPlacement:
     def progress(self) -> tuple[int, int]:
         """Return how many partitions the current ring change has moved, and the total to move."""
         version = self.ring.version
-        return sum(self.in_place.get(p) == version for p in self.moved), len(self.moved)
+        return sum(self.in_place.get(partition) == version for partition in self.moved), len(
+            self.moved
+        )
 
 
 class Peer:
