@@ -57,7 +57,8 @@ def check_leaders(nodes: Iterable[tuple[Replicator, int]]) -> None:
             if node.may_serve(partition, now_ms):
                 serving_node = serving.setdefault(partition, node.config.node)
                 assert serving_node == node.config.node, (
-                    f"partition {partition} is served by nodes {serving_node} and {node.config.node}"
+                    f"partition {partition} is served by nodes {serving_node} "
+                    f"and {node.config.node}"
                 )
 
 

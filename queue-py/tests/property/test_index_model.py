@@ -1,4 +1,8 @@
-"""Property tests that compare the index with a dict, and the backlog with a sorted list."""
+"""Property tests that compare the index with a dict, and the backlog with a sorted list.
+
+The index tests use partition 7. A put is a stored record, identified by its log sequence number
+(LSN). Its meta holds the fields other than the body, and its locator is its position on disk.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Property tests that a run is equivalent to its individual puts."""
+"""Property tests that a run is equivalent to its individual puts.
+
+A put is a log entry that stores one message. A run stores consecutive messages in a single entry.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Property tests that compare LSN sets and merged record sets with simple models."""
+"""Property tests that compare LSN sets and merged record sets with simple models.
+
+An LSN (log sequence number) is a pair (epoch, seq), and a span is an inclusive range of them:
+(epoch, first, last).
+"""
 
 from __future__ import annotations
 

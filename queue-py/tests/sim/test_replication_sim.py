@@ -1,7 +1,8 @@
 """Simulations of clusters of replication cores under faults.
 
 `SIM_SEEDS` sets the number of seeds. The coverage requirements make sure that each simulation
-exercises the paths that it is meant to test.
+exercises the paths that it is meant to test. In the names of the coverage counters, "owner" means a
+partition's leader.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ LEGEND = (
 
 
 def role(core: Replicator, partition: int, now_ms: int) -> Box:
-    """Describe a node's role in a partition."""
+    """Describe a node's role in a partition. The number passed to `Box` selects its color."""
     replica = core.replicas.get(partition)
     if replica is None:
         return Box("no replica")

@@ -211,7 +211,7 @@ class Heartbeats:
                 step.emit("disk_lost", partition, epoch)
 
     def _is_participant(self, replica: Replica, epoch: int) -> bool:
-        """Return whether this node is a replica of the partition, or a learner that has copied it."""
+        """Return whether this node is a replica of the partition, or is about to become one."""
         state = replica.state
         return (
             state.status is ReplicaStatus.VOTER and state.sealed == epoch

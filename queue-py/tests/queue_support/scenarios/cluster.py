@@ -84,7 +84,8 @@ class Cluster:
         self.cuts: set[tuple[int, int]] = set()
         self.commits = CommitHistory()
         self.lsns: dict[str, tuple[int, int]] = {}
-        self.pending: dict[str, tuple[int, int, int]] = {}  # Operation -> (node, epoch, seq)
+        # The (node, epoch, last seq) of each operation.
+        self.pending: dict[str, tuple[int, int, int]] = {}
         self.outcomes: dict[str, str] = {}
         self.committed_seqs: dict[int, int] = {}
         for i in range(self.initial_nodes):

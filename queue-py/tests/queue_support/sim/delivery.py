@@ -52,7 +52,9 @@ class DeliveryNode(SimNode):
         super().__init__(host, harness)
         self.machines: dict[int, PartitionMachine] = {}
         self.replies: dict[tuple[int, int, int], Any] = {}
+        """The reply of each uncommitted operation, by (partition, epoch, token)."""
         self.polls: dict[tuple[int, int, int], Any] = {}
+        """The (reply, deadline) of each long poll, by (partition, epoch, token)."""
         self.last_token = 0
 
     # Leadership

@@ -128,7 +128,7 @@ class Machine:
         self.joins = joins
         self.process: Process | None = None
         self.node: QueueNode | None = None
-        self.position = -1
+        self.position = -1  # The ring position, which is -1 until the node first starts.
         self.links: SimTransport
         self._data_dir: DataDir[Identity] | None = None
 
@@ -257,7 +257,10 @@ class SimCluster:
         self._arrived_s: dict[tuple[int, int], float] = {}
         self._cut: set[tuple[int, int]] = set()
         self._stalled: dict[tuple[int, int], list[tuple[int, int, int, bytes]]] = {}
-        """Frames on stalled links, by machine pair. They are delivered when the link heals."""
+        """Frames on stalled links, by machine pair. They are delivered when the link heals.
+
+        Each frame is stored as (connection number, target position, incarnation, data).
+        """
         loop.after_iteration = self.check_invariants
 
     async def serve(self, machine: Machine) -> None:

@@ -1,7 +1,8 @@
 """Tests for counting delivery attempts.
 
 An attempt is work that began and then failed. A consumer that does not prefetch begins work on
-delivery. A prefetching client reports the start of work with `Extend.begun`.
+delivery. A prefetching client reports the start of work with `Extend.begun`. A message is suspect
+if its last lease expired and one more failure would dead-letter it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Tests for messages that are stored, kept in the backlog and delivered in batches.
 
+A run consists of messages that have consecutive log sequence numbers (LSNs) and share a meta, which
+holds all stored fields except the body.
+
 The property tests cover the same paths randomly. These cases are deterministic.
 """
 

@@ -1,4 +1,8 @@
-"""Tests for the rule that decides when a partition may be bootstrapped."""
+"""Tests for the rule that decides when a partition may be bootstrapped.
+
+An incarnation is a number that increases each time a node starts. A peer's heartbeat echoes it to
+show that the peer knows this node.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests for deduplication: a repeated produce stores nothing and returns the original ID."""
+"""Tests for deduplication: a repeated produce stores nothing and returns the original ID.
+
+Each operation has an integer token, under which the harness returns its response.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests for the individual delivery rules. The property tests combine them."""
+"""Tests for the individual delivery rules. The property tests combine them.
+
+Messages are identified by their log sequence number (LSN), and waiting consumers by a token.
+`drain()` returns the pending (grants, removals).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests for in-flight batches: partial acks, single-message operations, expiry and failover."""
+"""Tests for in-flight batches: partial acks, single-message operations, expiry and failover.
+
+An in-flight batch represents consecutive messages that were leased together. Messages are
+identified by their log sequence number (LSN). `drain()` returns the pending (grants, removals).
+"""
 
 from __future__ import annotations
 
@@ -119,7 +123,7 @@ def test_nack_or_extend_takes_one_message_out_of_batch() -> None:
     check(queues)
     assert take(queues, limit=1) == [7]
     queues.tick(100)
-    # Message 7 has a new lease, and message 9 has a longer one.
+    # The new lease of message 7 expires together with the batch. Only message 9 has a longer lease.
     assert take(queues, now=100) == [*range(1, 7), 7, 8, *range(10, COUNT + 1)]
     queues.tick(500)
     assert take(queues, now=500, limit=30) == [*range(1, COUNT + 1)]

@@ -1,4 +1,8 @@
-"""Tests for `PartitionMachine`, which must not respond to a write before it has committed."""
+"""Tests for `PartitionMachine`, which must not respond to a write before it has committed.
+
+Each operation has an integer token, which identifies its response. Messages are identified by their
+log sequence number (LSN). A draft is a log entry that has no sequence number yet.
+"""
 
 from __future__ import annotations
 

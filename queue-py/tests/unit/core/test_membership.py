@@ -1,4 +1,8 @@
-"""Tests for ring transitions and joint quorums."""
+"""Tests for ring transitions and joint quorums.
+
+A position is the number that permanently identifies a node. A joint quorum needs a majority of both
+the old and the new replicas while a partition moves.
+"""
 
 from __future__ import annotations
 

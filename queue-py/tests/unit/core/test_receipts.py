@@ -1,4 +1,7 @@
-"""Tests for receipts: each identifies one delivery, and forged ones are rejected."""
+"""Tests for receipts: each identifies one delivery, and forged ones are rejected.
+
+A receipt has the form "epoch.attempt", where the epoch is the term of the leader that issued it.
+"""
 
 from __future__ import annotations
 

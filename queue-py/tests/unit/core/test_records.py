@@ -1,4 +1,8 @@
-"""Example-based tests for `RecordSet`. See also `tests/property/test_sequence_sets.py`."""
+"""Example-based tests for `RecordSet`. See also `tests/property/test_sequence_sets.py`.
+
+A put stores a message, which is held until an ack removes it. The context lists every record that
+was ever stored.
+"""
 
 from __future__ import annotations
 

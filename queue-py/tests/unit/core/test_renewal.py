@@ -1,4 +1,8 @@
-"""Tests that only current replicas renew a leader's lease."""
+"""Tests that only current replicas renew a leader's lease.
+
+An epoch is one leader's term, and a seal is the state that starts it. Each item of
+`HeartbeatReply.refused` is (partition, requested epoch, current epoch).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Step-by-step tests of replication rules that random simulations rarely exercise."""
+"""Step-by-step tests of replication rules that random simulations rarely exercise.
+
+`message_queue.core.messages` defines the terms, such as epoch, seal and put, and the fields of the
+messages that the tests construct.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests for scanning frames in a segment that is truncated or corrupted at every byte."""
+"""Tests for scanning frames in a segment that is truncated or corrupted at every byte.
+
+Damage is called torn if no valid frame follows it, as after an interrupted write.
+"""
 
 from __future__ import annotations
 

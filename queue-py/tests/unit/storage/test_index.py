@@ -1,4 +1,7 @@
-"""Example-based tests for the index. See also `tests/property/test_index_model.py`."""
+"""Example-based tests for the index. See also `tests/property/test_index_model.py`.
+
+The tests use partition 7. A span is an inclusive range of records: (epoch, first, last).
+"""
 
 from __future__ import annotations
 

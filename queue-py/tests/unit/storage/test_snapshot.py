@@ -1,4 +1,8 @@
-"""Tests for index snapshots, which shorten recovery but must always agree with the segments."""
+"""Tests for index snapshots, which shorten recovery but must always agree with the segments.
+
+A partition is withdrawn, and gets the status RECOVERING, when recovery finds that some of its
+records may be lost.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests for `Store`: persisted records survive restarts, compaction and damage."""
+"""Tests for `Store`: persisted records survive restarts, compaction and damage.
+
+A put is a record that stores a message, and a run is a record with several puts. A seal replaces a
+partition's whole state. A partition is withdrawn, and gets the status RECOVERING, when some of its
+records may be lost.
+"""
 
 from __future__ import annotations
 
