@@ -180,7 +180,7 @@ class Leadership:
         No candidate can win without the new replicas from then on, so they can decide alone.
         """
         self._leave_joint_seq = self.last + 1
-        self._append((LeaveJoint(self._leave_joint_seq),), size=16)
+        self._append((LeaveJoint(self._leave_joint_seq),), 16)  # About 16 bytes when encoded.
         self.quorum = Quorum(self.quorum.replicas)
         self.update_lease()
         self.set_learners(())
