@@ -72,10 +72,10 @@ class Model:
 
     def is_blocked(self, message: ModelMessage) -> bool:
         return message.group is not None and any(
-            other.lsn < message.lsn
-            and other.queue == message.queue
-            and other.group == message.group
-            for other in self.messages
+            predecessor.lsn < message.lsn
+            and predecessor.queue == message.queue
+            and predecessor.group == message.group
+            for predecessor in self.messages
         )
 
     def tick(self, now: int) -> None:

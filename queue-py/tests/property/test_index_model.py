@@ -110,7 +110,7 @@ class IndexMachine(RuleBasedStateMachine):
             assert reduced_meta == (location.plain if location.plain is not None else location.meta)
             puts, total = live.get(segment_of(locator), (0, 0))
             live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
-        assert {s: (usage.puts, usage.bytes) for s, usage in index.live.items()} == live
+        assert {segment: (usage.puts, usage.bytes) for segment, usage in index.live.items()} == live
         queue_names = {
             reduced.queue
             for _, stored_meta, _ in self.model.values()
@@ -126,21 +126,23 @@ class IndexMachine(RuleBasedStateMachine):
         held.add(65, 900)  # This put is held but not indexed.
         index_view = PartitionIndexView(self.index, 7)
         seen: dict[int, int] = {}
-        missing = []
+        unindexed_lsns = []
         for chunk in held.iter_chunks():
-            part = index_view.describe_chunk(*chunk)
-            for _, _, bits, total in part.plain:
-                lsns = [part.base + n for n in range(1024) if bits >> n & 1]
+            description = index_view.describe_chunk(*chunk)
+            for _, _, bits, total in description.plain:
+                lsns = [description.base + n for n in range(1024) if bits >> n & 1]
                 assert total == sum(self.model[lsn][2] for lsn in lsns)
                 assert not seen.keys() & set(lsns)
                 seen.update(dict.fromkeys(lsns, 1))
-            for lsn, _, size in part.others:
+            for lsn, _, size in description.others:
                 assert size == self.model[lsn][2]
                 assert lsn not in seen
                 seen[lsn] = 2
-            missing += [part.base + n for n in range(1024) if part.missing >> n & 1]
+            unindexed_lsns += [
+                description.base + n for n in range(1024) if description.missing >> n & 1
+            ]
         assert sorted(seen) == sorted(self.model)
-        assert missing == [pack_lsn(65, 900)]
+        assert unindexed_lsns == [pack_lsn(65, 900)]
 
 
 TestIndex = IndexMachine.TestCase
@@ -166,7 +168,7 @@ def test_backlog_is_ordered_by_priority_and_lsn(
 ) -> None:
     backlog, model = Backlog(), set[tuple[int, int]]()
     for action, priority, lsn in steps:
-        if action == "add" and all(lsn != other for _, other in model):
+        if action == "add" and all(lsn != model_lsn for _, model_lsn in model):
             backlog.add_run(lsn, 1, priority, 3)
             model.add((-priority, lsn))
         elif action == "take_first" and model:

@@ -69,7 +69,9 @@ def test_every_body_is_found_by_lsn(history: list[LogEntry]) -> None:
     record = decode(encode(AppendRecord(3, EPOCH, tuple(history))))
     puts = RecordPuts(record)
     expected = {
-        EPOCH << 40 | e.seq: (e.meta, e.body) for e in expand_runs(history) if isinstance(e, Put)
+        EPOCH << 40 | entry.seq: (entry.meta, entry.body)
+        for entry in expand_runs(history)
+        if isinstance(entry, Put)
     }
     for lsn in range((EPOCH << 40) + history[0].seq - 1, (EPOCH << 40) + last_seq(history[-1]) + 2):
         try:

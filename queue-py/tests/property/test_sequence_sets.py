@@ -29,7 +29,7 @@ SPANS = st.lists(
 
 
 def as_set(spans: object) -> set[tuple[int, int]]:
-    return {(e, s) for e, first, last in spans for s in range(first, last + 1)}
+    return {(epoch, seq) for epoch, first, last in spans for seq in range(first, last + 1)}
 
 
 @settings(deadline=None)
@@ -87,7 +87,7 @@ def histories(draw: st.DrawFn) -> list[LogEntry]:
     """Generate one leader's entries: puts, acks of earlier puts, and changes to settings."""
     entries: list[LogEntry] = []
     for seq in range(1, draw(st.integers(1, 30)) + 1):
-        puts = [e.seq for e in entries if isinstance(e, Put)]
+        puts = [entry.seq for entry in entries if isinstance(entry, Put)]
         kind = draw(st.sampled_from(["put", "put", "ack", "set"]))
         if kind == "ack" and puts:
             target = draw(st.sampled_from(puts))

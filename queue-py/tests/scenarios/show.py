@@ -101,8 +101,8 @@ class RecordedSteps(Steps):
         self.reported = dict(self.outcomes)
         self.recording.in_flight(
             {
-                Identity(item): describe_frame(a, b, item)
-                for (a, b), link in self.links.items()
+                Identity(item): describe_frame(sender, receiver, item)
+                for (sender, receiver), link in self.links.items()
                 for item in link
             }
         )
@@ -135,8 +135,10 @@ class RecordedSteps(Steps):
             }
             if self.uses_ring:
                 row["replicas"] = " ".join(map(node_name, sorted(state.replicas)))
-            if cut := [b for a, b in sorted(self.cuts) if a == i]:
-                row["cannot reach"] = " ".join(map(node_name, cut))
+            if unreachable_nodes := [
+                receiver for sender, receiver in sorted(self.cuts) if sender == i
+            ]:
+                row["cannot reach"] = " ".join(map(node_name, unreachable_nodes))
         return rows
 
 

@@ -43,7 +43,11 @@ def test_time_passes_while_cluster_is_stopped(
         assert retry == {**first, "duplicate": True}, (
             "the client could not retry during the downtime"
         )
-        assert [m["body"] for m in await world.consume_all("q")] == ["alive", "due", "once"]
+        assert [message["body"] for message in await world.consume_all("q")] == [
+            "alive",
+            "due",
+            "once",
+        ]
         assert (await world.request("GET", "/queues/q"))["delayed"] == 1
         assert await world.consume_all("kept") == []
 

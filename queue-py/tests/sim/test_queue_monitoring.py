@@ -34,7 +34,10 @@ def test_deepest_queues_have_depth_and_age_metrics(
             return await response.text()
 
     families = text_string_to_metric_families(simulate(1, tmp_path, scenario))
-    samples = {f.name: {tuple(s.labels.values()): s.value for s in f.samples} for f in families}
+    samples = {
+        family.name: {tuple(sample.labels.values()): sample.value for sample in family.samples}
+        for family in families
+    }
     assert samples["queue_depth"] == {
         ("jobs", "ready"): 3,
         ("jobs", "in_flight"): 2,

@@ -76,10 +76,10 @@ class Cluster:
         self.now_ms = 1_000
         self.nodes = [ScenarioNode() for _ in range(self.node_count)]
         self.links: dict[tuple[int, int], deque[Frame]] = {
-            (a, b): deque()
-            for a in range(self.node_count)
-            for b in range(self.node_count)
-            if a != b
+            (sender, receiver): deque()
+            for sender in range(self.node_count)
+            for receiver in range(self.node_count)
+            if sender != receiver
         }
         self.cuts: set[tuple[int, int]] = set()
         self.commits = CommitHistory()
@@ -169,7 +169,9 @@ class Cluster:
     def _on_committed(self, i: int, epoch: int, upto: int) -> None:
         first = self.committed_seqs[epoch] + 1
         self.committed_seqs[epoch] = upto
-        durable = {k: [replay(n.log[: n.synced])] for k, n in enumerate(self.nodes)}
+        durable = {
+            index: [replay(node.log[: node.synced])] for index, node in enumerate(self.nodes)
+        }
         core = self.nodes[i].core
         leader = core.replicas[PARTITION].leadership if core is not None else None
         groups = (
@@ -226,7 +228,9 @@ class Cluster:
         states = {PARTITION: replay(node.log)}
         if self.uses_ring:
             states[RING_PARTITION] = replay(node.log, RING_PARTITION)
-        clock_ms = max((r.cluster_ms for r in node.log if isinstance(r, ClockRecord)), default=0)
+        clock_ms = max(
+            (record.cluster_ms for record in node.log if isinstance(record, ClockRecord)), default=0
+        )
         node.core = Replicator(
             ReplicationConfig(
                 node=i,

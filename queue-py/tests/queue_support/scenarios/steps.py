@@ -78,8 +78,8 @@ class Steps(Cluster):
 
     def wait(self, ms: int) -> None:
         """Advance time in ticks, and deliver all frames after each tick."""
-        until = self.now_ms + ms
-        while self.now_ms < until:
+        until_ms = self.now_ms + ms
+        while self.now_ms < until_ms:
             self.now_ms += STEP_MS
             for i in range(self.node_count):
                 self.tick(i)
@@ -101,8 +101,8 @@ class Steps(Cluster):
         for _ in range(MAX_SETTLE_ROUNDS):
             if not any(self.links.values()):
                 return
-            for a, b in self.links:
-                self.deliver(a, b)
+            for sender, receiver in self.links:
+                self.deliver(sender, receiver)
         raise ScenarioError(f"frames are still in flight after {MAX_SETTLE_ROUNDS} rounds")
 
     def cut(self, sender: int, receiver: int) -> None:
@@ -132,9 +132,9 @@ class Steps(Cluster):
         del node.log[node.synced :]
         node.batches.clear()
         node.sync_held = False
-        for a, b in self.links:
-            if i in (a, b):
-                self.links[a, b].clear()
+        for sender, receiver in self.links:
+            if i in (sender, receiver):
+                self.links[sender, receiver].clear()
         for operation, (leader, _, _) in list(self.pending.items()):
             if leader == i:
                 self.outcomes[operation] = "unknown"
@@ -187,8 +187,8 @@ class Steps(Cluster):
         first = self._propose(i, drafts, names[0])
         if first is not None:
             epoch = self.pending[names[0]][1] if names[0] in self.pending else self._epoch(i)
-            for k, name in enumerate(names):
-                self.lsns[name] = (epoch, first + k)
+            for offset, name in enumerate(names):
+                self.lsns[name] = (epoch, first + offset)
 
     def ack(self, i: int, name: str) -> None:
         """Propose an ack of the named message at node `i`."""

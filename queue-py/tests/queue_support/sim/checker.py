@@ -44,11 +44,12 @@ class QueueHarness(Harness[SimNode]):
         node_count = len(world.names)
         replica_count = min(3, node_count) if node_count != 5 else 5
         self.preference = tuple(
-            tuple((p + i) % node_count for i in range(replica_count))
-            for p in range(self.partitions)
+            tuple((partition + i) % node_count for i in range(replica_count))
+            for partition in range(self.partitions)
         )
         self.synced_states: dict[str, dict[int, PartitionState]] = {
-            name: {p: PartitionState(p) for p in self.all_partitions} for name in world.names
+            name: {partition: PartitionState(partition) for partition in self.all_partitions}
+            for name in world.names
         }
         """Each node's partition states as of its last completed sync."""
         self.commits = CommitHistory()
@@ -119,9 +120,9 @@ class QueueHarness(Harness[SimNode]):
                     for lsn in replica.state.held.lsns():
                         assert (partition, *lsn) in node.bodies, "a held put has no body"
             check_leaders(
-                (other.core, other.host.now_ms())
-                for other in self.world.nodes.values()
-                if other.core is not None
+                (running_node.core, running_node.host.now_ms())
+                for running_node in self.world.nodes.values()
+                if running_node.core is not None
             )
 
     async def request(self, action: Any, deadline_ms: float) -> Any:
@@ -234,9 +235,11 @@ class QueueHarness(Harness[SimNode]):
             assert len(leaders) == 1, f"partition {partition}: leaders {leaders} after healing"
             state = cores[nodes.index(leaders[0])].state(partition)
             for node, core in zip(nodes, cores, strict=True):
-                other = core.state(partition)
-                assert other.held == state.held, f"partition {partition}: node {node} differs"
-                assert other.sealed == state.sealed
+                replica_state = core.state(partition)
+                assert replica_state.held == state.held, (
+                    f"partition {partition}: node {node} differs"
+                )
+                assert replica_state.sealed == state.sealed
             self.commits.check_new_leader(partition, state)
             leftovers.extend(self.stored_message_ids(partition, state))
         self.check_history(leftovers)

@@ -159,7 +159,7 @@ class World(SimCluster):
 
     async def attempts(self, queue: str) -> dict[int, int]:
         """Consume all ready messages and return their attempt numbers by body."""
-        return {m["body"]: m["attempt"] for m in await self.consume_all(queue)}
+        return {message["body"]: message["attempt"] for message in await self.consume_all(queue)}
 
 
 def simulate(

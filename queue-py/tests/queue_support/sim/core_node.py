@@ -88,14 +88,14 @@ class SimNode:
         log = disk.log("log")
         states: dict[int, PartitionState] = {}
         clock_ms = 0
-        damaged = 0
+        damaged_count = 0
         for index, record in enumerate(log):
             if isinstance(record, Damaged):
                 if index == len(log) - 1:
                     disk.truncate(index, "log")  # A torn write was never acknowledged.
                     self.host.cover("torn_tails")
                 else:
-                    damaged += 1
+                    damaged_count += 1
                 continue
             if isinstance(record, ClockRecord):
                 clock_ms = max(clock_ms, record.cluster_ms)
@@ -103,14 +103,15 @@ class SimNode:
             state = states.setdefault(record.partition, PartitionState(record.partition))
             self.store_bodies(record)
             state.apply(record)
-        if damaged:
-            self.withdraw(states, damaged)
+        if damaged_count:
+            self.withdraw(states, damaged_count)
         for key in list(self.bodies):
             if key[0] not in states or not states[key[0]].has_body(key[1], key[2]):
                 del self.bodies[key]
         harness = self.harness
         harness.synced_states[self.host.name] = {
-            p: copy_state(states.get(p) or PartitionState(p)) for p in harness.all_partitions
+            partition_id: copy_state(states.get(partition_id) or PartitionState(partition_id))
+            for partition_id in harness.all_partitions
         }
         self.core = Replicator(harness.config(self), states, clock_ms, self.host.now_ms())
         self.host.set_timer("tick", TICK_MS)
@@ -194,15 +195,15 @@ class SimNode:
         if effects.ring is not None:
             self.harness.on_ring_adopted(self, effects.ring)
         for read in effects.reads:
-            found, size = [], 0
+            copies, size = [], 0
             for epoch, first, last in read.wanted:
                 for seq in range(first, last + 1):
                     put = self.bodies.get((read.partition, epoch, seq))
                     if put is not None and size < 200:
-                        found.append(Copy(epoch, seq, *put))
+                        copies.append(Copy(epoch, seq, *put))
                         size += len(put[1])
-            self.host.cover("copies_read", len(found))
-            self.run(self.core.on_bodies_read(read, tuple(found), (), self.host.now_ms()))
+            self.host.cover("copies_read", len(copies))
+            self.run(self.core.on_bodies_read(read, tuple(copies), (), self.host.now_ms()))
 
     def on_time_jump(self, by_ms: int) -> None:
         """Handle a jump in cluster time."""
@@ -324,7 +325,11 @@ class SimNode:
                             for seq in range(low, high + 1):
                                 self.ready[partition].pop((target_epoch, seq), None)
                 last = (
-                    first + sum(len(d.bodies) if isinstance(d, RunDraft) else 1 for d in drafts) - 1
+                    first
+                    + sum(
+                        len(draft.bodies) if isinstance(draft, RunDraft) else 1 for draft in drafts
+                    )
+                    - 1
                 )
                 self.waiting.setdefault(partition, []).append(
                     (epoch, last, response(epoch, first), reply)

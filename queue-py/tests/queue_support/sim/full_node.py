@@ -267,9 +267,9 @@ class SimCluster:
         """Start serving clients. The base class does nothing, as tests call the node directly."""
 
     async def sleep(self, seconds: float) -> None:
-        done = self.loop.create_future()
-        self.loop.call_later(seconds, done.set_result, None)
-        await done
+        timer_fired = self.loop.create_future()
+        self.loop.call_later(seconds, timer_fired.set_result, None)
+        await timer_fired
 
     def machine_at(self, position: int) -> Machine | None:
         """Return the running machine at a position, or None."""
@@ -304,9 +304,9 @@ class SimCluster:
         """Connect a machine that has just started with all of its peers."""
         for position in machine.links.peers:
             self.connect_soon(machine, position)
-        for other in self.machines:
-            if other is not machine and other.node is not None:
-                self.connect_soon(other, machine.position)
+        for peer in self.machines:
+            if peer is not machine and peer.node is not None:
+                self.connect_soon(peer, machine.position)
 
     def connect_soon(self, source: Machine, position: int) -> None:
         self.loop.call_later(
@@ -342,16 +342,16 @@ class SimCluster:
     def disconnect(self, machine: Machine, position: int) -> None:
         """Close the links in both directions between a machine and a removed peer."""
         self._break(machine, position)
-        other = self.machine_at(position)
-        if other is not None:
-            self.loop.call_later(0.001, self._break, other, machine.position)
+        peer = self.machine_at(position)
+        if peer is not None:
+            self.loop.call_later(0.001, self._break, peer, machine.position)
 
     def on_machine_stopped(self, stopped: Machine) -> None:
         """Break the links to a machine that has stopped."""
-        for other in self.machines:
-            if other is not stopped:
+        for peer in self.machines:
+            if peer is not stopped:
                 self.loop.call_later(
-                    self.rng.uniform(0.0001, 0.002), self._break, other, stopped.position
+                    self.rng.uniform(0.0001, 0.002), self._break, peer, stopped.position
                 )
 
     def send_frame(self, source: Machine, position: int, frame: list[AnyMessage]) -> None:
@@ -472,10 +472,10 @@ class _SimExecutor(Executor):
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         process = current_process()
         assert process is not None
-        done: Future[Any] = Future()
+        future: Future[Any] = Future()
         result = function(*args, **kwargs)
-        process.later(_thread_delay_s(), done.set_result, result)
-        return done
+        process.later(_thread_delay_s(), future.set_result, result)
+        return future
 
 
 _rng = Random(0)

@@ -140,7 +140,9 @@ class FullNodeWorkload:
                 messages = tuple(NewMessage(_json(body), group_id=group) for body in bodies)
                 op = Produce(queue, messages, batch=True)
                 self.loop.call_later(REQUEST_TIMEOUT_S, _resolve, future, None)
-                process.call(node.router.begin, op, lambda a, to=future: _resolve(to, a))
+                process.call(
+                    node.router.begin, op, lambda response, to=future: _resolve(to, response)
+                )
                 session.append((operation, future))
                 await self.cluster.sleep(rng.choice((0.0, 0.0, 0.002, 0.03)))
             await self._end_session(session)
@@ -201,7 +203,7 @@ class FullNodeWorkload:
             to_ack = messages[: rng.choice((len(messages), len(messages), len(messages) // 2))]
             if messages and rng.random() < 0.1:
                 await self.nack(client_name, queue, messages[-1])
-                to_ack = [m for m in to_ack if m is not messages[-1]]
+                to_ack = [message for message in to_ack if message is not messages[-1]]
             if to_ack and rng.random() < 0.03:  # The work outlasts the lease.
                 await self.cluster.sleep(1.5 * VISIBILITY_MS / 1000)
             if to_ack and rng.random() < 0.9:
@@ -232,11 +234,15 @@ class FullNodeWorkload:
         self, client_name: str, queue: str, messages: list[dict[str, Any]], receipt: str
     ) -> None:
         """Ack messages either individually or as a whole delivery."""
-        operation = self.history.invoke(client_name, "ack", queue, [m["id"] for m in messages])
-        lsns = [parsed.lsn for m in messages if (parsed := parse_id(m["id"])) is not None]
+        operation = self.history.invoke(
+            client_name, "ack", queue, [message["id"] for message in messages]
+        )
+        lsns = [
+            parsed.lsn for message in messages if (parsed := parse_id(message["id"])) is not None
+        ]
         partition = partition_of(queue)
         op: DirectOperation
-        receipts = [m["receipt"] for m in messages]
+        receipts = [message["receipt"] for message in messages]
         if receipt and self.rng.random() < 0.5:
             op = SettleRuns(partition, _runs(lsns, receipts))
         else:
@@ -259,7 +265,11 @@ class FullNodeWorkload:
             return
         # Record only the messages that were actually acked.
         self.coverage.hit("overtaken")
-        operation.argument = [m["id"] for m, s in zip(messages, statuses, strict=True) if s == 200]
+        operation.argument = [
+            message["id"]
+            for message, status in zip(messages, statuses, strict=True)
+            if status == 200
+        ]
         self.history.ok(operation)
 
     async def nack(self, client_name: str, queue: str, message: dict[str, Any]) -> None:
@@ -318,8 +328,12 @@ class FullNodeWorkload:
         cluster, rng = self.cluster, self.rng
         while not self.stopped:
             await cluster.sleep(rng.uniform(0.05, 1.2))
-            victim, other = rng.sample(cluster.machines, 2)
-            down = [m for m in cluster.machines if m.process is None or m.process.paused]
+            victim, peer = rng.sample(cluster.machines, 2)
+            down = [
+                candidate
+                for candidate in cluster.machines
+                if candidate.process is None or candidate.process.paused
+            ]
             kind = rng.choice(
                 (
                     "kill",
@@ -357,12 +371,12 @@ class FullNodeWorkload:
                     self.wipeable_machine.erase()
                     self.loop.call_later(duration_s / 2, self.wipeable_machine.start)
                 case "reset":
-                    cluster.reset(victim, other)
+                    cluster.reset(victim, peer)
                 case "cut" | "stall":
                     action = cluster.cut if kind == "cut" else cluster.stall
-                    action(victim, other)
+                    action(victim, peer)
                     if rng.random() < 0.5:
-                        action(other, victim)
+                        action(peer, victim)
                     self.loop.call_later(duration_s, cluster.heal)
                 case "isolate":
                     for machine in cluster.machines:
@@ -384,10 +398,14 @@ class FullNodeWorkload:
         self.cluster.heal()
         for _ in range(600):
             self.erase_departed_machines()
-            running = [m.node for m in self.cluster.machines if m.node is not None]
-            leader_counts = Counter(p for node in running for p in node.leaders)
+            running = [
+                candidate.node for candidate in self.cluster.machines if candidate.node is not None
+            ]
+            leader_counts = Counter(partition for node in running for partition in node.leaders)
             rings = [node.replicator.ring for node in running if not node.membership.departed]
-            is_stable = len({r.version for r in rings}) == 1 and not any(map(is_changing, rings))
+            is_stable = len({ring.version for ring in rings}) == 1 and not any(
+                map(is_changing, rings)
+            )
             if is_stable and len(leader_counts) == PARTITIONS and max(leader_counts.values()) == 1:
                 return
             await self.cluster.sleep(0.05)
@@ -403,12 +421,18 @@ class FullNodeWorkload:
         while not self.stopped:
             await self.cluster.sleep(rng.uniform(0.1, 1.5))
             self.erase_departed_machines()
-            rings = [m.node.replicator.ring for m in self.cluster.machines if m.node is not None]
+            rings = [
+                candidate.node.replicator.ring
+                for candidate in self.cluster.machines
+                if candidate.node is not None
+            ]
             if not rings:
                 continue
             ring = max(rings, key=lambda ring: ring.version)
             members = {member.addr for _, member in ring.members}
-            non_members = [m for m in self.cluster.machines if m.addr not in members]
+            non_members = [
+                candidate for candidate in self.cluster.machines if candidate.addr not in members
+            ]
             if is_changing(ring) and rng.random() < 0.8:
                 continue
             if non_members and (len(members) <= INITIAL_NODES or rng.random() < 0.5):
@@ -458,7 +482,7 @@ class FullNodeWorkload:
         assert (await self.request_with_retries(Configure(queue, changes))).status == 200
 
     async def check_history(self) -> None:
-        leftovers = {m["id"] for queue in QUEUES for m in await self.drain(queue)}
+        leftovers = {message["id"] for queue in QUEUES for message in await self.drain(queue)}
         verdict = total_queue.check(
             self.history, leftovers=leftovers, causes=total_queue.CAUSES, slack_ms=SLACK_MS
         )
@@ -472,7 +496,11 @@ class FullNodeWorkload:
         await self.cluster.sleep(8)
         await self.configure(POISON_QUEUE, max_deliveries=None)
         body_counts = Counter(
-            [m["body"] for queue in (POISON_QUEUE, DEAD_QUEUE) for m in await self.drain(queue)]
+            [
+                message["body"]
+                for queue in (POISON_QUEUE, DEAD_QUEUE)
+                for message in await self.drain(queue)
+            ]
         )
         for body, status in self.poison_outcomes.items():
             count = body_counts.pop(body, 0)
@@ -492,7 +520,11 @@ class FullNodeWorkload:
                 return drained
             messages = json.loads(response.body)["messages"]
             drained += messages
-            lsns = tuple(parsed.lsn for m in messages if (parsed := parse_id(m["id"])) is not None)
+            lsns = tuple(
+                parsed.lsn
+                for message in messages
+                if (parsed := parse_id(message["id"])) is not None
+            )
             ack_response = await self.request_with_retries(
                 Settle(partition_of(queue), lsns, (None,) * len(lsns))
             )

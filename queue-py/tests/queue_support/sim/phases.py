@@ -94,8 +94,8 @@ class PhaseFaultHarness(RingChangeHarness):
                 world.network.isolate(victim)
                 call_later(rng.uniform(20, 1_200), world.network.heal_all)
             case "one_way":
-                other = rng.choice([n for n in world.names if n != victim])
-                world.network.cut(victim, other, one_way=True)
+                peer = rng.choice([n for n in world.names if n != victim])
+                world.network.cut(victim, peer, one_way=True)
                 call_later(rng.uniform(20, 1_200), world.network.heal_all)
             case _:
                 world.wipe(self.wipeable_machine)

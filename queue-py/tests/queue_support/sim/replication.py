@@ -75,13 +75,13 @@ class CorruptionHarness(StoppingHarness):
 
     def corrupt_log(self, victim: str) -> None:
         self.world.crash(victim)
-        for partition, shadow in self.synced_states[victim].items():
-            self.states_before_corruption.setdefault((victim, partition), []).append(shadow)
+        for partition, synced_state in self.synced_states[victim].items():
+            self.states_before_corruption.setdefault((victim, partition), []).append(synced_state)
         disk = self.world.disks[victim]
         for _ in range(self.world.rng.randint(1, 4)):
-            records = len(disk.log("log"))
-            if records > 1:
-                disk.corrupt(self.world.rng.randrange(records - 1), "log")
+            record_count = len(disk.log("log"))
+            if record_count > 1:
+                disk.corrupt(self.world.rng.randrange(record_count - 1), "log")
         self.world.start(victim)
 
 

@@ -119,7 +119,7 @@ class RingChangeHarness(StoppingHarness):
             INITIAL_NODES,
             1 + world.seed % 7,
             self.copies(world.seed),
-            tuple((p, Member(world.names[p])) for p in range(INITIAL_NODES)),
+            tuple((position, Member(world.names[position])) for position in range(INITIAL_NODES)),
             next_position=INITIAL_NODES,
         )
         self.latest_ring: Membership | None = None
@@ -146,7 +146,11 @@ class RingChangeHarness(StoppingHarness):
         node = self.world.nodes.get(name)
         if node is not None:
             return node.position
-        positions = [p for p, n in self.assigned_positions.items() if n == name]
+        positions = [
+            position
+            for position, assigned_name in self.assigned_positions.items()
+            if assigned_name == name
+        ]
         return positions[-1] if positions else NO_POSITION
 
     def name_of(self, position: int, *, include_departed: bool = False) -> str | None:
@@ -177,7 +181,7 @@ class RingChangeHarness(StoppingHarness):
     def place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
         """Place only the simulated partitions and the ring's own partition."""
         replicas = placement(ring)
-        return {p: replicas[p] for p in self.all_partitions}
+        return {partition: replicas[partition] for partition in self.all_partitions}
 
     def quorum_groups(self, core: Replicator, partition: int) -> tuple[tuple[int, ...], ...]:
         leadership = core.replicas[partition].leadership
@@ -185,7 +189,8 @@ class RingChangeHarness(StoppingHarness):
 
     def durable_states(self, partition: int) -> dict[int, list[Any]]:
         return {
-            p: [self.synced_states[name][partition]] for p, name in self.assigned_positions.items()
+            position: [self.synced_states[name][partition]]
+            for position, name in self.assigned_positions.items()
         }
 
     def on_ring_adopted(self, node: SimNode, ring: Membership) -> None:
@@ -223,9 +228,11 @@ class RingChangeHarness(StoppingHarness):
         while not self.stopped:
             await world.sleep_ms(rng.uniform(50, 500))
             ring = self.latest_ring or self.initial_ring
-            members = [m.addr for _, m in ring.members]
+            members = [member.addr for _, member in ring.members]
             non_members = [
-                n for n in world.names if n not in {m.addr for m in nodes(ring).values()}
+                name
+                for name in world.names
+                if name not in {member.addr for member in nodes(ring).values()}
             ]
             request: Join | Leave
             if is_changing(ring) and rng.random() < 0.8:
@@ -314,12 +321,14 @@ class RingChangeHarness(StoppingHarness):
             assert set(state.replicas or replicas) == set(replicas), "the partition is misplaced"
             assert leaders[0] in replicas
             for position, core in cores.items():
-                other = core.state(partition)
+                replica_state = core.state(partition)
                 if position in replicas:
-                    assert other.held == state.held, f"partition {partition}: {position} differs"
-                    assert other.sealed == state.sealed
+                    assert replica_state.held == state.held, (
+                        f"partition {partition}: {position} differs"
+                    )
+                    assert replica_state.sealed == state.sealed
                 else:
-                    assert not other.held, f"{position} still holds partition {partition}"
+                    assert not replica_state.held, f"{position} still holds partition {partition}"
             self.commits.check_new_leader(partition, state)
             if partition != RING_PARTITION:
                 leftovers.extend(self.stored_message_ids(partition, state))

@@ -85,7 +85,7 @@ def test_single_takes_order_backlog_and_delayed_messages() -> None:
     store(queues, 21, count=1, ready_at_ms=5)
     store(queues, 22, count=100)
     queues.tick(5)
-    assert [take(queues, 1, now=5) for _ in range(24)] == [[n] for n in range(1, 25)]
+    assert [take(queues, 1, now=5) for _ in range(24)] == [[lsn] for lsn in range(1, 25)]
 
 
 def test_purge_frees_backlog_memory() -> None:
@@ -166,7 +166,9 @@ def test_delay_and_ttl_start_at_their_own_request() -> None:
         produce(machine, ms, b"2", ttl_ms=50)
     drafts, _ = machine.take_batch(1 << 20)
     metas = [decode_meta(draft.meta) for draft in drafts if isinstance(draft, RunDraft)]
-    assert [m.ready_at_ms or m.expires_ms for m in metas if isinstance(m, MessageMeta)] == [
+    assert [
+        meta.ready_at_ms or meta.expires_ms for meta in metas if isinstance(meta, MessageMeta)
+    ] == [
         150,
         153,
         154,

@@ -44,8 +44,8 @@ def test_sub_millisecond_phase_differences_do_not_speed_up_time() -> None:
             clock.advance((now_us + phase_us) // 1_000)
         # Every clock immediately observes every other one.
         for clock in clocks:
-            for other in clocks:
-                clock.observe(other.ms)
+            for peer_clock in clocks:
+                clock.observe(peer_clock.ms)
     assert all(clock.ms - START_MS <= 1_000 for clock in clocks)
 
 
@@ -84,10 +84,10 @@ def test_missed_time_needs_a_majority() -> None:
         ((1000 * HOUR_MS, HOUR_MS, 0), HOUR_MS),
         ((1000 * HOUR_MS, 0, 0), 0),
     ):
-        clocks = [ClusterClock(START_MS, 0, missed) for missed in missed_times]
+        clocks = [ClusterClock(START_MS, 0, missed_ms) for missed_ms in missed_times]
         for clock in clocks:
             clock.apply_missed_time(
-                [other.uncapped_ms for other in clocks if other is not clock], 2
+                [peer_clock.uncapped_ms for peer_clock in clocks if peer_clock is not clock], 2
             )
         latest = max(clock.ms for clock in clocks)
         for clock in clocks:

@@ -175,9 +175,9 @@ def test_new_retention_applies_to_existing_messages() -> None:
 def test_delivery_continues_without_dead_letter_queue() -> None:
     queues = make_queues(1)
     queues.configure("q", Settings(max_deliveries=1, dead_letter=None), 0)
-    for n in range(5):
-        assert take(queues, lease_ms=10, now=n * 10) == [1]
-        queues.tick(n * 10 + 10)
+    for delivery in range(5):
+        assert take(queues, lease_ms=10, now=delivery * 10) == [1]
+        queues.tick(delivery * 10 + 10)
 
 
 def test_acked_messages_leave_no_state_behind() -> None:

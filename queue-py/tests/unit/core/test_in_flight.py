@@ -171,7 +171,7 @@ def test_batch_is_dead_lettered_after_last_attempt() -> None:
     take(queues)
     queues.tick(100)
     removals = queues.drain()[1]
-    assert [(e.entry.lsn, e.reason) for e in removals] == [
+    assert [(removal.entry.lsn, removal.reason) for removal in removals] == [
         (lsn, RemovalReason.EXHAUSTED) for lsn in range(1, COUNT + 1)
     ]
     check(queues)
@@ -239,7 +239,7 @@ def test_shared_leases_are_limited() -> None:
 def test_late_or_duplicate_read_ahead_is_not_cached() -> None:
     queues = make_queues()
     meta, bodies = MessageMeta("q", 0, 7), [body(lsn) for lsn in range(1, COUNT + 1)]
-    before = queues.memory_bytes
+    memory_before = queues.memory_bytes
     assert not queues.cache_bodies("q", 1, meta, bodies), "already cached"
     assert take(queues, limit=16) == list(range(1, 17))
     assert not queues.cache_bodies("q", 1, meta, bodies[:16]), "already delivered"
@@ -248,4 +248,4 @@ def test_late_or_duplicate_read_ahead_is_not_cached() -> None:
     check(queues)
     assert take(queues) == [17, 18, 19, 20]
     queues.remove_all([(1, COUNT)], 0)
-    assert before > queues.memory_bytes == QUEUE_BYTES
+    assert memory_before > queues.memory_bytes == QUEUE_BYTES

@@ -189,7 +189,7 @@ def test_batch_size_is_limited() -> None:
     harness.machine.on_proposed(batched, 1, harness.now)
     harness.last_seq = 2
     harness.store()
-    assert [harness.lsn(t) & 0xFF for t in tokens] == [1, 2, 3, 4, 5]
+    assert [harness.lsn(token) & 0xFF for token in tokens] == [1, 2, 3, 4, 5]
 
 
 def test_oversized_message_gets_its_own_batch() -> None:
@@ -297,7 +297,7 @@ def test_batch_reports_duplicates_and_stores_the_rest() -> None:
     assert body["duplicates"] == [1, 3]
     assert body["ids"][1] == harness.body(first)["id"]
     assert body["ids"][2] == body["ids"][3]
-    assert [e.body for e in harness.take("q", 10)] == [b'"a"', b'"b"', b'"c"']
+    assert [entry.body for entry in harness.take("q", 10)] == [b'"a"', b'"b"', b'"c"']
 
 
 def test_dedupe_marks_keep_their_ids_after_failover() -> None:
@@ -432,21 +432,21 @@ def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
     harness = filled_harness(kind)
     harness.take("q", 40)
     harness.machine.purge(77, Purge("q"), harness.now)
-    late = harness.produce("q", message("new"))
+    late_token = harness.produce("q", message("new"))
     assert harness.take("q") == []
     harness.machine.queues.wait(78, "q", 10, None)
     while 77 not in harness.responses:
-        before = len(harness.held)
+        held_before = len(harness.held)
         harness.propose()
         harness.commit()
-        assert 0 <= before - len(harness.held) < LARGE_COUNT
+        assert 0 <= held_before - len(harness.held) < LARGE_COUNT
         check(harness.machine.queues)
     assert harness.body(77)["messages"] == LARGE_COUNT
     [grant] = harness.machine.grants
     assert (
         [entry.lsn for entry in flatten_entries(grant.entries)]
         == list(harness.held)
-        == [harness.lsn(late)]
+        == [harness.lsn(late_token)]
     )
     assert harness.machine.queues.counts("q").bytes == len(message("new").body)
 
@@ -474,7 +474,7 @@ def test_new_retention_expires_in_slices_without_delivering(kind: str) -> None:
     queues = harness.machine.queues
     harness.now += 100
     harness.machine.configure(77, Configure("q", b'{"retention_ms":50}'))
-    late = harness.produce("q", message("new"))
+    late_token = harness.produce("q", message("new"))
     harness.store()
     taken = harness.take("q")
     queues.wait(78, "q", 10, None)
@@ -486,7 +486,7 @@ def test_new_retention_expires_in_slices_without_delivering(kind: str) -> None:
             harness.machine.tick(harness.now)
     harness.store()
     taken += [entry for grant in harness.machine.grants for entry in flatten_entries(grant.entries)]
-    assert [entry.lsn for entry in taken] == list(harness.held) == [harness.lsn(late)]
+    assert [entry.lsn for entry in taken] == list(harness.held) == [harness.lsn(late_token)]
     check(queues)
 
 
@@ -499,7 +499,7 @@ def test_successor_honors_shared_leases() -> None:
     assert leases is not None
     assert harness.machine.leases() is None, "the leases have not changed"
     successor = harness.fail_over(leases)
-    assert [e.body for e in successor.take("q", 10)] == [None]
+    assert [entry.body for entry in successor.take("q", 10)] == [None]
     assert successor.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
     successor.store()
     assert successor.statuses(successor.token) == (200,)
@@ -594,20 +594,20 @@ def test_successor_counts_shared_attempts() -> None:
     harness.store()
     first, second = harness.take("q", 2, visibility_ms=10)
     harness.advance_ms(20)
-    assert [e.attempt for e in harness.take("q", 1, visibility_ms=10)] == [2]
+    assert [entry.attempt for entry in harness.take("q", 1, visibility_ms=10)] == [2]
     leases = harness.machine.leases()
     assert leases is not None
     successor = harness.fail_over(leases)
     assert successor.machine.dead_letters == []
     successor.advance_ms(20)
     # The first message has used its last delivery, and the second has one left.
-    assert [e.lsn for e in successor.machine.dead_letters] == [first.lsn]
-    assert [(e.lsn, e.attempt) for e in successor.take("q", 2)] == [(second.lsn, 2)]
+    assert [entry.lsn for entry in successor.machine.dead_letters] == [first.lsn]
+    assert [(entry.lsn, entry.attempt) for entry in successor.take("q", 2)] == [(second.lsn, 2)]
     # The leader fails before it moves the exhausted message, so the successor moves it.
     harness.advance_ms(20)
     leases = harness.machine.leases()
     assert leases is not None
-    assert [e.lsn for e in harness.fail_over(leases).machine.dead_letters] == [first.lsn]
+    assert [entry.lsn for entry in harness.fail_over(leases).machine.dead_letters] == [first.lsn]
 
 
 def test_dead_letter_queue_name_is_always_valid() -> None:

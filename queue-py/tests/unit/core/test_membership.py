@@ -65,7 +65,7 @@ def test_one_change_at_a_time_and_retries_are_idempotent() -> None:
 def test_change_can_be_reversed() -> None:
     joining = accepted(admit(THREE_NODES, "d:1"))
     reversed_join = accepted(dismiss(joining, "d:1"))
-    assert [p for p, _ in reversed_join.members] == [0, 1, 2]
+    assert [position for position, _ in reversed_join.members] == [0, 1, 2]
     assert reversed_join.leaving == (3, Member("d:1"))
     rejoined = accepted(admit(reversed_join, "d:1"))
     assert rejoined.joining == 3, "the node keeps its position and its data"
@@ -74,9 +74,9 @@ def test_change_can_be_reversed() -> None:
 
 
 def test_leave_is_rejected_if_too_few_nodes_remain() -> None:
-    two = finish(accepted(dismiss(THREE_NODES, "a:1")))
-    assert dismiss(two, "b:1") == ChangeRejected(409, "Too few nodes would be left")
-    assert dismiss(two, "x:1") == ChangeRejected(404, "No such node")
+    two_nodes = finish(accepted(dismiss(THREE_NODES, "a:1")))
+    assert dismiss(two_nodes, "b:1") == ChangeRejected(409, "Too few nodes would be left")
+    assert dismiss(two_nodes, "x:1") == ChangeRejected(404, "No such node")
     alone = initial_ring(("a:1",), 128, 1)
     assert isinstance(dismiss(alone, "a:1"), ChangeRejected)
 
@@ -84,8 +84,8 @@ def test_leave_is_rejected_if_too_few_nodes_remain() -> None:
 def test_address_is_bound_to_node_id() -> None:
     joining = accepted(admit(THREE_NODES, "d:1", "D"))
     assert admit(joining, "d:1", "X") == ChangeRejected(409, "Address belongs to another node")
-    four = finish(joining)
-    assert admit(four, "e:1", "D") == ChangeRejected(409, "Id belongs to another node")
+    four_nodes = finish(joining)
+    assert admit(four_nodes, "e:1", "D") == ChangeRejected(409, "Id belongs to another node")
 
 
 def test_join_is_rejected_when_positions_run_out() -> None:
@@ -108,7 +108,7 @@ def test_any_sequence_of_changes_yields_valid_rings(
     requests: list[tuple[bool, int]],
 ) -> None:
     ring = THREE_NODES
-    assigned: dict[int, str] = {p: m.addr for p, m in ring.members}
+    assigned: dict[int, str] = {position: member.addr for position, member in ring.members}
     for join, index in requests:
         addr = ("a:1", "b:1", "c:1", "d:1", "e:1", "f:1")[index] if index < 6 else ""
         new_ring = finish(ring) if not addr else (admit if join else dismiss)(ring, addr)
@@ -123,14 +123,16 @@ def test_any_sequence_of_changes_yields_valid_rings(
 
 
 def test_join_moves_a_fair_share_of_partitions() -> None:
-    four = accepted(admit(THREE_NODES, "d:1"))
-    old, new = placement(THREE_NODES), placement(four)
+    four_nodes = accepted(admit(THREE_NODES, "d:1"))
+    old, new = placement(THREE_NODES), placement(four_nodes)
     assert new[RING_PARTITION] == (0, 1, 2, 3)
-    new_leader_partitions = [p for p in range(PARTITIONS) if old[p][0] != new[p][0]]
-    assert all(new[p][0] == 3 for p in new_leader_partitions)
+    new_leader_partitions = [
+        partition for partition in range(PARTITIONS) if old[partition][0] != new[partition][0]
+    ]
+    assert all(new[partition][0] == 3 for partition in new_leader_partitions)
     assert 8 <= len(new_leader_partitions) <= 26, "about a quarter of 64"
-    for p in range(PARTITIONS):
-        assert len(set(new[p]) - set(old[p])) <= 1
+    for partition in range(PARTITIONS):
+        assert len(set(new[partition]) - set(old[partition])) <= 1
 
 
 # Quorums
@@ -148,7 +150,7 @@ def test_joint_quorum_needs_both_majorities(old: tuple[int, ...], new: tuple[int
             assert is_quorum == (
                 Quorum(old).has_majority(agreed) and Quorum(new).has_majority(agreed)
             )
-            others = [n for n in joint.nodes if n not in agreed]
+            others = [node for node in joint.nodes if node not in agreed]
             assert not (
                 is_quorum and (Quorum(old).has_majority(others) or Quorum(new).has_majority(others))
             )
@@ -164,5 +166,5 @@ def test_joint_seq_is_the_lower_of_both_majorities(stored_seqs: dict[int, int]) 
         Quorum(old).majority_seq(stored_seqs), Quorum(new).majority_seq(stored_seqs)
     )
     assert Quorum(new, old).has_majority(
-        [n for n, seq in stored_seqs.items() if seq >= majority_seq]
+        [node for node, seq in stored_seqs.items() if seq >= majority_seq]
     )

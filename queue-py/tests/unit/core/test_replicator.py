@@ -132,7 +132,7 @@ class Harness:
     def wait_for_pre_vote(self) -> int:
         """Advance time until the node sends a pre-vote, and return the elapsed milliseconds."""
         started_ms = self.now_ms
-        while not any(isinstance(m, PreVote) for _, m in self.advance(25).send):
+        while not any(isinstance(message, PreVote) for _, message in self.advance(25).send):
             assert self.now_ms - started_ms < 5_000
         return self.now_ms - started_ms
 
@@ -151,7 +151,7 @@ class Harness:
         """Win an election and get a majority for the seal, so that the node serves."""
         epoch = self.win_election()
         self.receive(0, AppendReply(PARTITION, epoch, 0, False))
-        assert [g.epoch for g in self.last_effects.acquired] == [epoch]
+        assert [notice.epoch for notice in self.last_effects.acquired] == [epoch]
         self.epoch = epoch
 
 
@@ -166,7 +166,7 @@ def test_vote_is_sent_only_when_durable() -> None:
     assert record_types(effects) == ["EpochRecord"]
     assert not harness.sent(Vote)
     harness.sync()
-    assert [m.epoch for m in harness.sent(Vote, 2)] == [EPOCH_C]
+    assert [vote.epoch for vote in harness.sent(Vote, 2)] == [EPOCH_C]
 
 
 def test_restarted_replica_honors_possible_earlier_lease() -> None:
@@ -191,12 +191,12 @@ def test_heartbeat_without_the_partition_ends_the_lease() -> None:
 def test_new_peer_gets_an_immediate_heartbeat() -> None:
     harness = Harness(voter_state())
     harness.record(harness.core.on_peer_connected(0, harness.now_ms))
-    assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [0], (
+    assert [heartbeat.peer_incarnation for heartbeat in harness.sent(Heartbeat, 0)] == [0], (
         "the peer's incarnation is not known yet"
     )
     assert not harness.sent(Heartbeat, 2)
     harness.receive(0, Heartbeat(1, 9, 0, (), ()), incarnation=5)
-    assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [5], (
+    assert [heartbeat.peer_incarnation for heartbeat in harness.sent(Heartbeat, 0)] == [5], (
         "the reply does not wait for the next round"
     )
     harness.receive(0, Heartbeat(2, 10, 0, (), ()), incarnation=5)
@@ -207,7 +207,7 @@ def test_election_requests_are_resent_on_reconnect() -> None:
     harness = Harness(voter_state())
     harness.wait_for_pre_vote()
     harness.record(harness.core.on_peer_connected(0, harness.now_ms))
-    assert [type(m) for m in harness.sent(PreVote, 0)] == [PreVote]
+    assert [type(message) for message in harness.sent(PreVote, 0)] == [PreVote]
     assert not harness.sent(PreVote, 2)
     for peer in (0, 2):
         harness.receive(peer, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
@@ -224,16 +224,21 @@ def test_pre_votes_are_retried_eagerly_only_at_startup() -> None:
     harness.wait_for_pre_vote()
     for peer in (0, 2):
         harness.receive(peer, PreVoteReply(PARTITION, EPOCH_A, False, EPOCH_A, ReplicaStatus.VOTER))
-    assert {to for to, m in harness.advance(50).send if isinstance(m, PreVote)} == {0, 2}
+    assert {to for to, message in harness.advance(50).send if isinstance(message, PreVote)} == {
+        0,
+        2,
+    }
     harness.advance(3_000)
     harness.wait_for_pre_vote()
-    assert not any(isinstance(m, PreVote) for _, m in harness.advance(50).send)
+    assert not any(isinstance(message, PreVote) for _, message in harness.advance(50).send)
 
 
 def test_new_leadership_is_announced_at_next_tick() -> None:
     harness = Harness(voter_state())
     harness.become_leader()
-    announced = [m.leads for _, m in harness.advance(1).send if isinstance(m, Heartbeat)]
+    announced = [
+        message.leads for _, message in harness.advance(1).send if isinstance(message, Heartbeat)
+    ]
     assert announced == [((PARTITION, harness.epoch),)] * 2
 
 
@@ -265,7 +270,7 @@ def test_older_epochs_are_rejected_after_a_vote() -> None:
     harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
     effects = harness.receive(0, Append(PARTITION, EPOCH_A, (Put(1, b"", b"x"),)))
     assert not effects.persist
-    assert [m.current_epoch for m in harness.sent(Refusal, 0)] == [EPOCH_C]
+    assert [refusal.current_epoch for refusal in harness.sent(Refusal, 0)] == [EPOCH_C]
 
 
 def test_append_is_one_record_and_acknowledged_after_sync() -> None:
@@ -323,11 +328,11 @@ def test_commit_needs_a_majority_of_durable_copies() -> None:
     )
     assert isinstance(accepted, Accepted)
     assert (accepted.epoch, accepted.first) == (harness.epoch, 1)
-    assert [to for to, m in accepted.effects.send if isinstance(m, Append)] == [0]
+    assert [to for to, message in accepted.effects.send if isinstance(message, Append)] == [0]
     assert not harness.receive(0, AppendReply(PARTITION, harness.epoch, 2, False)).committed, (
         "the leader's copy is not durable yet"
     )
-    assert [c.upto for c in harness.sync().committed] == [2]
+    assert [commit.upto for commit in harness.sync().committed] == [2]
 
 
 def test_unneeded_follower_is_spare_under_load() -> None:
@@ -369,7 +374,7 @@ def test_run_is_one_entry_with_one_seq_per_put() -> None:
     )
     accepted = harness.core.propose(PARTITION, drafts, harness.now_ms)
     assert isinstance(accepted, Accepted)
-    (append,) = [m for _, m in accepted.effects.send if isinstance(m, Append)]
+    (append,) = [message for _, message in accepted.effects.send if isinstance(message, Append)]
     first, ack, single, last = append.entries
     assert isinstance(first, Puts)
     assert isinstance(last, Puts)
@@ -379,12 +384,12 @@ def test_run_is_one_entry_with_one_seq_per_put() -> None:
     assert (last.seq, bodies_of(last)) == (6, [b"d", b"e"])
     harness.sync()
     assert [
-        c.upto
-        for c in harness.receive(0, AppendReply(PARTITION, harness.epoch, 5, False)).committed
+        commit.upto
+        for commit in harness.receive(0, AppendReply(PARTITION, harness.epoch, 5, False)).committed
     ] == [5]
     assert [
-        c.upto
-        for c in harness.receive(0, AppendReply(PARTITION, harness.epoch, 7, False)).committed
+        commit.upto
+        for commit in harness.receive(0, AppendReply(PARTITION, harness.epoch, 7, False)).committed
     ] == [7]
     next_proposal = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
     assert isinstance(next_proposal, Accepted)
@@ -397,7 +402,9 @@ def test_run_is_stored_although_its_first_put_was_acked() -> None:
     effects = harness.receive(0, Append(PARTITION, EPOCH_A, (run,)))
     assert effects.persist == [AppendRecord(PARTITION, EPOCH_A, (run,))]
     assert harness.core.state(PARTITION).held.spans() == ((EPOCH_A, 2, 3),)
-    assert [m for _, m in harness.sync().send] == [AppendReply(PARTITION, EPOCH_A, 4, False)]
+    assert [message for _, message in harness.sync().send] == [
+        AppendReply(PARTITION, EPOCH_A, 4, False)
+    ]
 
 
 def test_acknowledgment_beyond_the_log_is_ignored() -> None:
@@ -575,10 +582,12 @@ def test_unknown_ring_version_does_not_block_elections() -> None:
     harness.advance(600)
     harness.wait_for_pre_vote()
     harness.receive(0, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_C, ReplicaStatus.VOTER))
-    assert {m.ring for m in harness.sent(RequestVote)} == {4}, "replicas reject lower versions"
+    assert {message.ring for message in harness.sent(RequestVote)} == {4}, (
+        "replicas reject lower versions"
+    )
     (record,) = harness.last_effects.persist
     assert isinstance(record, EpochRecord)
     assert record.ring == 4
     harness.sync()
     harness.receive(0, Vote(PARTITION, record.epoch, ReplicaStatus.VOTER, summary()))
-    assert {m.ring for m in harness.sent(Seal)} == {4}
+    assert {message.ring for message in harness.sent(Seal)} == {4}

@@ -35,13 +35,19 @@ def test_load_is_even() -> None:
     shares = [0] * 3
     for i in range(20_000):
         shares[ring._walk(stable_hash(f"sample/{i}"), 1)[0]] += 1
-    assert pstdev(s * 3 / 20_000 for s in shares) < 0.12
+    assert pstdev(share * 3 / 20_000 for share in shares) < 0.12
 
 
 def test_join_moves_about_one_nth_of_the_partitions() -> None:
     before, after = HashRing(range(4), 128, 1), HashRing(range(5), 128, 1)
-    moved = [p for p in range(PARTITIONS) if before.preference[p] != after.preference[p]]
-    assert all(after.preference[p] == (4,) for p in moved), "partitions move only to the new node"
+    moved = [
+        partition
+        for partition in range(PARTITIONS)
+        if before.preference[partition] != after.preference[partition]
+    ]
+    assert all(after.preference[partition] == (4,) for partition in moved), (
+        "partitions move only to the new node"
+    )
     assert 1 <= len(moved) <= 2 * PARTITIONS // 5
 
 

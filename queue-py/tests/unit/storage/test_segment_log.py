@@ -76,10 +76,10 @@ async def test_records_are_reported_in_order_and_read_back(tmp_path: Path) -> No
     for n in range(100):
         harness.log.append(b"record %d" % n, n)
     await harness.wait_written(100)
-    assert [d.token for d in harness.durable] == list(range(100))
-    locators = [d.locator for d in harness.durable]
-    found = await harness.log.read(locators[::-1])
-    assert [found[locator] for locator in locators] == [b"record %d" % n for n in range(100)]
+    assert [record.token for record in harness.durable] == list(range(100))
+    locators = [record.locator for record in harness.durable]
+    payloads = await harness.log.read(locators[::-1])
+    assert [payloads[locator] for locator in locators] == [b"record %d" % n for n in range(100)]
     assert harness.log.queued_bytes == 0
     await harness.log.close()
     assert payloads_on_disk(tmp_path) == [b"record %d" % n for n in range(100)]
@@ -88,11 +88,11 @@ async def test_records_are_reported_in_order_and_read_back(tmp_path: Path) -> No
 async def test_waiting_records_share_one_sync(tmp_path: Path) -> None:
     harness = Harness(tmp_path)
     await harness.log.start({}, {})
-    before = harness.log.syncs
+    syncs_before = harness.log.syncs
     for n in range(500):
         harness.log.append(b"x" * 100, n)
     await harness.wait_written(500)
-    assert harness.log.syncs - before <= 2
+    assert harness.log.syncs - syncs_before <= 2
     await harness.log.close()
 
 
@@ -106,7 +106,7 @@ async def test_fast_disk_is_written_in_next_loop_iteration(tmp_path: Path) -> No
     harness.log.append(b"two", 2)
     assert len(harness.durable) == 1
     await asyncio.sleep(0)
-    assert [d.token for d in harness.durable] == [0, 1, 2]
+    assert [record.token for record in harness.durable] == [0, 1, 2]
     await harness.log.close()
 
 
@@ -160,7 +160,7 @@ async def test_records_appended_during_threaded_write_keep_order(
     await asyncio.sleep(0)
     sync_may_finish.set()
     await closing
-    assert [d.token for d in harness.durable] == [0, 9, *range(1, 9)]
+    assert [record.token for record in harness.durable] == [0, 9, *range(1, 9)]
     assert payloads_on_disk(tmp_path) == [b"first", b"fits"] + [
         b"%d" % n * 100 for n in range(1, 9)
     ]

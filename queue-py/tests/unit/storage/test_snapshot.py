@@ -38,13 +38,15 @@ def comparable(recovered: RecoveryResult) -> tuple[object, ...]:
     """Return the recovered states and index in a form that can be compared."""
     return tuple(
         (
-            p,
-            recovered.states[p].summary(),
-            recovered.states[p].status,
-            list(recovered.index.lsns(p)),
+            partition,
+            recovered.states[partition].summary(),
+            recovered.states[partition].status,
+            list(recovered.index.lsns(partition)),
         )
-        for p in sorted(recovered.states)
-    ) + tuple(sorted((s, live.puts, live.bytes) for s, live in recovered.index.live.items()))
+        for partition in sorted(recovered.states)
+    ) + tuple(
+        sorted((segment, live.puts, live.bytes) for segment, live in recovered.index.live.items())
+    )
 
 
 async def test_recovery_from_snapshot_equals_full_replay(
@@ -96,8 +98,8 @@ async def test_log_shorter_than_snapshot_withdraws_partition(tmp_path: Path) -> 
     assert snapshot is not None
     segment_end = max(snapshot.end.marks)
     original = segment_path(tmp_path, segment_end.segment).read_bytes()
-    later = [n for n in list_segments(tmp_path) if n > segment_end.segment]
-    for number in later:
+    later_segments = [n for n in list_segments(tmp_path) if n > segment_end.segment]
+    for number in later_segments:
         segment_path(tmp_path, number).unlink()
     *_, clock_frame = (
         item for item in scan(original[: segment_end.size]) if isinstance(item, LogFrame)

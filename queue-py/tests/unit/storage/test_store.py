@@ -152,7 +152,7 @@ async def write_log(directory: Path) -> bytes:
 
 async def test_truncated_log_recovers_a_prefix(tmp_path: Path) -> None:
     data = await write_log(tmp_path / "whole")
-    seen = set()
+    recovered_prefixes = set()
     for size in range(len(data) + 1):
         directory = tmp_path / "cut"
         directory.mkdir(exist_ok=True)
@@ -168,10 +168,10 @@ async def test_truncated_log_recovers_a_prefix(tmp_path: Path) -> None:
         second_recovery = recover(directory)
         assert second_recovery.cut_bytes == 0
         assert second_recovery.frames == recovered.frames
-        seen.add(held)
+        recovered_prefixes.add(held)
         for number in list_segments(directory):
             segment_path(directory, number).unlink()
-    assert seen == {(), (1, 2, 3), (1, 3), (1, 3, 5, 6)}
+    assert recovered_prefixes == {(), (1, 2, 3), (1, 3), (1, 3, 5, 6)}
 
 
 async def test_corrupt_byte_withdraws_partition_unless_superseded(
@@ -254,9 +254,9 @@ async def test_read_reports_damaged_record(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[data.index(b"meta 1")] ^= 1
     path.write_bytes(data)
-    found, damaged = await harness.store.read(1, [(EPOCH, 1), (EPOCH, 2), (EPOCH, 99)])
+    stored_puts, damaged = await harness.store.read(1, [(EPOCH, 1), (EPOCH, 2), (EPOCH, 99)])
     assert damaged == [(EPOCH, 1)]
-    assert [seq for _, seq, _, _ in found] == [2]
+    assert [seq for _, seq, _, _ in stored_puts] == [2]
     await harness.store.close()
 
 

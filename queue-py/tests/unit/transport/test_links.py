@@ -44,7 +44,9 @@ class Endpoint:
             Hello(**{**hello, **overrides}),
             {n: f"http://127.0.0.1:{port}" for n, port in enumerate(ports) if n != position},
             message_type=PeerMessage,
-            on_batch=lambda p, i, messages: self.frames.append((p, i, list(messages))),
+            on_batch=lambda sender, incarnation, messages: self.frames.append(
+                (sender, incarnation, list(messages))
+            ),
             on_up=lambda hello: self.up.append(hello.addr),
             on_down=self.down.append,
             secret=secret,  # type: ignore[arg-type]  # It comes from **overrides.
@@ -107,8 +109,8 @@ async def test_messages_arrive_in_order_with_incarnation() -> None:
         for n in range(500):
             assert a.links.send(1, PreVote(0, n))
         await wait_until(lambda: len(b.received()) == 500)
-        assert [m.epoch for m in b.received()] == list(range(500))  # type: ignore[union-attr]
-        assert {(p, i) for p, i, _ in b.frames} == {(0, 10)}
+        assert [message.epoch for message in b.received()] == list(range(500))  # type: ignore[union-attr]
+        assert {(sender, incarnation) for sender, incarnation, _ in b.frames} == {(0, 10)}
         assert len(b.frames) < 500, "messages are batched into frames"
 
 
@@ -133,7 +135,10 @@ async def test_batching_sends_one_frame() -> None:
                 )
         a.links.send_all([(1, ConsumerLeases(3, 64, b"alone"))])
         await wait_until(lambda: len(b.received()) == 4)
-        assert [[m.partition for m in batch] for _, _, batch in b.frames] == [[0, 1, 2], [3]]  # type: ignore[union-attr]
+        assert [[message.partition for message in batch] for _, _, batch in b.frames] == [
+            [0, 1, 2],
+            [3],
+        ]  # type: ignore[union-attr]
 
 
 async def test_message_to_disconnected_peer_is_dropped() -> None:
@@ -258,7 +263,7 @@ async def test_outbox_is_bounded_and_ordered_when_peer_stalls() -> None:
             assert sent < 100, "the outbox must fill up"
         incoming.stream.transport.resume_reading()
         await wait_until(lambda: len(b.received()) == sent)
-        assert [m.partition for m in b.received()] == list(range(sent))  # type: ignore[union-attr]
+        assert [message.partition for message in b.received()] == list(range(sent))  # type: ignore[union-attr]
 
 
 async def test_only_the_departed_node_learns_that_it_left() -> None:
