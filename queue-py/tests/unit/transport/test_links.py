@@ -135,10 +135,10 @@ async def test_batching_sends_one_frame() -> None:
                 )
         a.links.send_all([(1, ConsumerLeases(3, 64, b"alone"))])
         await wait_until(lambda: len(b.received()) == 4)
-        assert [[message.partition for message in batch] for _, _, batch in b.frames] == [
+        assert [[message.partition for message in batch] for _, _, batch in b.frames] == [  # type: ignore[union-attr]
             [0, 1, 2],
             [3],
-        ]  # type: ignore[union-attr]
+        ]
 
 
 async def test_message_to_disconnected_peer_is_dropped() -> None:
