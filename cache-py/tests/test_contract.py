@@ -11,7 +11,7 @@ import pytest
 from testkit import contract
 from testkit.cluster import NodeView
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 def flags(view: NodeView) -> list[str]:

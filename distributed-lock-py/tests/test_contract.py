@@ -9,6 +9,8 @@ import pytest
 from testkit import contract
 from testkit.cluster import NodeView
 
+pytestmark = pytest.mark.full
+
 SERVICE_DIR = Path(__file__).resolve().parents[1]
 
 

@@ -28,6 +28,8 @@ from nodekit.http.server import (
 from nodekit.http.unconfirmed_responses import UnconfirmedResponses
 from nodekit.tests.support import Counters, FakeNode, normalize, send_raw, serving, wait_until
 
+pytestmark = pytest.mark.full
+
 HOST = b"Host: a\r\n"
 # The server closes the connection after this request, so a test can read until EOF.
 FINAL_REQUEST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"

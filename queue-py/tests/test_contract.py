@@ -7,6 +7,8 @@ import pytest
 from queue_support.contract_service import SERVICE
 from testkit import contract
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):

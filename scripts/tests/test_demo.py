@@ -19,6 +19,7 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
     pytest.mark.skipif(shutil.which("curl") is None, reason="requires curl"),
+    pytest.mark.full,
 ]
 SERVICES = ("lock", "queue", "cache", "secure")
 

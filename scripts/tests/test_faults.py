@@ -19,7 +19,7 @@ from nodekit.system import process_control
 from scripts.tests.sandbox import ROOT, Sandbox, copy_sources
 from services import SERVICES, Service
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="requires bash and /proc")
 
 

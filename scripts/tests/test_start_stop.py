@@ -20,6 +20,7 @@ from scripts.tests.sandbox import SCRIPTS, Sandbox
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
+    pytest.mark.full,
 ]
 
 

@@ -12,7 +12,7 @@ from testkit.cluster import Reservation
 from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 PRINT_ARGUMENTS = "import json, sys; print(json.dumps(sys.argv[1:]))"
 # Help flags, options of the three subcommands, and the end-of-options marker.

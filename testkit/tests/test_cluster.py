@@ -34,7 +34,7 @@ from testkit.cluster.ports import CAN_SHARE_PORTS
 from testkit.cluster.process import _parent_death_prefix
 from testkit.history import History
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 ECHO_NODE = Path(__file__).with_name("echo_node.py")
 PROXY_LAUNCHER = Path(cluster_package.__file__).with_name("proxy_launcher.py")
 

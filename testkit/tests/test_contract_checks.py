@@ -10,7 +10,7 @@ import pytest
 from testkit import contract
 from testkit.cluster import NodeView
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 SERVICE: Final = contract.Service(
     name="echo",

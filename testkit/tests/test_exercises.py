@@ -12,6 +12,8 @@ import pytest
 
 from testkit import exercise, mutations
 
+pytestmark = pytest.mark.full
+
 
 @pytest.mark.parametrize("number", range(1, 31))
 def test_exercise_applies_and_compiles(number: int, tmp_path: Path) -> None:

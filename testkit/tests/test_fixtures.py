@@ -16,6 +16,8 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.clusters import LiveCluster, NotInstalled
 from testkit.fixtures.services import LAYOUTS
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).resolve().parents[2]
 # A user's test file. Its last assertion fails on purpose, so that the report shows the node logs.
 SUITE = """

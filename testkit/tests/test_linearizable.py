@@ -12,6 +12,8 @@ from testkit.checkers import linearizable
 from testkit.checkers.models import ILLEGAL, Lock, Model, Register, VersionedRegister, freeze
 from testkit.history import History, Operation
 
+pytestmark = pytest.mark.full
+
 Row = tuple[str, str, Any, int, int | None, Any]
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from testkit import mutations
 
+pytestmark = pytest.mark.full
+
 MUTATION_TEMPLATE = """
 [[bug]]
 id = "{id}"

@@ -19,6 +19,8 @@ from testkit.sim import loading
 from testkit.sim.driver import run
 from testkit.visualize import Recording, scenarios, simulation
 
+pytestmark = pytest.mark.full
+
 Capture = pytest.CaptureFixture[str]
 STORIES = story.load_stories()
 

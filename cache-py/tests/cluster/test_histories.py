@@ -33,7 +33,7 @@ from cache_support.load import (
 from cache_support.processes import argv, wait_connected
 from testkit.cluster import Cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 REQUESTS_DURING_FAULT, REQUESTS_AFTER_FAULT = 20, 120
 
 

@@ -24,6 +24,8 @@ from mesi_cache import CacheNode, CacheUnavailable
 from mesi_cache.core.settings import Settings
 from mesi_cache.storage.store import StoreUnavailableError
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

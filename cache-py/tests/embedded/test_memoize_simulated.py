@@ -19,6 +19,8 @@ from testkit.history import History
 from testkit.sim.driver import seeds
 from testkit.sim.streams import StreamLoop
 
+pytestmark = pytest.mark.full
+
 KEYS = "abc"
 
 

@@ -20,6 +20,8 @@ from mesi_cache.core.cache.line import Line
 from mesi_cache.core.cache.requester import Requester
 from mesi_cache.core.cache.table import Action
 
+pytestmark = pytest.mark.full
+
 MAX_WORLDS = int(os.environ.get("MODEL_WORLDS", "0"))  # 0 selects a small default.
 
 

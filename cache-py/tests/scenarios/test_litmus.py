@@ -17,6 +17,8 @@ import pytest
 
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
+pytestmark = pytest.mark.full
+
 HERE = Path(__file__).parent
 RUNNER, CLASSIC = HERE / "litmus.py", HERE / "classic.json"
 

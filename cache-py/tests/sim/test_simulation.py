@@ -33,6 +33,7 @@ harness = _load_harness()
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.full
 def test_no_stale_reads_under_partitions_pauses_and_kills() -> None:
     coverage = run_many(harness.RACES, seeds(50))
     for event in (
@@ -79,6 +80,7 @@ def test_power_failure_loses_no_acknowledged_write() -> None:
         coverage.require(event, 10)
 
 
+@pytest.mark.full
 def test_membership_changes_preserve_consistency() -> None:
     coverage = run_many(harness.MEMBERS, seeds(30))
     for event in (
@@ -97,10 +99,12 @@ def test_membership_changes_preserve_consistency() -> None:
         coverage.require(event, 3)
 
 
+@pytest.mark.full
 def test_write_rejected_for_full_disk_has_no_effect() -> None:
     run_many(harness.FULL_DISKS, seeds(15)).require("rejected_disk_full", 10)
 
 
+@pytest.mark.full
 def test_invariants_hold_with_ttls_and_clock_jumps() -> None:
     coverage = run_many(harness.DEADLINES, seeds(30))
     for event in ("entry S expired", "entry EM expired", "entry U expired", "line S ttl_reached"):

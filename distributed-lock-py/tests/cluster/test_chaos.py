@@ -26,7 +26,11 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
 
 SOAK_S = 60 * float(os.environ.get("SOAK", "0")) or 8.0
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240 * TIMEOUT_SCALE + 2 * SOAK_S)]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.timeout(240 * TIMEOUT_SCALE + 2 * SOAK_S),
+    pytest.mark.full,
+]
 ALL_NODES = frozenset(range(3))
 PROGRESS_TIMEOUT_S = 60.0
 

@@ -8,7 +8,7 @@ import pytest
 
 from lock_support.cluster import make_cluster, until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def test_classroom_mode_logs_election_steps(tmp_path: Path) -> None:

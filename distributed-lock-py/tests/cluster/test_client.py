@@ -22,7 +22,7 @@ from lock_manager.client import (
 from lock_manager.client.background import SOCKETS
 from lock_support.cluster import LockCluster, make_cluster, until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def holders(cluster: LockCluster, name: str) -> list[str]:

@@ -11,7 +11,7 @@ from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.cluster import NoReply, Reply
 from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 ACQUIRE_BODY = {"lock_name": "kept", "client_id": "keeper"}
 

@@ -27,7 +27,7 @@ from lock_support.client_simulation import simulated_threads
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import current_process
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 TestBody = Callable[[SimulatedService], Coroutine[Any, Any, None]]
 

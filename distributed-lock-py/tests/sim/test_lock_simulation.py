@@ -11,7 +11,7 @@ import pytest
 from lock_support.lock_harness import LOCK, VANISHING
 from testkit.sim import run_many, seeds
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 def test_exclusion_and_fencing_hold_under_all_faults() -> None:

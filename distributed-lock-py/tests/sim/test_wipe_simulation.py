@@ -11,7 +11,7 @@ import pytest
 from lock_support.wipe_harness import EMPTIED, WIPE
 from testkit.sim import run_many, seeds
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 def test_wiped_node_is_rejected_until_added_again() -> None:

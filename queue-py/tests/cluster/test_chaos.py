@@ -27,6 +27,7 @@ from testkit.history import History
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.timeout(120 * TIMEOUT_SCALE + 90 * float(os.environ.get("SOAK", "0"))),
+    pytest.mark.full,
 ]
 
 QUEUES = ("alpha", "beta")

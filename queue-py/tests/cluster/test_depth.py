@@ -12,7 +12,7 @@ import pytest
 from queue_support.nodes import owner_of, queue_cluster, until
 from testkit.cluster import HttpClient, Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def request_with_retry(

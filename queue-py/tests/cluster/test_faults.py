@@ -20,7 +20,7 @@ from testkit.cluster import Cluster, Reply
 from testkit.cluster.files import flip_bit
 from testkit.history import History
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def test_power_cut_of_all_nodes_preserves_produces_and_acks(

@@ -16,7 +16,7 @@ from message_queue.core.placement.ring import HashRing, partition_of
 from queue_support.nodes import queue_cluster, until
 from testkit.cluster import Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 def queue_owned_by(position: int) -> str:

@@ -29,7 +29,7 @@ from testkit.checkers.verdict import Verdict
 from testkit.cluster import Cluster, Reply
 from testkit.history import History
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 QUEUES = tuple(f"jobs{n}" for n in range(10))
 

@@ -31,7 +31,7 @@ from message_queue.client import (
 from queue_support.nodes import MAIN, lease_ready_ids, owner_of, queue_cluster, until
 from testkit.cluster import Cluster, Reply
 
-pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pytest.mark.full]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

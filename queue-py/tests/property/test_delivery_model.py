@@ -6,6 +6,7 @@ import os
 from array import array
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -24,6 +25,8 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import merge_lsn_spans
 from message_queue.core.ids import pack_lsn
+
+pytestmark = pytest.mark.full
 
 QUEUES = ["a", "b"]
 

@@ -6,6 +6,7 @@ An LSN (log sequence number) is a pair (epoch, seq), and a span is an inclusive 
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -18,6 +19,8 @@ from message_queue.core.sequence_sets import (
     well_formed,
     well_formed_chunks,
 )
+
+pytestmark = pytest.mark.full
 
 EPOCHS = st.sampled_from([65, 130])
 SPANS = st.lists(

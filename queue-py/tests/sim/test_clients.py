@@ -36,6 +36,7 @@ from testkit.sim.coverage import Coverage
 pytestmark = [
     pytest.mark.sim,
     pytest.mark.timeout(3_600 if "CLIENT_SEEDS" in os.environ else 120 * TIMEOUT_SCALE),
+    pytest.mark.full,
 ]
 
 SEEDS = int(os.environ.get("CLIENT_SEEDS", "2"))

@@ -19,6 +19,7 @@ from testkit.sim.coverage import Coverage
 pytestmark = [
     pytest.mark.sim,
     pytest.mark.timeout(3_600 if "WHOLE_SEEDS" in os.environ else 120 * TIMEOUT_SCALE),
+    pytest.mark.full,
 ]
 
 SEEDS = int(os.environ.get("WHOLE_SEEDS", "1"))

@@ -24,6 +24,7 @@ def test_calm_cluster_loses_nothing() -> None:
     assert coverage["in_doubt"] == coverage["clean_in_doubt"] == 0
 
 
+@pytest.mark.full
 def test_faults_lose_no_message_and_undo_no_ack() -> None:
     coverage = run_many(FAULTS, seeds(24))
     # The minimums are for 120 seeds, and are scaled to the number of seeds that ran.
@@ -45,6 +46,7 @@ def test_faults_lose_no_message_and_undo_no_ack() -> None:
         coverage.require(name, minimum * len(seeds(24)) // 120)
 
 
+@pytest.mark.full
 def test_wiped_node_votes_only_after_copying() -> None:
     coverage = run_many(WIPES, seeds(16))
     coverage.require("fault_wipe", len(seeds(16)) // 4)
@@ -52,10 +54,12 @@ def test_wiped_node_votes_only_after_copying() -> None:
     coverage.require("fault_stop", 1)
 
 
+@pytest.mark.full
 def test_five_replicas_survive_two_failures() -> None:
     run_many(FIVE, seeds(6)).require("owner_elected", 6)
 
 
+@pytest.mark.full
 def test_damaged_records_are_withdrawn_and_fetched_again() -> None:
     coverage = run_many(DAMAGE, seeds(12))
     coverage.require("damaged_records", 4)
@@ -67,6 +71,7 @@ def test_same_seed_gives_same_run() -> None:
     assert run(FAULTS, 3, fingerprint=True).fingerprint == first.fingerprint
 
 
+@pytest.mark.full
 def test_delivery_machine_under_faults() -> None:
     coverage = run_many(DELIVERY, seeds(12))
     # The minimums are for 12 seeds, and are scaled to the number of seeds that ran.
@@ -81,12 +86,14 @@ def test_delivery_machine_under_faults() -> None:
         coverage.require(name, minimum * len(seeds(12)) // 12)
 
 
+@pytest.mark.full
 def test_nodes_join_and_leave_while_serving() -> None:
     coverage = run_many(CALM_MOVES, seeds(2))
     for name, minimum in {"join_finished": 2, "leave_finished": 1, "dismissed": 3}.items():
         coverage.require(name, minimum * len(seeds(2)))
 
 
+@pytest.mark.full
 def test_ring_changes_under_faults_lose_nothing() -> None:
     coverage = run_many(MOVES, seeds(6))
     # The minimums are for 140 seeds, and are scaled to the number of seeds that ran.
@@ -106,12 +113,14 @@ def test_ring_changes_under_faults_lose_nothing() -> None:
         coverage.require(name, minimum * len(seeds(6)) // 140)
 
 
+@pytest.mark.full
 def test_ring_changes_survive_a_lost_disk() -> None:
     coverage = run_many(MOVES_WIPES, seeds(4))
     coverage.require("fault_wipe", len(seeds(4)) // 3)
     coverage.require("join_finished", len(seeds(4)))
 
 
+@pytest.mark.full
 def test_fault_in_any_phase_of_ring_change_loses_nothing() -> None:
     coverage = run_many(PHASED, seeds(8))
     for name in ("join_finished", "leave_finished", "leaver_erased", "machine_reused"):

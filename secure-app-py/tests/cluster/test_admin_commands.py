@@ -23,7 +23,7 @@ from secure_store.vendor.nodekit.system import process
 from store_support.cluster import USER, eventually, http_get, make_pair, run_command
 from testkit.cluster import Cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 TOKEN = "token-admin-123"
 HAS_POSIX_MODES = sys.platform != "win32"  # Windows ACLs are tested in nodekit.
 

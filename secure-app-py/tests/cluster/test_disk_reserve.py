@@ -14,7 +14,7 @@ import pytest
 from store_support.cluster import ADMIN, MAIN, Pair, eventually, http_get, http_request, set_value
 from testkit.cluster import Cluster, HttpClient, NodeView
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 # Runs a node that sees 1 GiB of free space, or 1 MiB while the `nearly_full` marker exists.
 NODE_SCRIPT = f"""

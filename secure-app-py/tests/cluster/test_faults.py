@@ -33,7 +33,7 @@ from store_support.cluster import (
 )
 from testkit.cluster import CAN_LIMIT_FILE_SIZE, Cluster, NodeView, Reply, limit_file_size
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def get_status(cluster, index: int) -> dict:

@@ -25,7 +25,7 @@ from store_support.cluster import (
 from testkit.cluster import HttpClient, Reply
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def send(client: HttpClient, method: str, path: str, body: Any = None) -> Reply:

@@ -20,7 +20,7 @@ from testkit.cluster import Cluster, NoReply, Reply
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 DURATION_S = 60 * float(os.environ.get("SOAK", "0")) or 7.0
 KEYS = ("x", "y", "z")

@@ -13,7 +13,7 @@ import pytest
 from store_support.cluster import eventually, make_pair, run_command, set_value
 from testkit.cluster import HttpClient, Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 def address(cluster, index: int) -> tuple[str, int]:

@@ -27,7 +27,7 @@ from store_support.cluster import (
 )
 from testkit.cluster import Cluster, HttpClient, Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")

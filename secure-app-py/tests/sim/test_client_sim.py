@@ -33,7 +33,7 @@ from testkit.history import History, Operation
 from testkit.sim import seeds
 from testkit.sim.streams import StreamLoop, run_streaming
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 TRUST = Trust(pin=["00" * 32])
 KEYS = ("w", "x", "y", "z")
 CLIENTS = 3

@@ -53,6 +53,8 @@ from lock_manager.core.locks.replies import (
 )
 from lock_support.reference_model import LockSpec, ReferenceModel
 
+pytestmark = pytest.mark.full
+
 CLIENTS = ["ann", "bob", "cyd", "dan"]
 LOCKS = ["a", "b", "c"]
 clients = st.sampled_from(CLIENTS)

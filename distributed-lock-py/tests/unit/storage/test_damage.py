@@ -35,7 +35,10 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 
 DATABASE, WAL, COMMIT_COUNT = "raft.sqlite3", "raft.sqlite3-wal", "commits"
 DAMAGE_EVERY = int(os.environ.get("DAMAGE_EVERY", "0"))
-pytestmark = pytest.mark.timeout(36_000 if DAMAGE_EVERY else 120 * TIMEOUT_SCALE)
+pytestmark = [
+    pytest.mark.timeout(36_000 if DAMAGE_EVERY else 120 * TIMEOUT_SCALE),
+    pytest.mark.full,
+]
 PAGE_BYTES, WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 4096, 32, 24
 
 

@@ -17,6 +17,8 @@ from message_queue.storage.segments import LogFrame, list_segments, scan, segmen
 from message_queue.storage.snapshot import SnapshotUnreadableError, parse, read, snapshot_path
 from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, seal
 
+pytestmark = pytest.mark.full
+
 
 async def write_with_snapshot(directory: Path) -> StoreHarness:
     """Write two partitions with a snapshot in the middle of the log, then close the store."""
