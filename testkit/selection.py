@@ -1,7 +1,8 @@
 """Pytest plugin that divides the tests into a quick suite and a full suite.
 
 A test marked `full` is slow or needs a large dependency, such as a browser. `scripts/test.sh` runs
-the quick suite by default and installs only what that suite needs.
+the quick suite by default and installs only what that suite needs. If the command line names only
+test files, all their tests run.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the tests that do not belong to the selected suite."""
     suite = config.getoption("suite")
-    if suite == "full":
+    named_paths = [Path(argument.partition("::")[0]) for argument in config.args]
+    if suite == "full" or all(path.is_file() for path in named_paths):
         return
     quick = [item for item in items if item.get_closest_marker("full") is None]
     remaining = [item for item in items if item.get_closest_marker("full") is not None]

@@ -21,7 +21,7 @@ from scripts.tests.released_requests import (
 from scripts.tests.releases import MAIN_FILES, service_cluster
 from scripts.tests.sandbox import ROOT
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 # Responses that were changed on purpose, with the reason.
 INTENDED_CHANGES = {

@@ -21,14 +21,19 @@ def test_heavy(): pass
 
 
 @pytest.mark.parametrize(
-    ("suite", "expected"),
-    [("quick", {"quick"}), ("remaining", {"slow", "heavy"}), ("full", {"quick", "slow", "heavy"})],
+    ("suite", "path", "expected"),
+    [
+        ("quick", ".", {"quick"}),
+        ("remaining", ".", {"slow", "heavy"}),
+        ("full", ".", {"quick", "slow", "heavy"}),
+        ("quick", "test_heavy.py", {"heavy"}),
+    ],
 )
-def test_suite_selects_tests_by_marker(tmp_path, suite, expected):
+def test_suite_selects_tests_by_marker(tmp_path, suite, path, expected):
     (tmp_path / "test_mixed.py").write_text(MIXED)
     (tmp_path / "test_heavy.py").write_text(HEAVY)
     options = ["--disable-plugin-autoload", "-p", "testkit.selection", "--collect-only", "-q"]
-    command = [sys.executable, "-m", "pytest", *options, f"--suite={suite}", tmp_path]
+    command = [sys.executable, "-m", "pytest", *options, f"--suite={suite}", tmp_path / path]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert set(re.findall(r"::test_(\w+)", output)) == expected
-    assert (tmp_path / "test_heavy.py.imported").exists() == (suite != "quick")
+    assert (tmp_path / "test_heavy.py.imported").exists() == ("heavy" in expected)

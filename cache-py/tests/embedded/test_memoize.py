@@ -27,6 +27,8 @@ from cache_support.embedded_nodes import key_at, nodes, until, until_async
 from mesi_cache import CacheNode
 from mesi_cache.core.settings import Settings
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:

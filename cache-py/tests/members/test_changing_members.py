@@ -26,6 +26,8 @@ from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from testkit.sim.streams import StreamLoop
 
+pytestmark = pytest.mark.full
+
 KEYS = {f"k{number}": number for number in range(24)}  # Enough keys to cover every home.
 
 

@@ -8,7 +8,7 @@ from lock_support.client_simulation import run_client_simulation
 from testkit.sim import seeds
 from testkit.sim.coverage import Coverage
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 def test_blocks_are_mutually_exclusive_and_all_locks_are_released() -> None:

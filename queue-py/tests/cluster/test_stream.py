@@ -19,7 +19,7 @@ from queue_support.nodes import owner_of, queue_cluster, until
 from queue_support.stream_client import StreamClient
 from testkit.cluster import Cluster, Reply
 
-pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pytest.mark.full]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
