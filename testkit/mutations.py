@@ -83,7 +83,7 @@ class MutationResult:
 
 
 class MutationError(Exception):
-    """A mutation table is invalid, or a mutation does not apply to its file."""
+    """A mutations file is invalid, or a mutation does not apply to its file."""
 
 
 def load(service: Path) -> list[Mutation]:

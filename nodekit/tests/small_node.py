@@ -141,7 +141,8 @@ def run(argv: Sequence[str]) -> int:
 async def serve(config: Config, listener: socket.socket, tls: TlsContexts | None) -> int:
     stop_event, hub = process.create_stop_event(), EventHub()
     server = HttpServer(NAME, process.raise_descriptor_limit())
-    await server.listen(listener, tls.server if tls else None)  # Responds with 503 for now.
+    # Responds with 503 until `server.serve()` is called.
+    await server.listen(listener, tls.server if tls else None)
     server.serve_not_ready("reading its log")
     node = SmallNode(config, hub, tls)
     link_route = Route("GET", "/peer/link", node.links.accept, "", None, streams=True)

@@ -68,7 +68,8 @@ def serve(control: socket.socket) -> dict[str, Any]:
                 os.close(status_fd)
                 os.close(ready_fd)
                 continue
-            # A request is a 4-byte length, which carries the descriptors, followed by JSON.
+            # A request is a 4-byte length followed by JSON. The file descriptors arrive as
+            # ancillary data with the length.
             length_prefix, descriptors, _, _ = socket.recv_fds(
                 control, 4, FDS_PER_REQUEST, socket.MSG_WAITALL
             )

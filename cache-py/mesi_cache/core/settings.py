@@ -15,7 +15,8 @@ class Settings(msgspec.Struct, frozen=True):
     call_timeout_ms: int = 4_000  # Time after which a client call fails as unavailable.
     store_timeout_ms: int = 800  # How long a call is retried while the store is failing.
     policy: Policy = "lru"
-    # Limit on the total size of values. A larger value is cached alone. The default is unlimited.
+    # Limit on the total size of values. A value that exceeds the limit is still cached, but evicts
+    # all other values. The default is unlimited.
     capacity_bytes: int = 1 << 62
     max_pending: int = 1_000  # Maximum number of revocations in one lease renewal response.
     max_deferred: int = 100_000  # Maximum number of requests that a restarted home defers.

@@ -48,7 +48,7 @@ class LogFrame:
     start: int
     end: int
     payload: bytes | memoryview
-    """A slice of the scanned data, which is not a copy if that was a memoryview."""
+    """A slice of the scanned data. Slicing a memoryview does not copy."""
 
 
 @dataclass(frozen=True, slots=True)

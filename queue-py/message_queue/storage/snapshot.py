@@ -80,7 +80,10 @@ class SnapshotEnd(Struct, frozen=True, array_like=True, tag=3):
     marks: tuple[SegmentEnd, ...]
     """The size and CRC of every segment that the snapshot depends on."""
     clock_ms: int
-    """The cluster time in `clock`. Snapshots of earlier releases have only this field."""
+    """A copy of the cluster time stored in `clock`.
+
+    Snapshots from earlier releases have no `clock`.
+    """
     clock: ClockRecord | None = None
 
 

@@ -7,8 +7,8 @@ data (AAD) of the encryption, so rows cannot be swapped, renamed or renumbered.
 Encryption alone cannot detect a deleted row, or a row that was replaced with its older version. The
 **integrity summary** detects both. It contains a keyed set hash: the XOR of a keyed BLAKE2b hash of
 each row's identity and nonce (Bellare and Micciancio's XHASH). The summary is itself encrypted, so
-an attacker cannot search for collisions. The nonce represents the whole ciphertext, because no
-other ciphertext authenticates with it.
+an attacker cannot search for collisions. Hashing the nonce is enough, because only one ciphertext
+passes authentication with a given nonce.
 
 A change costs two row hashes, and a commit writes one extra row. The check at startup costs one
 hash per row and reads no values.

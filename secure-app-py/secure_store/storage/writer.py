@@ -167,7 +167,9 @@ class Writer:
         if watermark.line - self._watermark.line > WATERMARK_INTERVAL_LINES and not (
             self._saving_watermark or self._failed
         ):
-            self._saving_watermark = True  # With only reads, there is no batch to save it with.
+            # A read-only workload produces no batches, so save the watermark in its own
+            # transaction.
+            self._saving_watermark = True
             self._submit(self._commit_watermark)
 
     def start_job(
@@ -319,7 +321,7 @@ class Writer:
                         self._retry_until_space(partial(self._quarantine, op.begin))
                 if ops:
                     self._retry_until_space(partial(self._write, ops))
-                    # Without tasks, one wake-up reports everything.
+                    # If there are no tasks, report the commit and the submissions in one callback.
                     reported = 0 if tasks else submissions
                     self._call_on_loop(
                         self._on_thread_progress,

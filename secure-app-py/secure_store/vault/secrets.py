@@ -441,7 +441,10 @@ async def patch_metadata(request: RequestContext) -> Response:
 async def _update_settings(
     request: RequestContext, key: str, change: Callable[[KeySettings], KeySettings]
 ) -> Response:
-    """Change a key's settings. A change that endangers its values needs the `delete` permission."""
+    """Change a key's settings.
+
+    Shortening retention or turning off `cas_required` needs the `delete` permission.
+    """
     may_delete = request.service.allows(request.principal, "delete", key)
 
     # The comparison runs when the write is planned, so a concurrent change cannot invalidate it.

@@ -47,7 +47,7 @@ def test_handover_waits_for_new_list_and_lease_expiry() -> None:
     members = _with_new_member(net, "c")
 
     def hands_over() -> bool:
-        """Return whether a responds to b's handover requests."""
+        """Return whether node `a` responds to handover requests from node `b`."""
         outcomes = _receive(net, "a", "b", OutcomesRequest(members.version)).send
         page = _receive(net, "a", "b", PageRequest(members.version, "")).hand_over
         assert bool(outcomes) == bool(page)
@@ -87,7 +87,8 @@ def test_new_home_deduplicates_operation_of_old_home() -> None:
     assert ("a", OutcomesRequest(2)) in step.send
     key = next(k for k in (f"k{i}" for i in range(99)) if Placement(["a", "b"]).home(k) == "b")
     outcome = Outcome("done", 4, b"7")
-    # The old home reports the outcome of a's operation 5: (member, floor, operation ID, outcome).
+    # The old home reports the outcome of a's operation 5: (member, lowest pending operation ID,
+    # operation ID, outcome).
     logged = _receive(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, outcome),), ())).log
     assert logged == [LogEntry("", None, "a", 5, 5, outcome)]  # Logged to survive a restart.
     step = _receive(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))

@@ -81,7 +81,7 @@ class Leadership:
     """The state of a partition's leader during one epoch.
 
     `committed` never exceeds `last`. A follower's `match` only grows, unless the follower loses its
-    disk. The resend window contains every record from its first one up to `last`.
+    disk. The resend window has no gaps and ends at `last`.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class Leadership:
         """The successor, while a leadership transfer is in progress."""
         self.transfer_until_ms = 0
         self.target: tuple[int, ...] = ()
-        """The replicas that the successor should name. Empty keeps the current ones."""
+        """The replica set for the successor's seal. If empty, the replica set does not change."""
         self.paused = False
         """Whether delivery has stopped for a transfer and `consumer_leases` is final."""
 
@@ -271,7 +271,7 @@ class Leadership:
     def send_seal(self, peer: int) -> None:
         """Send a follower the whole state without bodies.
 
-        Later records follow once it is installed.
+        The leader sends later records after the follower has installed the seal.
         """
         step, state = self._step, self._state
         follower = self.followers[peer]

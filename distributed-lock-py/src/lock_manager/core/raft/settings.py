@@ -27,8 +27,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     check_quorum: bool = True
     # A killed process resets its connections, so followers campaign early when the connection to
     # the leader breaks. The voter with the lowest ID goes first, and each further voter waits this
-    # much longer to avoid a split vote. If None, a follower waits for its normal timeout, but may
-    # already vote for other candidates.
+    # much longer to avoid a split vote. If None, a follower campaigns only after its normal
+    # timeout, but grants votes as soon as the connection breaks.
     reset_campaign_ms: int | None = 40
     # Flow control for each peer: limits on unacknowledged appends and on the size of one message.
     max_inflight_messages: int = 64
@@ -38,7 +38,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_chunk_bytes: int = 256 << 10
     # Proposals are rejected as OVERLOADED while the uncommitted payloads exceed this size.
     max_uncommitted_bytes: int = 64 << 20
-    max_apply_entries: int = 1024  # The most committed entries that one drain returns.
+    # Maximum number of committed entries returned by one `drain()` call.
+    max_apply_entries: int = 1024
     max_snapshot_bytes: int = 2 << 30  # Larger snapshots from a peer are ignored.
     # Whether to send a new commit index immediately. Otherwise it goes with the next entries or
     # heartbeat. That halves the messages in a lightly loaded cluster, at the cost of followers
@@ -46,7 +47,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     eager_commit: bool = False
     # Whether to emit notifications for individual appends and commits, for teaching.
     explain: bool = False
-    # The most ReadIndex rounds in flight. Reads that arrive at the limit share the next round.
+    # Maximum number of ReadIndex rounds in flight. Reads that arrive at the limit share the next
+    # round.
     max_read_rounds: int = 2
 
     def __post_init__(self) -> None:
