@@ -24,7 +24,7 @@ async def json_of(reply: Any, status: int = 200) -> Any:
     return response.json
 
 
-async def test_outage_fails_misses_and_keeps_writes(tmp_path: Path) -> None:
+async def test_cache_misses_fail_but_writes_survive_during_outage(tmp_path: Path) -> None:
     async with (
         http_origin() as origin,
         Cluster(argv(f"--store={origin.url}"), 2, root=tmp_path) as cluster,

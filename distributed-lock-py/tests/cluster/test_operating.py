@@ -41,7 +41,7 @@ def parse_commands(page: Path) -> Iterator[tuple[str, str, str]]:
             yield heading, line, next_line[4:] if next_line.startswith("#   ") else ""
 
 
-class ManualCluster:
+class DocsCluster:
     """A set of nodes, with the addresses in the manuals mapped to free ports."""
 
     def __init__(self, root: Path) -> None:
@@ -119,14 +119,14 @@ class ManualCluster:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ManualCluster]:
+def cluster(tmp_path: Path) -> Iterator[DocsCluster]:
     shutil.unpack_archive(FIXTURE, tmp_path / "data")
-    cluster = ManualCluster(tmp_path)
+    cluster = DocsCluster(tmp_path)
     yield cluster
     cluster.close()
 
 
-async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualCluster) -> None:
+async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster) -> None:
     node1_url = "http://127.0.0.1:8000"
     start_commands = {f"node{i}": line for i, (_, line, _) in enumerate(readme_start_commands(), 1)}
     manual: dict[str, list[tuple[str, str]]] = {}

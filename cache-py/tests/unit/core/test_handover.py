@@ -96,7 +96,7 @@ def test_new_home_deduplicates_operation_of_old_home() -> None:
     assert (grant.outcome, step.log, step.load) == (outcome, [], [])
 
 
-def test_coordinator_leave_completes_without_coordinator() -> None:
+def test_remaining_members_complete_change_after_coordinator_leaves() -> None:
     initial_list = initial_members(("a", "b", "c"))
     new_list = initial_list.without_members(initial_list.coordinator, lost=False)
     staying = {

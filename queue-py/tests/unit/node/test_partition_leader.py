@@ -274,7 +274,7 @@ async def test_interrupted_redrive_is_finished_by_next_owner(
     assert leader.machine.queues.length("s.dead") == 0
 
 
-async def test_dead_letter_move_retries_failed_note(
+async def test_dead_letter_move_retries_failed_progress_write(
     node: SoloNode,
 ) -> None:
     """A note is a durable record that lets the next leader resume a dead-letter move."""
@@ -366,7 +366,7 @@ async def test_retention_expires_disk_only_messages(node: SoloNode) -> None:
     assert len(await consume(node, "q", 100)) == 10
 
 
-def test_memory_is_full_only_from_unevictable_state() -> None:
+def test_only_unevictable_state_counts_toward_memory_limit() -> None:
     memory = MemoryBudget(1 << 20)
     memory.update(message_bytes=2 << 20, index_bytes=100 << 20)
     assert not memory.keep_bodies
