@@ -134,7 +134,10 @@ def _next_valid_frame(data: bytes, start: int) -> LogFrame | None:
 
 
 def pack_locator(segment: int, offset: int, length: int) -> int:
-    """Pack a frame's segment, offset and length into a locator, a third the size of a tuple."""
+    """Pack a frame's segment, offset and length into one integer, the locator.
+
+    A locator uses a third of the memory of a tuple.
+    """
     return segment << 64 | offset << 32 | length
 
 

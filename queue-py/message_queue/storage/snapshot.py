@@ -13,7 +13,7 @@ when the snapshot began. This is safe because replaying a record is idempotent.
 `SnapshotEnd` lists the size and CRC of every segment at a moment when everything in the snapshot
 was durable. If those bytes are intact at startup, every record that the snapshot covers is
 verified. Otherwise the snapshot is ahead of its segments. Recovery then replays the whole log and
-withdraws whatever only the snapshot knows.
+withdraws the records that are in the snapshot but not in the log.
 
 A damaged snapshot is ignored, which only makes startup slower.
 """

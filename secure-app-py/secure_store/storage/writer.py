@@ -48,8 +48,9 @@ log = logging.getLogger(__name__)
 
 # The largest batch that the event loop commits inline.
 MAX_INLINE_BYTES = 256 << 10
-# If the average inline commit takes longer than this, the thread does the next commits before the
-# loop tries again. The primary's limit is lower, because it must also accept requests.
+# If the average inline commit takes longer than this, the writer thread handles the next commits.
+# The event loop then tries inline commits again. The primary's limit is lower, because it must also
+# accept requests.
 SLOW_COMMIT_PRIMARY_S = 0.0007
 SLOW_COMMIT_REPLICA_S = 0.003
 THREAD_COMMITS_AFTER_SLOW = 100

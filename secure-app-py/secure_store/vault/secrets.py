@@ -496,8 +496,9 @@ def _validate_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
     if not is_valid:
         raise ApiError(
             400,
-            f"custom_metadata validation failed: at most {MAX_METADATA_ENTRIES} printable names of "
-            f"{MAX_METADATA_NAME_BYTES} bytes with values of 1 to {MAX_METADATA_VALUE_BYTES}",
+            f"custom_metadata validation failed: at most {MAX_METADATA_ENTRIES} entries are "
+            f"allowed, with printable names of 1 to {MAX_METADATA_NAME_BYTES} bytes and printable "
+            f"values of 1 to {MAX_METADATA_VALUE_BYTES} bytes",
         )
     return notes
 

@@ -7,8 +7,9 @@ from typing import Any
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
-    "Numbers are sequence numbers of the last record that is appended, on disk, and visible to "
-    "reads. In step: the primary acknowledges only writes that the replica has."
+    "The columns show the sequence numbers of the last appended, last durable and last readable "
+    "record. While the nodes are in step, the primary acknowledges only writes that the replica "
+    "has."
 )
 
 
