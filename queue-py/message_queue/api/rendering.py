@@ -15,7 +15,7 @@ import msgspec
 from message_queue.core.delivery.message import MessageEntry
 from message_queue.core.ids import format_batch_receipt, id_bytes, ids_of
 from message_queue.core.operations import MAX_RUNS
-from message_queue.node.step_scheduler import iter_chunks
+from message_queue.step_scheduler import iter_chunks
 
 _json = msgspec.json.Encoder()
 _YEAR_10000_S = 253_402_300_800  # `datetime` cannot represent this time or later ones.

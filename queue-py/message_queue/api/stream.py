@@ -4,7 +4,7 @@ Each request item is started with a callback, so many can be in flight without a
 subscription has a *feeder* task that consumes while the subscription has *credit*, the number of
 further messages that the client will accept.
 
-A *step* is the processing of one event, such as an incoming frame (see `node/step_scheduler.py`).
+A *step* is the processing of one event, such as an incoming frame (see `step_scheduler.py`).
 Acks that arrive on any stream in the same step are sent to their leaders together. All output that
 one step produces for a client is sent as one frame.
 
@@ -62,7 +62,7 @@ from message_queue.core.operations import (
     Response,
 )
 from message_queue.metrics import Metrics
-from message_queue.node.step_scheduler import StepScheduler
+from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)

@@ -67,7 +67,7 @@ from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
 from message_queue.node.routing import ForwardHandler, Router
-from message_queue.node.step_scheduler import StepScheduler
+from message_queue.step_scheduler import StepScheduler
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.log import Fsync, WriteBlockReason
 from message_queue.storage.store import Store

@@ -30,7 +30,7 @@ from message_queue.core.operations import (
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.node import QueueNode
-from message_queue.node.step_scheduler import iter_chunks
+from message_queue.step_scheduler import iter_chunks
 
 LEADERLESS_GRACE_S = 1.5
 """How long a partition may lack a leader, as in a failover, before the node is not ready."""

@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import web
 
 from message_queue.metrics import Metrics
-from message_queue.node.step_scheduler import StepScheduler
+from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.peers import connections
 

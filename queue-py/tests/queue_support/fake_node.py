@@ -31,7 +31,7 @@ from message_queue.core.operations import (
     unknown_outcome,
 )
 from message_queue.metrics import Metrics
-from message_queue.node.step_scheduler import StepScheduler
+from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.server import Connection, HttpServer
