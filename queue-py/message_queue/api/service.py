@@ -59,6 +59,18 @@ class Service(MonitoredNode, Protocol):
     async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Return up to `limit` queues of all reachable leaders whose names sort after `after`."""
 
+    async def topics(self) -> dict[str, Any]:
+        """Return the topics of all reachable leaders, sorted by name."""
+
+    def is_cut_off(self) -> bool:
+        """Return whether this node has lost contact with a majority of the cluster."""
+
+    def owner(self, queue: str) -> str | None:
+        """Return the address of a queue's leader, or None if this node knows of none."""
+
+    def owners(self) -> list[str | None]:
+        """Return the address of each partition's leader, indexed by partition."""
+
     def local_queue_stats(self) -> Iterator[dict[str, Any]]:
         """Yield the statistics of each queue that this node leads."""
 

@@ -4,6 +4,13 @@ The ID `3f-1c2-7-9ad1` consists of partition 0x3f, epoch 0x1c2, sequence number 
 Because the ID contains the partition, any node can route a request for it. The checksum
 distinguishes an issued ID from an invented or mistyped one. The replicated state alone cannot,
 because the set of LSNs ever stored (its `context`) also includes records that are not messages.
+
+An LSN is unique only within one history of a cluster. A cluster that is restored from a copy or
+bootstrapped again reaches the same epochs a second time. Each leader therefore chooses a random
+*tag* for its epoch, which IDs carry in the upper bits of the epoch field (see `tag_lsn`). The
+functions that build and parse IDs work with these tagged LSNs. IDs of earlier releases have tag 0.
+
+SQS clients see the same information in the form of a UUID (see `message_uuid`).
 """
 
 from __future__ import annotations
@@ -12,16 +19,24 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from hashlib import blake2b
 from typing import Final, NamedTuple
 from zlib import crc32
 
 SEQ_BITS = 40
 _SEQ_MASK = (1 << SEQ_BITS) - 1
 MAX_EPOCH = 1 << 53
+TAG_SHIFT: Final = 64
+"""The position of the tag in a tagged LSN. The LSN itself must fit a MessagePack integer."""
+TAG_BITS: Final = 29
+_LSN_MASK: Final = (1 << TAG_SHIFT) - 1
 _ID: Final = re.compile(
     r"(0|[1-9a-f][0-9a-f]{0,2})-([1-9a-f][0-9a-f]{0,13})-([1-9a-f][0-9a-f]{0,9})-([0-9a-f]{4})"
 )
 """Each message has exactly one valid ID: lowercase, without leading zeros."""
+_UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-8[0-9a-f]{3}-[0-9a-f]{12}")
+_UUID_PAYLOAD_BITS: Final = 100
+"""The bits of a UUID that hold the partition (7) and the tagged LSN (93)."""
 
 
 class ParsedId(NamedTuple):
@@ -42,6 +57,16 @@ def pack_lsn(epoch: int, seq: int) -> int:
 def unpack_lsn(lsn: int) -> tuple[int, int]:
     """Return the (epoch, seq) of a packed LSN."""
     return lsn >> SEQ_BITS, lsn & _SEQ_MASK
+
+
+def tag_lsn(lsn: int, tag: int) -> int:
+    """Combine an LSN with the tag of its epoch."""
+    return tag << TAG_SHIFT | lsn
+
+
+def untag_lsn(tagged_lsn: int) -> tuple[int, int]:
+    """Return the (LSN, tag) of a tagged LSN."""
+    return tagged_lsn & _LSN_MASK, tagged_lsn >> TAG_SHIFT
 
 
 @lru_cache(maxsize=1024)
@@ -152,15 +177,45 @@ def id_bytes(partition: int, lsn: int) -> bytes:
 
 
 def parse_id(text: str) -> ParsedId | None:
-    """Parse a message ID. Return None if it is malformed or its checksum is wrong."""
+    """Parse a message ID or its UUID. Return None if it is malformed or its checksum is wrong."""
     match = _ID.fullmatch(text)
     if match is None:
-        return None
+        return _parse_uuid(text)
     partition, epoch_digits, seq, checksum = match.groups()
     epoch = int(epoch_digits, 16)
     if epoch > MAX_EPOCH or int(checksum, 16) != crc32(text[:-5].encode()) & 0xFFFF:
         return None
     return ParsedId(int(partition, 16), epoch << SEQ_BITS | int(seq, 16))
+
+
+def message_uuid(native_id: str) -> str:
+    """Return a message's ID as a version 4 UUID, which `parse_id` accepts too.
+
+    Raises:
+        ValueError: `native_id` is not a valid message ID.
+    """
+    parsed = parse_id(native_id)
+    if parsed is None:
+        raise ValueError(f"invalid message ID: {native_id!r}")
+    return _format_uuid(parsed.partition << TAG_SHIFT + TAG_BITS | parsed.lsn)
+
+
+def _format_uuid(payload: int) -> str:
+    # The checksum comes first, so that the UUIDs of consecutive messages look different.
+    checksum = blake2b(b"%x" % payload, digest_size=3).hexdigest()[:5]
+    digits = f"{checksum}{payload:025x}"
+    return f"{digits[:8]}-{digits[8:12]}-4{digits[12:15]}-8{digits[15:18]}-{digits[18:]}"
+
+
+def _parse_uuid(text: str) -> ParsedId | None:
+    text = text.lower()  # UUIDs are case-insensitive (RFC 9562, section 4).
+    if not _UUID.fullmatch(text):
+        return None
+    digits = text[:8] + text[9:13] + text[15:18] + text[20:23] + text[24:]
+    payload = int(digits, 16) & (1 << _UUID_PAYLOAD_BITS) - 1
+    if text != _format_uuid(payload):
+        return None
+    return ParsedId(*divmod(payload, 1 << TAG_SHIFT + TAG_BITS))
 
 
 def format_batch_receipt(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> str:

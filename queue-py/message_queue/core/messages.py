@@ -220,6 +220,9 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     ring: Count = 0  # The version of the sender's ring.
     moving: tuple[PartitionId, ...] = ()  # Partitions that it leads and has yet to move.
     uncapped_ms: Count = 0  # The sender's cluster time plus any time that it has missed.
+    # Partitions whose leader is a third node that responds to the sender. A receiver that cannot
+    # reach that leader may relay requests through the sender.
+    relays: tuple[PartitionId, ...] = ()
 
 
 @final

@@ -8,12 +8,13 @@ body for the client, so a forwarding node does not parse or build anything.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Final, Literal, final
+from typing import Annotated, Any, Final, Literal, final
 
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.core.messages import RING_PARTITION, PartitionId
+from message_queue.core.ids import tag_lsn
+from message_queue.core.messages import RING_PARTITION, PartitionId, Position
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.sequence_sets import Count
 
@@ -33,7 +34,13 @@ MAX_LIFETIME_MS: Final = 10 * 365 * 24 * 3600 * 1000
 
 Name = Annotated[str, Meta(min_length=1, max_length=256)]
 Lsn = Annotated[int, Meta(ge=0)]
-"""A message's log sequence number (LSN) within its partition, packed by `ids.pack_lsn`."""
+"""A message's log sequence number (LSN) within its partition, tagged as in its ID."""
+QueuePatterns = tuple[str, ...] | None
+"""The queues that the caller may access, with `*` as a wildcard, or None for all queues.
+
+A message ID names no queue, so only the leader can check this. It treats a message of any other
+queue as never issued.
+"""
 
 
 class NewMessage(Struct, frozen=True, array_like=True):
@@ -54,6 +61,8 @@ class NewMessage(Struct, frozen=True, array_like=True):
 
     Its `dedupe_id` is then in a separate namespace from the clients' IDs.
     """
+    wall_ms: Count = 0
+    """The time to report as `enqueued_at` for a message that is being moved, or 0 for now."""
 
 
 @final
@@ -64,6 +73,20 @@ class Produce(Struct, frozen=True, array_like=True, tag=1):
     messages: Annotated[tuple[NewMessage, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     batch: bool = False
     """Whether the request had a `messages` list, in which case the response has an `ids` list."""
+    must_exist: bool = False
+    """Whether to respond with 404 instead of creating a queue that does not exist."""
+
+
+@final
+class Ticket(Struct, frozen=True, array_like=True, gc=False):
+    """The label of one delivery, by which `Revoke` finds it if it is lost in the network."""
+
+    consumer: Count = 0
+    """A random number that the client chose for one subscription on one connection, or 0."""
+    delivery: Count = 0
+    """The position of this delivery among those sent to `consumer`, starting at 1."""
+    forward: Count = 0
+    """A random number for one attempt to forward the request, or 0. The router sets it."""
 
 
 @final
@@ -82,6 +105,23 @@ class Consume(Struct, frozen=True, array_like=True, tag=2):
     An expired lease then counts as an attempt only if the client reported that work had begun (see
     `Extend.begun`).
     """
+    ticket: Ticket | None = None
+    whole_groups: bool = False
+    """Whether the response may hold several messages of one group, which are then in order."""
+
+
+class Revoke(Struct, frozen=True, array_like=True, tag=14):
+    """An operation that releases deliveries that were lost in the network.
+
+    It applies to the deliveries to `consumer` after the first `received`, or to the delivery with
+    the number `forward` (see `Ticket`). They do not count as attempts. The leader also rejects all
+    waiting and later consumes that have such a ticket.
+    """
+
+    queue: Name
+    consumer: Count = 0
+    received: Count = 0
+    forward: Count = 0
 
 
 @final
@@ -92,6 +132,9 @@ class Settle(Struct, frozen=True, array_like=True, tag=3):
     lsns: Annotated[tuple[Lsn, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     receipts: tuple[str | None, ...]
     """One receipt for each LSN."""
+    require_lease: bool = False
+    """Whether to reject the ack, with status 409, if the message's lease has ended."""
+    queues: QueuePatterns = None
 
 
 class Nack(Struct, frozen=True, array_like=True, tag=4):
@@ -106,6 +149,7 @@ class Nack(Struct, frozen=True, array_like=True, tag=4):
 
     The delivery then does not count as an attempt. This requires the receipt.
     """
+    queues: QueuePatterns = None
 
 
 class Extend(Struct, frozen=True, array_like=True, tag=5):
@@ -120,6 +164,7 @@ class Extend(Struct, frozen=True, array_like=True, tag=5):
 
     If so, an expired lease counts as an attempt.
     """
+    queues: QueuePatterns = None
 
 
 class ShowQueue(Struct, frozen=True, array_like=True, tag=6):
@@ -160,6 +205,8 @@ class Redrive(Struct, frozen=True, array_like=True, tag=10):
     source: Name | None = None
     limit: Annotated[int, Meta(ge=1)] | None = None
     """None means all dead letters that are currently in the queue."""
+    must_exist: bool = False
+    """Whether to leave dead letters whose source queue was deleted, instead of re-creating it."""
 
 
 class ListQueues(Struct, frozen=True, array_like=True, tag=11):
@@ -192,9 +239,104 @@ class SettleRuns(Struct, frozen=True, array_like=True, tag=13):
 
     partition: PartitionId
     runs: Annotated[tuple[Run, ...], Meta(min_length=1, max_length=MAX_RUNS)]
+    queues: QueuePatterns = None
 
 
-DirectOperation = Produce | Settle | SettleRuns | Nack | Extend
+# Topics
+
+
+class Subscription(Struct, frozen=True):
+    """The options with which a queue subscribes to a topic."""
+
+    filter: dict[str, Any] | None = None
+    """The conditions on a message's headers (see `topic_filter`), or None for all messages."""
+    envelope: bool = False
+    """Whether the queue receives `Publication.envelope` instead of the message itself."""
+    must_exist: bool = False
+    """Whether to drop messages if the queue was deleted, instead of re-creating the queue."""
+    attributes: dict[str, str] = {}
+    """The attributes set through the SNS API. The core does not interpret them."""
+
+
+class Publication(Struct, frozen=True, array_like=True):
+    """A message to be published to a topic."""
+
+    message: NewMessage
+    envelope: NewMessage | None = None
+    """The form of the message for subscriptions with `envelope`. None means `message` itself."""
+    attributes: bytes | None = None
+    """The JSON object that filters are matched against. None means the message's headers."""
+
+
+@final
+class Publish(Struct, frozen=True, array_like=True, tag=15):
+    """An operation that stores a copy of each message for every matching subscription."""
+
+    topic: Name
+    messages: Annotated[tuple[Publication, ...], Meta(min_length=1, max_length=MAX_BATCH)]
+
+
+class ConfigureTopic(Struct, frozen=True, array_like=True, tag=16):
+    """An operation that creates a topic and merges its attributes. None removes an attribute."""
+
+    topic: Name
+    attributes: dict[str, str | None] = {}
+
+
+class DeleteTopic(Struct, frozen=True, array_like=True, tag=17):
+    """An operation that removes a topic with its subscriptions and their pending messages."""
+
+    topic: Name
+
+
+class Subscribe(Struct, frozen=True, array_like=True, tag=18):
+    """An operation that subscribes a queue to a topic, or replaces its subscription."""
+
+    topic: Name
+    queue: Name
+    subscription: Subscription = msgspec.field(default_factory=Subscription)
+    create_topic: bool = True
+
+
+class Unsubscribe(Struct, frozen=True, array_like=True, tag=19):
+    """An operation that removes a subscription and the messages that are pending for it."""
+
+    topic: Name
+    queue: Name
+
+
+class ShowTopic(Struct, frozen=True, array_like=True, tag=20):
+    """An operation that returns a topic's attributes and subscriptions."""
+
+    topic: Name
+
+
+class ListTopics(Struct, frozen=True, array_like=True, tag=21):
+    """An operation that lists the topics of all partitions that the receiving node leads."""
+
+
+class Transfer(Struct, frozen=True, array_like=True, tag=22):
+    """An operation that stores a topic's messages in a subscribed queue, each at most once.
+
+    The queue's leader stores the position of the last message that it accepted from the topic, and
+    skips messages up to that position. `Response.messages` is the number of leading messages that
+    the queue now has, which is less than all if the queue is full.
+    """
+
+    queue: Name
+    topic: Name
+    origin: Count
+    """The random number that identifies the bootstrap of the topic's partition."""
+    positions: tuple[Lsn, ...]
+    """The untagged LSN of each message in the topic's partition, in ascending order."""
+    messages: Annotated[tuple[NewMessage, ...], Meta(min_length=1, max_length=MAX_BATCH)]
+    must_exist: bool = False
+
+
+TopicOperation = Publish | ConfigureTopic | DeleteTopic | Subscribe | Unsubscribe | ShowTopic
+"""Operations that go to the leader of a topic's partition."""
+
+DirectOperation = Produce | Settle | SettleRuns | Nack | Extend | Publish
 """Operations that never wait for a message to arrive, so they need no cancellation."""
 
 Operation = (
@@ -211,7 +353,14 @@ Operation = (
     | Redrive
     | ListQueues
     | ChangeRing
+    | Revoke
+    | TopicOperation
+    | ListTopics
+    | Transfer
 )
+
+Version2Operation = Revoke | TopicOperation | ListTopics | Transfer
+"""Operations that a peer can decode only if it supports version 2 of the protocol."""
 
 
 def target_partition(op: Operation) -> int:
@@ -220,7 +369,9 @@ def target_partition(op: Operation) -> int:
         return partition_of(op.queue)
     if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend)):
         return op.partition
-    return RING_PARTITION if isinstance(op, (ListQueues, ChangeRing)) else partition_of(op.queue)
+    if isinstance(op, (ListQueues, ListTopics, ChangeRing)):
+        return RING_PARTITION
+    return partition_of(op.topic if isinstance(op, TopicOperation) else op.queue)
 
 
 class Response(Struct, frozen=True, array_like=True):
@@ -259,6 +410,8 @@ class AckStatuses(Struct, frozen=True, array_like=True):
     """The status of each LSN in a `Settle`: 200, 404 or 409."""
 
     statuses: tuple[int, ...]
+    moved: tuple[int, ...] = ()
+    """The indexes of the messages that have status 409 because they moved to another queue."""
 
 
 class SettledRuns(Struct, frozen=True, array_like=True):
@@ -266,9 +419,23 @@ class SettledRuns(Struct, frozen=True, array_like=True):
 
     acknowledged: int
     overtaken: tuple[int, ...]
-    """The LSNs of messages that have since been delivered to another consumer."""
+    """The untagged LSNs of messages that were delivered again or moved to another queue."""
     unknown: tuple[int, ...]
-    """The LSNs that were never issued."""
+    """The untagged LSNs that were never issued."""
+    tags: tuple[int, ...] = ()
+    """The tags of `overtaken` followed by those of `unknown`. Earlier releases send none."""
+
+    def overtaken_lsns(self) -> list[int]:
+        """Return the tagged LSNs of `overtaken`."""
+        return _with_tags(self.overtaken, self.tags)
+
+    def unknown_lsns(self) -> list[int]:
+        """Return the tagged LSNs of `unknown`."""
+        return _with_tags(self.unknown, self.tags[len(self.overtaken) :])
+
+
+def _with_tags(lsns: tuple[int, ...], tags: tuple[int, ...]) -> list[int]:
+    return list(map(tag_lsn, lsns, tags)) if tags else list(lsns)
 
 
 ONE_ACKED: Final = Response(200, msgspec.msgpack.encode(AckStatuses((200,))))
@@ -308,6 +475,12 @@ class Forward(Struct, frozen=True, array_like=True, tag=101):
     number: Count
     operation: Operation
     order: Annotated[int, Meta(ge=0, le=RESUME_ORDER)] = 0
+    tags: tuple[Count, ...] = ()
+    """The tags of the operation's LSNs, which travel apart because tagged LSNs exceed 64 bits."""
+    relay: bool = False
+    """Whether the sender cannot reach the leader, so the receiver must pass the operation on."""
+    relayed_for: Position | None = None
+    """The node that the client is connected to, if the sender is passing the operation on."""
 
 
 @final

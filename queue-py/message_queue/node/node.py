@@ -311,6 +311,10 @@ class QueueNode:
             return "Node is stopping"
         return "Node has left the cluster" if self.membership.departed else None
 
+    def is_cut_off(self) -> bool:
+        """Return whether this node has lost contact with a majority of the cluster."""
+        return self.replicator.reachability.is_cut_off
+
     def unreachable_members(self) -> list[str]:
         """Return the addresses of the members to which this node has no connection."""
         absent = self.addresses.keys() - self.links.connected - {self.position}

@@ -163,11 +163,26 @@ class NodeService:
 
     # --- Node status ------------------------------------------------------------------------------
 
+    def is_cut_off(self) -> bool:
+        """Return whether this node has lost contact with a majority of the cluster."""
+        return self._node.is_cut_off()
+
+    def owner(self, queue: str) -> str | None:
+        """Return the address of a queue's leader, or None if this node knows of none."""
+        return self._owner_of(partition_of(queue))
+
+    def owners(self) -> list[str | None]:
+        """Return the address of each partition's leader, indexed by partition."""
+        return [self._owner_of(partition) for partition in range(PARTITIONS)]
+
+    def _owner_of(self, partition: int) -> str | None:
+        position = self._node.replicator.leader(partition)
+        return self._node.addresses.get(position) if position is not None else None
+
     def _describe_placement(self, partition: int) -> dict[str, object]:
         node = self._node
-        position = node.replicator.leader(partition)
         return {
-            "owner": node.addresses.get(position) if position is not None else None,
+            "owner": self._owner_of(partition),
             "replicas": [
                 node.addresses[replica]
                 for replica in node.replicator.nodes(partition)

@@ -80,6 +80,7 @@ class Heartbeats:
         version = step.placement.ring.version
         self._record_in_place(leads, moving, version)
         step.beat += 1
+        relays = self._responsive_routes()
         for node in nodes:
             peer = step.peers[node]
             heartbeat = Heartbeat(
@@ -91,6 +92,7 @@ class Heartbeats:
                 version,
                 moving,
                 step.clock.uncapped_ms,
+                tuple([partition for partition, leader in relays if leader != node]),
             )
             peer.record_heartbeat(step.beat, leads + candidacies, step.now_ms)
             step.send(node, heartbeat)
@@ -99,6 +101,19 @@ class Heartbeats:
             )
             if version > 1 and not has_ring and step.beat % RING_RESEND_ROUNDS == 0:
                 step.send(node, RingUpdate(step.placement.ring))
+
+    def _responsive_routes(self) -> list[tuple[int, int]]:
+        """Return (partition, leader) for each route whose leader has just been in contact."""
+        step = self._step
+        now_ms, within_ms = step.now_ms, step.config.lease_ms
+        responsive = {
+            node for node, peer in step.peers.items() if peer.has_replied(now_ms, within_ms)
+        }
+        return [
+            (partition, leader)
+            for partition, (epoch, seen_ms) in self.routes.items()
+            if now_ms - seen_ms <= within_ms and (leader := leader_of(epoch)) in responsive
+        ]
 
     def _record_in_place(
         self, leads: tuple[tuple[int, int], ...], moving: tuple[int, ...], version: int
@@ -197,6 +212,7 @@ class Heartbeats:
         step.clock.observe(message.cluster_ms)
         peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
         peer.ring = message.ring
+        peer.relays = message.relays
         self._send_ring_if_newer(sender, message.ring)
         self._record_in_place(message.leads, message.moving, message.ring)
 
@@ -248,6 +264,7 @@ class Heartbeats:
         sent_ms, claimed = peer.pending_heartbeats.pop(message.beat, (0, ()))
         if message.peer_incarnation != step.config.incarnation:
             return
+        peer.last_reply_ms = step.now_ms
         refused = {partition: current_epoch for partition, _, current_epoch in message.refused}
         for partition, epoch in claimed:
             leadership = self._replicas[partition].leadership

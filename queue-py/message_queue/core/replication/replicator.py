@@ -51,6 +51,7 @@ from message_queue.core.replication.membership import (
     Rebalancer,
     RingCoordinator,
 )
+from message_queue.core.replication.reachability import Reachability
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
@@ -103,6 +104,7 @@ class Replicator:
         self._heartbeats = Heartbeats(self._step, self.replicas)
         self._rebalancer = Rebalancer(self._step, self.replicas)
         self._ring_coordinator = RingCoordinator(self._step, self.replicas, self.leader)
+        self.reachability = Reachability(self._step)
 
     # Queries
 
@@ -184,6 +186,7 @@ class Replicator:
         """
         effects = self._begin(now_ms)
         self._heartbeats.tick()
+        self.reachability.tick()
         for replica in self.replicas.values():
             replica.tick()
         self._rebalancer.tick(self._heartbeats.routes)
@@ -229,6 +232,7 @@ class Replicator:
         """Resend whatever may have been lost while the connection to a peer was down."""
         effects = self._begin(now_ms)
         if peer in self.peers:
+            self.reachability.on_peer_connected(peer)
             self._heartbeats.send((peer,))
         for replica in self.replicas.values():
             replica.on_peer_connected(peer)

@@ -413,6 +413,10 @@ class Peer:
         self.uncapped_ms = 0
         """The last `ClusterClock.uncapped_ms` that the peer reported."""
         self.last_seen_ms: int | None = None
+        self.last_reply_ms: int | None = None
+        """When the peer last replied to a heartbeat, which proves that both directions work."""
+        self.relays: tuple[int, ...] = ()
+        """The partitions for which the peer offered to relay requests in its last heartbeat."""
         self.alive_since_ms = 0
         self.knows_my_incarnation = False
         """Whether the peer's last heartbeat named this node's incarnation, which proves that it was
@@ -430,12 +434,17 @@ class Peer:
         """Return whether the peer sent a message within the last `within_ms`."""
         return self.last_seen_ms is not None and now_ms - self.last_seen_ms <= within_ms
 
+    def has_replied(self, now_ms: int, within_ms: int) -> bool:
+        """Return whether the peer replied to a heartbeat within the last `within_ms`."""
+        return self.last_reply_ms is not None and now_ms - self.last_reply_ms <= within_ms
+
     def reset(self, incarnation: int) -> None:
         """Forget what the peer reported before it restarted."""
         self.incarnation = incarnation
         self.beat = 0
         self.knows_my_incarnation = False
         self.ring = 0
+        self.relays = ()
         self.last_seen_ms = None
 
     def record_heartbeat(self, beat: int, leases: tuple[tuple[int, int], ...], now_ms: int) -> None:
