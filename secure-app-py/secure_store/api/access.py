@@ -164,9 +164,12 @@ def audit_request(
     if status == 503 and service.audit.unavailable_reason() is not None:
         service.audit.count_rejection()
         return None
-    who, key = context.principal.name, service.audit_key(context.key)
+    principal, key = context.principal, service.audit_key(context.key)
+    who, name, roles = principal.name, principal.token_name, ",".join(principal.roles)
     if status == 200 and not is_write:
-        service.audit.append_read(context.action, context.remote, context.request_id, who, key)
+        service.audit.append_read(
+            context.action, context.remote, context.request_id, who, key, name, roles
+        )
         return None
     outcome = audit_outcome(status)
     return service.audit.append(
@@ -177,6 +180,9 @@ def audit_request(
         status=status,
         who=who,
         key=key,
+        name=name,
+        roles=roles,
+        detail=context.detail,
         urgent=is_write or outcome == "denied",
     )
 
@@ -208,6 +214,9 @@ def build_audit_info(context: RequestContext) -> AuditInfo:
         context.request_id,
         time.time_ns() // 1_000_000,
         context.principal.name,
+        context.principal.token_name,
+        ",".join(context.principal.roles),
+        context.detail,
     )
 
 
@@ -224,4 +233,6 @@ def audit_disconnect(context: RequestContext) -> None:
         status=499,
         who=context.principal.name,
         key=context.service.audit_key(context.key),
+        name=context.principal.token_name,
+        roles=",".join(context.principal.roles),
     )

@@ -228,7 +228,9 @@ async def put_policy(context: RequestContext) -> Response:
         if not is_allowed(combined_rules, "admin", "policies"):
             raise ApiError(409, "This would lock you out of the policies")
     response_body = _encode({"status": "ok", "role": role})
-    return await write(context, (AddOp(PutPolicy(role, body.rules)),), lambda _: response_body)
+    return await write(
+        context, (AddOp(PutPolicy.from_rules(role, body.rules)),), lambda _: response_body
+    )
 
 
 def _role_from_path(context: RequestContext) -> str:

@@ -50,8 +50,10 @@ class Subscriber(events.Subscriber):
 
     async def take(self, timeout_s: float) -> bytes:
         """Wait for data, but no longer than the token is valid."""
-        if expires_ms := self.principal.expires_ms:
-            timeout_s = min(timeout_s, expires_ms / 1000 - time.time())
+        # This is negative if the token never expires, or was renewed after the stream started.
+        remaining_s = self.principal.expires_ms / 1000 - time.time()
+        if remaining_s > 0:
+            timeout_s = min(timeout_s, remaining_s)
         return await super().take(timeout_s)
 
 

@@ -63,6 +63,7 @@ class Route:
     action: str = ""  # The audit action. It defaults to the handler's name.
     streams: bool = False  # The handler also takes the aiohttp request and returns its response.
     dialect: Dialect | None = None  # Set for routes that emulate another product's API.
+    max_body_bytes: int = 0  # A body of this size is accepted even if --max_body_bytes is lower.
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "action", self.action or self.handler.__name__)

@@ -38,6 +38,7 @@ class RequestContext:
     __slots__ = (
         "action",
         "body",
+        "detail",
         "dialect",
         "headers",
         "is_audited",
@@ -71,6 +72,7 @@ class RequestContext:
         self.body = b""
         self.principal = ANONYMOUS
         self.key = ""  # The subject of the request, for the audit log.
+        self.detail = ""  # Further facts for the audit log, such as the roles of a new token.
         self.is_audited = False  # The audit entry exists, or is part of the write's record.
 
     def query(self) -> dict[str, str]:

@@ -14,10 +14,11 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 import click
+import msgspec
 
 from secure_store.cli.common import TOKEN_VARIABLE, CommandError, expand_path
 from secure_store.cli.parsing import Callback, option_group
-from secure_store.client import SecureClient, SecureError
+from secure_store.client import NewToken, SecureClient, SecureError
 from secure_store.client.trust import Trust, TrustError
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.vendor.nodekit.formats import encoding
@@ -116,12 +117,20 @@ def read_token(path: str | None) -> str:
             reason = getattr(e, "strerror", None) or e
             raise ConfigError(f"--token_file: {path}: {reason}") from None
         missing_message = f"--token_file: {path} contains no token"
-    token = encoding.strip(token)
+    token = _unwrap_token(encoding.strip(token))
     if not token:
         raise ConfigError(missing_message)
     if not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError("the token must consist of printable ASCII characters without spaces")
     return token
+
+
+def _unwrap_token(text: str) -> str:
+    """Return the token in the JSON that `token create` prints, or else `text` itself."""
+    try:
+        return msgspec.json.decode(text, type=NewToken).token
+    except (msgspec.DecodeError, UnicodeError):
+        return text
 
 
 def _read_stdin_line() -> str:

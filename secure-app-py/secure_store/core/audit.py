@@ -39,10 +39,12 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     detail: str = ""
     epoch: int = 0  # The epoch of `record`.
     key: str = ""
+    name: str = ""  # The name that the caller's token was given when it was created.
     node: str
     outcome: str
     record: int = 0  # For a write, the sequence number of its log record.
     request_id: str
+    roles: str = ""  # The caller's roles, separated by commas.
     seq: int
     status: int
     ts: str  # UTC, in RFC 3339 format with milliseconds.

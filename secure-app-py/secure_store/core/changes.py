@@ -4,13 +4,20 @@ A record contains results, not requests. The primary chooses version numbers, ti
 times when it plans a write. Applying a record is therefore deterministic.
 
 An *accessor* is the public identifier of a token.
+
+A node of the previous release ignores additional fields at the end of a change, but cannot decode
+a new change type or a new verb.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from secure_store.core.policy import Rule
+from secure_store.core.policy import INTERNAL_PREFIX, Rule
+
+# In a stored policy, this rule adds `destroy` to the verbs of the rule before it. Its pattern
+# matches no valid key, so a node of the previous release stores the rule and otherwise ignores it.
+_DESTROY_MARKER = Rule(INTERNAL_PREFIX + "destroy", ())
 
 
 class PutValue(msgspec.Struct, frozen=True, array_like=True, tag="put"):
@@ -54,7 +61,7 @@ class Destroy(msgspec.Struct, frozen=True, array_like=True, tag="destroy"):
 
 
 class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="token"):
-    """Create a token."""
+    """Create a token, or replace it to change its expiry time."""
 
     accessor: str
     token_hash: bytes
@@ -66,6 +73,12 @@ class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="token"):
     parent: str  # Accessor of the token that created this one, or the name of a static token.
     # The roles of each ancestor token. A request must also be allowed by each of these sets.
     ceilings: tuple[tuple[str, ...], ...] = ()
+    renewal_ms: int = 0  # The lifetime that a renewal grants by default. 0 means not renewable.
+    max_expires_ms: int = 0  # No renewal extends the token beyond this time. 0 means no limit.
+    # The AppRole or ancestor whose quota this token counts toward. It is empty if the token's
+    # creator may administer tokens.
+    quota_owner: str = ""
+    metadata: dict[str, str] = {}  # Set and read through the Vault API.
 
 
 class RevokeToken(msgspec.Struct, frozen=True, array_like=True, tag="revoke"):
@@ -82,10 +95,31 @@ class UseToken(msgspec.Struct, frozen=True, array_like=True, tag="use"):
 
 
 class PutPolicy(msgspec.Struct, frozen=True, array_like=True, tag="policy"):
-    """Replace the rules of a role."""
+    """Replace the rules of a role. Build it with `from_rules`, and read it with `to_rules`."""
 
     role: str
-    rules: tuple[Rule, ...]
+    stored_rules: tuple[Rule, ...]
+
+    @classmethod
+    def from_rules(cls, role: str, rules: tuple[Rule, ...]) -> PutPolicy:
+        """Build the change, in a form that the previous release can decode."""
+        stored_rules: list[Rule] = []
+        for rule in rules:
+            other_verbs = tuple(verb for verb in rule.verbs if verb != "destroy")
+            stored_rules.append(Rule(rule.pattern, other_verbs, rule.effect))
+            if "destroy" in rule.verbs:
+                stored_rules.append(_DESTROY_MARKER)
+        return cls(role, tuple(stored_rules))
+
+    def to_rules(self) -> tuple[Rule, ...]:
+        """Return the rules that were passed to `from_rules`."""
+        rules: list[Rule] = []
+        for rule in self.stored_rules:
+            if rule == _DESTROY_MARKER:
+                rules[-1] = msgspec.structs.replace(rules[-1], verbs=(*rules[-1].verbs, "destroy"))
+            else:
+                rules.append(rule)
+        return tuple(rules)
 
 
 class CacheResponse(msgspec.Struct, frozen=True, array_like=True, tag="remember"):
@@ -113,6 +147,9 @@ class AuditInfo(msgspec.Struct, frozen=True, array_like=True, tag="audited"):
     request_id: str
     at_ms: int  # UTC.
     who: str
+    name: str = ""  # The name of the caller's token.
+    roles: str = ""  # The caller's roles, separated by commas.
+    detail: str = ""
 
 
 class Genesis(msgspec.Struct, frozen=True, array_like=True, tag="genesis"):

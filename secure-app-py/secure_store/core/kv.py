@@ -164,6 +164,16 @@ def plan_expiry(state: KeyState | None, key: str, version: int, now_ms: int) -> 
     return Destroy(key, version) if target is not None and target.is_due(now_ms) else None
 
 
+def plan_use(
+    state: KeyState | None, key: str, value: bytes, max_uses: int, now_ms: int
+) -> PutValue | Destroy:
+    """Return the change that counts one use of a key, or raise `MissingError`."""
+    use_number = _require_version(state, None).number
+    if use_number >= max_uses:
+        return Destroy(key, 0)
+    return PutValue(key, use_number + 1, value, now_ms, 0)
+
+
 def _require_version(state: KeyState | None, version: int | None) -> Version:
     """Return a version, or the newest one if `version` is None. Raise `MissingError` if absent."""
     target = None if state is None else state.newest if version is None else state.find(version)

@@ -1,4 +1,4 @@
-"""Rate limiting of invalid tokens, to slow down brute-force attacks."""
+"""Rate limiting of invalid tokens and of logins, to slow down brute-force attacks and floods."""
 
 from __future__ import annotations
 
@@ -10,23 +10,32 @@ MAX_ADDRESSES = 10_000
 
 
 class AuthFailureLimiter:
-    """A sliding-window counter of invalid tokens per client address.
+    """Sliding-window counters, each of which belongs to a client address or a login.
 
-    To bound memory, the least recently seen addresses are evicted.
+    To bound memory, the least recently used counters are evicted.
     """
 
     def __init__(self) -> None:
-        self._failures: OrderedDict[str, deque[int]] = OrderedDict()
+        self._windows: OrderedDict[str, deque[int]] = OrderedDict()
 
     def record_failure(self, address: str, now_ms: int) -> int:
         """Count an invalid token. Return the milliseconds to wait if over the limit, or else 0."""
-        times = self._failures.setdefault(address, deque(maxlen=MAX_INVALID))
-        self._failures.move_to_end(address)
-        while len(self._failures) > MAX_ADDRESSES:
-            self._failures.popitem(last=False)
+        return self.record(address, MAX_INVALID, now_ms)
+
+    def record(self, counter: str, limit: int, now_ms: int) -> int:
+        """Count an event and return 0, or return the milliseconds to wait if over the limit."""
+        times = self._windows.setdefault(counter, deque())
+        self._windows.move_to_end(counter)
+        while len(self._windows) > MAX_ADDRESSES:
+            self._windows.popitem(last=False)
+        wait_ms = self.wait_ms(counter, limit, now_ms)
+        if not wait_ms:
+            times.append(now_ms)
+        return wait_ms
+
+    def wait_ms(self, counter: str, limit: int, now_ms: int) -> int:
+        """Return the milliseconds until a counter is below `limit`, without counting an event."""
+        times = self._windows.get(counter, deque())
         while times and now_ms - times[0] >= WINDOW_MS:
             times.popleft()
-        if len(times) == MAX_INVALID:
-            return max(1, WINDOW_MS - (now_ms - times[0]))
-        times.append(now_ms)
-        return 0
+        return max(1, WINDOW_MS - (now_ms - times[0])) if len(times) >= limit else 0

@@ -26,7 +26,13 @@ from secure_store.core.changes import (
     UseToken,
 )
 from secure_store.core.kv import KeyState
-from secure_store.core.tokens import MAX_TOKENS, TokenSet, is_static
+from secure_store.core.tokens import (
+    MAX_QUOTA_TOKENS,
+    MAX_TOKENS,
+    MAX_TOKENS_PER_OWNER,
+    TokenSet,
+    is_static,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +96,27 @@ class SettingsOp:
 
 
 @dataclass(frozen=True, slots=True)
+class ConsumeOp:
+    """Count one use of a key, and destroy the key on its last use.
+
+    Each use stores `value` again, so the key's version number is its number of uses plus one.
+    Concurrent uses therefore need no version check and never conflict.
+    """
+
+    key: str
+    value: bytes
+    max_uses: int
+
+
+@dataclass(frozen=True, slots=True)
+class RenewOp:
+    """Make a renewable token expire `ttl_ms` from now, as far as its limits allow."""
+
+    accessor: str
+    ttl_ms: int | None = None  # None selects the token's default.
+
+
+@dataclass(frozen=True, slots=True)
 class RevokeOp:
     """Revoke a token and its descendants."""
 
@@ -110,8 +137,8 @@ class AddOp:
     change: PutToken | PutPolicy
 
 
-KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp
-Op = KeyOp | RevokeOp | UseTokenOp | AddOp
+KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp | ConsumeOp
+Op = KeyOp | RenewOp | RevokeOp | UseTokenOp | AddOp
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,6 +349,8 @@ def _plan_op(
             if accessor not in view.head_tokens:
                 raise kv.MissingError
             return RevokeToken(accessor), 0
+        case RenewOp():
+            return _plan_renewal(op, view.head_tokens, now_ms), 0
         case UseTokenOp(accessor):
             token = view.head_tokens.by_accessor.get(accessor)
             if token is None or token.uses_left <= 0:
@@ -372,6 +401,10 @@ def _plan_op(
             return mark, 0
         case ExpireOp(key, version):
             return kv.plan_expiry(state, key, version, now_ms), version
+        case ConsumeOp(key, value, max_uses):
+            use = kv.plan_use(state, key, value, max_uses, now_ms)
+            updated_states[key] = kv.apply(state, use)
+            return use, 0
 
 
 def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
@@ -382,6 +415,8 @@ def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
     """
     if len(tokens.by_accessor) >= MAX_TOKENS:
         raise LimitExceededError(f"There are {MAX_TOKENS} tokens already")
+    if token.quota_owner:
+        _check_quota(token.quota_owner, tokens)
     if is_static(token.parent):
         return token
     parent = tokens.by_accessor.get(token.parent)
@@ -390,3 +425,33 @@ def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
     if parent.expires_ms and not 0 < token.expires_ms <= parent.expires_ms:
         return msgspec.structs.replace(token, expires_ms=parent.expires_ms)
     return token
+
+
+def _check_quota(owner: str, tokens: TokenSet) -> None:
+    if tokens.quota_usage[owner] >= MAX_TOKENS_PER_OWNER:
+        raise LimitExceededError(f"{owner} has {MAX_TOKENS_PER_OWNER} tokens already")
+    if len(tokens.by_accessor) >= MAX_QUOTA_TOKENS:
+        raise LimitExceededError(f"There are {MAX_QUOTA_TOKENS} tokens already")
+
+
+def _plan_renewal(op: RenewOp, tokens: TokenSet, now_ms: int) -> PutToken:
+    """Return the token with its new expiry time. Raise `MissingError` if it cannot be renewed.
+
+    A child never expires after its parent, so a request can be authenticated without looking at
+    ancestors. To preserve that, a renewal neither extends a token beyond its parent's expiry time
+    nor shortens it to before a child's.
+    """
+    token = tokens.by_accessor.get(op.accessor)
+    if token is None or not token.renewal_ms or now_ms >= token.expires_ms:
+        raise kv.MissingError
+    parent = tokens.by_accessor.get(token.parent)
+    limits_ms = (
+        now_ms + (op.ttl_ms or token.renewal_ms),
+        # A token without a maximum lifetime must keep being renewed at its own interval.
+        token.max_expires_ms or now_ms + token.renewal_ms,
+        parent.expires_ms if parent is not None else 0,
+    )
+    expires_ms = min(limit_ms for limit_ms in limits_ms if limit_ms)
+    if expires_ms < token.expires_ms:
+        expires_ms = max(expires_ms, tokens.latest_child_expiry_ms(token.accessor))
+    return msgspec.structs.replace(token, expires_ms=expires_ms)

@@ -13,19 +13,25 @@ Of the rules that match the verb and the key, the most specific one decides. Pat
 segment by segment from the left. A literal beats `+`, which beats `*`. This is Vault's ACL order,
 extended to a total order. If equally specific rules disagree, deny wins. If no rule matches, the
 request is denied.
+
+The verb `destroy` is newer than `delete`, which used to include it. See `effective_rules`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import Literal
 
 import msgspec
 
-Verb = Literal["read", "write", "delete", "list", "audit", "admin"]
-VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin")
+Verb = Literal["read", "write", "delete", "list", "audit", "admin", "destroy"]
+VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin", "destroy")
 
+# The store keeps its own data, such as AppRoles, under keys with this prefix. No client can name
+# such a key, because it contains a control character. The prefix sorts before every valid key.
+INTERNAL_PREFIX = "\x01"
+FIRST_VALID_KEY = " "
 MAX_KEY_BYTES = 256
 MAX_RULES = 256
 MAX_COMPILED_ROLE_SETS = 1024
@@ -76,6 +82,11 @@ def check_key(key: str) -> None:
     check_path(key, "key")
 
 
+def has_irregular_segment(key: str) -> bool:
+    """Return whether a key has an empty or `.` segment, which a URL path cannot express."""
+    return not {"", "."}.isdisjoint(key.split("/"))
+
+
 def check_pattern(pattern: str) -> None:
     """Raise `PolicyError` unless `pattern` is a valid path with correctly placed wildcards."""
     check_path(pattern, "pattern")
@@ -102,6 +113,21 @@ def matches(pattern: str, key: str) -> bool:
 def specificity(pattern: str) -> tuple[int, ...]:
     """Return a sort key that orders patterns from most to least specific."""
     return tuple(2 if s == "*" else 1 if s == "+" else 0 for s in pattern.split("/"))
+
+
+def effective_rules(rules: Sequence[Rule]) -> list[Rule]:
+    """Return the rules of one role, together with the `destroy` rules that they imply.
+
+    In a role that never names `destroy`, allowing `delete` also allows `destroy`. This preserves
+    the meaning of policies that are older than that verb. Denying `delete` always denies `destroy`.
+    """
+    names_destroy = any("destroy" in rule.verbs for rule in rules)
+    implied = [
+        Rule(rule.pattern, ("destroy",), rule.effect)
+        for rule in rules
+        if "delete" in rule.verbs and (rule.effect is Effect.DENY or not names_destroy)
+    ]
+    return [*rules, *implied]
 
 
 def find_deciding_rule(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | None:
@@ -201,7 +227,7 @@ class CompiledRules:
 
 
 BUILT_IN_ROLES: dict[str, tuple[Rule, ...]] = {
-    "admin": (Rule("*", VERBS),),
+    "admin": (Rule("*", ("read", "write", "delete", "list", "audit", "admin")),),
     "user": (Rule("*", ("read", "list")),),
 }
 
@@ -227,12 +253,14 @@ class PolicySet:
         if decision is None:
             if len(self._decisions) >= MAX_CACHED_DECISIONS:
                 self._decisions.clear()
-            decision = self._decisions[cache_key] = self.compiled(roles).allows(verb, key)
+            is_internal = key.startswith(INTERNAL_PREFIX)
+            decision = not is_internal and self.compiled(roles).allows(verb, key)
+            self._decisions[cache_key] = decision
         return decision
 
     def rules(self, roles: tuple[str, ...]) -> list[Rule]:
-        """Return the combined rules of `roles`."""
-        return [rule for role in roles for rule in self.roles.get(role, ())]
+        """Return the combined effective rules of `roles`."""
+        return [rule for role in roles for rule in effective_rules(self.roles.get(role, ()))]
 
     def compiled(self, roles: tuple[str, ...]) -> CompiledRules:
         """Return the combined rules of `roles` in compiled form."""

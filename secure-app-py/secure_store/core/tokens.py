@@ -12,12 +12,19 @@ from __future__ import annotations
 import hashlib
 import heapq
 import hmac
+from collections import Counter
 
 import msgspec
 
 from secure_store.core.changes import PutToken, RevokeToken, UseToken
 
 MAX_TOKENS = 100_000
+# Logins and child tokens of ordinary clients count toward a quota. One client cannot fill the token
+# table, and all of them together still leave room for an administrator's tokens.
+MAX_TOKENS_PER_OWNER = 10_000
+MAX_QUOTA_TOKENS = 90_000
+# How long an expired token stays in the token list, unless it counts toward a quota.
+RETENTION_MS = 3_600_000
 
 
 class Principal(msgspec.Struct, frozen=True):
@@ -30,10 +37,11 @@ class Principal(msgspec.Struct, frozen=True):
     expires_ms: int = 0  # 0 means never.
     # The roles of each ancestor token. Every ancestor must also allow a request.
     ceilings: tuple[tuple[str, ...], ...] = ()
+    token_name: str = ""  # The name that a stored token was given when it was created.
 
 
 def is_static(parent: str) -> bool:
-    """Return whether `parent` is empty or names a static token, such as `file:ops`."""
+    """Return whether `parent` is empty or is not a stored token, as in `file:ops` or `approle:ci`."""
     return not parent or ":" in parent
 
 
@@ -54,23 +62,29 @@ class TokenSet:
         self.by_accessor: dict[str, PutToken] = {}
         self._by_hash: dict[bytes, str] = {}
         self._children: dict[str, set[str]] = {}
-        # A heap of (expires_ms, accessor). Entries of revoked tokens are removed lazily.
-        self._expiring: list[tuple[int, str]] = []
+        self.quota_usage = Counter[str]()  # The number of tokens of each `quota_owner`.
+        # A heap of (removal time, accessor). Entries of revoked and renewed tokens are stale, and
+        # are removed lazily.
+        self._removals: list[tuple[int, str]] = []
 
     def __contains__(self, accessor: str) -> bool:
         """Return whether the token or any of its children exists, so that it can be revoked."""
         return accessor in self.by_accessor or bool(self._children.get(accessor))
 
-    def expired(self, now_ms: int, limit: int) -> list[str]:
-        """Return up to `limit` accessors of tokens that expired before `now_ms`, oldest first."""
+    def removable(self, now_ms: int, limit: int) -> list[str]:
+        """Return up to `limit` accessors of expired tokens that are due for removal."""
         entries: list[tuple[int, str]] = []
-        while self._expiring and self._expiring[0][0] < now_ms and len(entries) < limit:
-            entry = heapq.heappop(self._expiring)
-            if entry[1] in self.by_accessor:
+        while self._removals and self._removals[0][0] < now_ms and len(entries) < limit:
+            entry = heapq.heappop(self._removals)
+            if self._is_current(entry) and entry not in entries[-1:]:
                 entries.append(entry)
         for entry in entries:  # Keep the entries until their revocation is applied.
-            heapq.heappush(self._expiring, entry)
+            heapq.heappush(self._removals, entry)
         return [accessor for _, accessor in entries]
+
+    def expired(self, now_ms: int, limit: int) -> list[str]:
+        """Return up to `limit` accessors of tokens that expired before `now_ms`."""
+        return self.removable(now_ms + RETENTION_MS, limit)
 
     def find(self, digest: bytes, now_ms: int) -> Principal | None:
         """Return the principal for a token hash, or None if the token is not valid now."""
@@ -87,16 +101,24 @@ class TokenSet:
             token.uses_left,
             token.expires_ms,
             token.ceilings,
+            token.name,
         )
+
+    def latest_child_expiry_ms(self, accessor: str) -> int:
+        """Return the time when the last child of a token expires, or 0 if it has no children."""
+        children = self._children.get(accessor, ())
+        return max((self.by_accessor[child].expires_ms for child in children), default=0)
 
     def apply(self, change: PutToken | RevokeToken | UseToken) -> list[str]:
         """Apply a change, and return the accessors of any tokens that it revoked."""
         match change:
             case PutToken():
+                if change.quota_owner and change.accessor not in self.by_accessor:
+                    self.quota_usage[change.quota_owner] += 1
                 self.by_accessor[change.accessor] = change
                 self._by_hash[change.token_hash] = change.accessor
                 if change.expires_ms:
-                    heapq.heappush(self._expiring, (change.expires_ms, change.accessor))
+                    self._schedule_removal(change)
                 if change.parent:
                     self._children.setdefault(change.parent, set()).add(change.accessor)
                 return []
@@ -109,6 +131,16 @@ class TokenSet:
             case RevokeToken(accessor):
                 return self._revoke(accessor)
 
+    def _schedule_removal(self, token: PutToken) -> None:
+        heapq.heappush(self._removals, (_removal_ms(token), token.accessor))
+        if len(self._removals) > 2 * len(self.by_accessor) + 1000:  # Most entries are stale.
+            self._removals = list(filter(self._is_current, set(self._removals)))
+            heapq.heapify(self._removals)
+
+    def _is_current(self, removal: tuple[int, str]) -> bool:
+        token = self.by_accessor.get(removal[1])
+        return token is not None and _removal_ms(token) == removal[0]
+
     def _revoke(self, accessor: str) -> list[str]:
         revoked: list[str] = []
         stack = [accessor]
@@ -119,9 +151,17 @@ class TokenSet:
             if token is not None:
                 revoked.append(current)
                 self._by_hash.pop(token.token_hash, None)
+                if token.quota_owner:
+                    self.quota_usage[token.quota_owner] -= 1
+                    if not self.quota_usage[token.quota_owner]:
+                        del self.quota_usage[token.quota_owner]
                 siblings = self._children.get(token.parent)
                 if siblings is not None:
                     siblings.discard(current)
                     if not siblings:
                         del self._children[token.parent]
         return revoked
+
+
+def _removal_ms(token: PutToken) -> int:
+    return token.expires_ms if token.quota_owner else token.expires_ms + RETENTION_MS

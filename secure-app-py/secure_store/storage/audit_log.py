@@ -98,7 +98,9 @@ class AuditLog:
         self._written_seq = self._durable_end[0]
         self._workers = [SinkWorker(sink, self._durable_end, self._on_progress) for sink in sinks]
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._pending_reads: list[tuple[str, str, str, str, str, int]] = []  # Not chained yet.
+        self._pending_reads: list[
+            tuple[str, str, str, str, str, str, str, int]
+        ] = []  # Not chained yet.
         self._fsync_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._write_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._stalled_checks = 0  # Consecutive watchdog checks without progress.
@@ -210,6 +212,8 @@ class AuditLog:
         status: int,
         who: str,
         key: str = "",
+        name: str = "",
+        roles: str = "",
         detail: str = "",
         record: int = 0,
         epoch: int = 0,
@@ -229,10 +233,12 @@ class AuditLog:
             detail=detail,
             epoch=epoch,
             key=key,
+            name=name,
             node=self._node_id,
             outcome=outcome,
             record=record,
             request_id=request_id,
+            roles=roles,
             seq=seq,
             status=status,
             ts=self.format_timestamp(at_ms),
@@ -246,7 +252,16 @@ class AuditLog:
             worker.put(line, end, urgency)
         return self._add_waiter(self._fsync_waiters, seq) if urgent else None
 
-    def append_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
+    def append_read(
+        self,
+        action: str,
+        addr: str,
+        request_id: str,
+        who: str,
+        key: str,
+        name: str = "",
+        roles: str = "",
+    ) -> None:
         """Append the entry of a successful read.
 
         For speed, reads are chained together at the end of the event loop iteration, or before any
@@ -255,7 +270,7 @@ class AuditLog:
         if not self._pending_reads and self._loop is not None:
             self._loop.call_soon(self._chain_reads)
         self._pending_reads.append(
-            (action, addr, request_id, who, key, time.time_ns() // 1_000_000)
+            (action, addr, request_id, who, key, name, roles, time.time_ns() // 1_000_000)
         )
 
     def _chain_reads(self) -> None:
@@ -265,15 +280,17 @@ class AuditLog:
         seq, mac = self._chain_end
         encode, node = self._encoder.encode, self._node_id
         lines: list[bytes] = []
-        for action, addr, request_id, who, key, at_ms in reads:
+        for action, addr, request_id, who, key, name, roles, at_ms in reads:
             seq += 1
             entry = AuditEntry(
                 action=action,
                 addr=addr,
                 key=key,
+                name=name,
                 node=node,
                 outcome="allowed",
                 request_id=request_id,
+                roles=roles,
                 seq=seq,
                 status=200,
                 ts=self.format_timestamp(at_ms),

@@ -32,7 +32,7 @@ from secure_store.core.changes import (
     decode_changes,
 )
 from secure_store.core.kv import KeyState
-from secure_store.core.policy import PolicySet, Rule
+from secure_store.core.policy import FIRST_VALID_KEY, PolicySet, Rule
 from secure_store.core.records import Position
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import StoredResponse
@@ -91,7 +91,7 @@ class StoreView:
             for role, rules in (self._base_roles or {}).items():
                 policies.put(role, rules)
             for policy in self._database.load_policies():
-                policies.put(policy.role, policy.rules)
+                policies.put(policy.role, policy.to_rules())
         self.token_key = self._database.token_key()
 
     # The head view, for planning
@@ -128,8 +128,8 @@ class StoreView:
                 case CacheResponse():
                     self._responses[change.scope_hash] = StoredResponse.from_change(change)
                     self._responses_order.append((seq, change.scope_hash))
-                case PutPolicy(role, rules):
-                    self.head_policies.put(role, rules)
+                case PutPolicy(role):
+                    self.head_policies.put(role, change.to_rules())
                 case _:
                     pass
 
@@ -183,8 +183,8 @@ class StoreView:
                         self._values_order.append((seq, value_id))
                 case PutToken() | RevokeToken() | UseToken():
                     self.tokens.apply(change)
-                case PutPolicy(role, rules):
-                    self.policies.put(role, rules)
+                case PutPolicy(role):
+                    self.policies.put(role, change.to_rules())
                 case CacheResponse() | AuditInfo():
                     pass
                 case _:  # Genesis, the first record of a cluster.
@@ -244,8 +244,11 @@ class StoreView:
             self._cache_bytes -= len(key) + len(dropped[1] or b"") + _ENTRY_BYTES
 
     def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
-        """Iterate over the keys with this prefix after `after`, including deleted ones."""
-        start = max(prefix, after + "\0" if after else prefix)
+        """Iterate over the keys with this prefix after `after`, including deleted ones.
+
+        An empty prefix skips the store's internal keys.
+        """
+        start = max(prefix or FIRST_VALID_KEY, after + "\0" if after else prefix)
         overlay = self._visible.states
         visible = [
             (key, state)

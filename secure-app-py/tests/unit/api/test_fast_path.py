@@ -46,7 +46,9 @@ class StubAudit:
     def count_rejection(self) -> None:
         pass
 
-    def append_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
+    def append_read(
+        self, action: str, addr: str, request_id: str, who: str, key: str, *_: str
+    ) -> None:
         self.lines.append((action, addr, "allowed", request_id, 200, who, key))
 
     def append(
@@ -60,6 +62,7 @@ class StubAudit:
         who: str,
         key: str = "",
         urgent: bool = False,
+        **_: str,
     ) -> None:
         self.lines.append((action, addr, outcome, request_id, status, who, key))
         self.appended.set()

@@ -34,7 +34,7 @@ from secure_store.core.plan import (
     Write,
     plan,
 )
-from secure_store.core.tokens import TokenSet
+from secure_store.core.tokens import RETENTION_MS, TokenSet
 
 
 class InMemoryStore:
@@ -195,10 +195,10 @@ def test_expired_tokens_are_listed_until_revoked() -> None:
     store = InMemoryStore()
     for name, expires_ms in (("b", 20), ("a", 10), ("c", 0), ("d", 30)):
         store.write(AddOp(make_token(name, expires_ms=expires_ms)))
-    assert store.head_tokens.expired(25, 10) == ["a", "b"]
-    assert store.head_tokens.expired(25, 1) == ["a"]
+    assert store.head_tokens.removable(RETENTION_MS + 25, 10) == ["a", "b"]
+    assert store.head_tokens.removable(RETENTION_MS + 25, 1) == ["a"]
     store.write(RevokeOp("a"))
-    assert store.head_tokens.expired(25, 10) == ["b"]
+    assert store.head_tokens.removable(RETENTION_MS + 25, 10) == ["b"]
 
 
 def test_revoking_static_token_name_revokes_its_children() -> None:

@@ -1,0 +1,23 @@
+"""Direct read access to the store's data, for handlers that manage tokens and internal keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Protocol
+
+from secure_store.core.kv import KeyState
+from secure_store.core.policy import PolicySet
+from secure_store.core.tokens import TokenSet
+
+
+class StoredState(Protocol):
+    """The result of all committed writes. No permissions are checked, so the caller must do so."""
+
+    tokens: TokenSet
+    policies: PolicySet
+
+    def value(self, key: str, version: int) -> bytes | None:
+        """Return the JSON text of a version, even if that version is deleted or has expired."""
+
+    def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
+        """Iterate over the keys with this prefix after `after`. Do not await while iterating."""
