@@ -1,0 +1,208 @@
+"""Forwarding of client requests to the node that can serve them.
+
+A node normally redirects a request that only the leader or primary can serve. A client that cannot
+reach that node sends `X-Forward: true` instead, and the node then acts as its proxy.
+
+Each forwarded request has its own connection for as long as it is in flight. If the client
+disconnects, that connection is closed, so the target sees the disconnect too.
+
+A request may legitimately wait for hours, so there is no timeout. Instead, a target that has sent
+no response for `QUIET_S` is probed with `GET /healthz`. If the probe fails, all requests in flight
+to that target fail with status 503.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import aiohttp
+from yarl import URL
+
+from ..http.errors import JSON, ApiError, Headers
+from ..http.request import Request
+
+FORWARD_HEADER = "X-Forward"
+FORWARDED_TO_HEADER = (
+    "X-Forwarded-To"  # Added to a relayed response. Its value is the target's URL.
+)
+QUIET_S = 0.4
+PROBE_TIMEOUT_S = 1.0
+# `X-Forward` is not passed on, so a request is never forwarded twice.
+_REQUEST_HEADERS = ("Authorization", "Accept")
+_RESPONSE_HEADERS = ("Retry-After", "WWW-Authenticate")
+_REDIRECT_STATUSES = frozenset({307, 421})
+_RETRY_SOON = {"Retry-After": "1"}
+
+
+def wants_forwarding(request: Request) -> bool:
+    """Return whether the client has requested forwarding instead of a redirect."""
+    return request.headers.get(FORWARD_HEADER, "").lower() == "true"
+
+
+class _Response(NamedTuple):
+    status: int
+    headers: Headers
+    content_type: str
+    body: bytes
+
+
+class _Target:
+    """A node to which requests are in flight."""
+
+    def __init__(self, now_s: float) -> None:
+        self.last_response_s = now_s
+        # One timeout without a deadline for each request. Setting its deadline fails the request.
+        self.timeouts: set[asyncio.Timeout] = set()
+
+
+class Forwarder:
+    """A proxy that relays requests to other nodes over pooled connections.
+
+    Args:
+        client_ssl: The TLS context for connections to other nodes.
+        request_headers: Names of further request headers to pass on.
+        response_headers: Names of further response headers to relay.
+    """
+
+    def __init__(
+        self,
+        client_ssl: ssl.SSLContext | None = None,
+        *,
+        request_headers: Sequence[str] = (),
+        response_headers: Sequence[str] = (),
+    ) -> None:
+        self._ssl = client_ssl
+        self._request_headers = (*_REQUEST_HEADERS, *request_headers)
+        self._response_headers = (*_RESPONSE_HEADERS, *response_headers)
+        self._session: aiohttp.ClientSession | None = None
+        self._targets: dict[str, _Target] = {}  # By URL.
+        self._monitors: set[asyncio.Task[None]] = set()
+
+    async def forward(
+        self, request: Request, url: str, extra_headers: Mapping[str, str] | None = None
+    ) -> None:
+        """Send a request to the node at `url`, and relay the response to the client.
+
+        Cancel the call if the client disconnects. `run_handler` does that for any handler that
+        returns this coroutine.
+
+        Raises:
+            ApiError: Status 503, if the target is unreachable or responds with a redirect. The
+                `error` strings are those of `PeerProxy.forward`.
+        """
+        headers = {
+            name: value
+            for name in self._request_headers
+            if (value := request.headers.get(name)) is not None
+        }
+        headers["X-Request-Id"] = request.request_id
+        headers["X-Forwarded-For"] = request.remote
+        headers.update(extra_headers or {})
+        target = self._get_or_create_target(url)
+        try:
+            async with asyncio.timeout(None) as timeout:
+                target.timeouts.add(timeout)
+                try:
+                    response = await self._send(request, url, headers)
+                finally:
+                    target.timeouts.discard(timeout)
+        except (aiohttp.ClientError, OSError) as exc:
+            raise ApiError(
+                503,
+                "The node that decides does not answer",
+                headers=_RETRY_SOON,
+                reason=f"cannot forward to {url}: {str(exc) or 'timed out'}",
+                definite=isinstance(exc, aiohttp.ClientConnectorError),
+            ) from None
+        target.last_response_s = asyncio.get_running_loop().time()
+        if response.status in _REDIRECT_STATUSES:
+            raise ApiError(503, "Another node decides now", headers=_RETRY_SOON, definite=True)
+        request.respond(response.body, response.status, response.headers, response.content_type)
+
+    async def _send(self, request: Request, url: str, headers: dict[str, str]) -> _Response:
+        if request.body:
+            headers["Content-Type"] = JSON  # The server has already converted the body to UTF-8.
+        async with self._get_session().request(
+            # The server drops the body of its own response to HEAD, but needs the body's length.
+            "GET" if request.method == "HEAD" else request.method,
+            # The target must not be normalized, because names may contain ".." or "%2F".
+            URL(url + request.target, encoded=True),
+            data=request.body or None,
+            headers=headers,
+            allow_redirects=False,
+        ) as response:
+            relayed_headers = [
+                (name, value)
+                for name in self._response_headers
+                if (value := response.headers.get(name)) is not None
+            ]
+            return _Response(
+                response.status,
+                (*relayed_headers, (FORWARDED_TO_HEADER, url)),
+                response.headers.get("Content-Type", JSON),
+                await response.read(),
+            )
+
+    def _get_session(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                # With a connection limit, waiting requests could block the one that they wait for.
+                connector=aiohttp.TCPConnector(ssl=self._ssl or True, limit=0),
+                timeout=aiohttp.ClientTimeout(),
+                cookie_jar=aiohttp.DummyCookieJar(),
+            )
+        return self._session
+
+    def _get_or_create_target(self, url: str) -> _Target:
+        target = self._targets.get(url)
+        if target is None:
+            loop = asyncio.get_running_loop()
+            target = self._targets[url] = _Target(loop.time())
+            monitor = loop.create_task(self._monitor(url, target))
+            self._monitors.add(monitor)
+            monitor.add_done_callback(self._monitors.discard)
+        return target
+
+    async def _monitor(self, url: str, target: _Target) -> None:
+        """Probe a target whenever it is quiet, until it fails or has no requests in flight."""
+        loop = asyncio.get_running_loop()
+        try:
+            while target.timeouts:
+                quiet_s = loop.time() - target.last_response_s
+                if quiet_s < QUIET_S:
+                    await asyncio.sleep(QUIET_S - quiet_s)
+                    continue
+                probed_s = loop.time()
+                if await self._probe(url):
+                    target.last_response_s = loop.time()
+                elif target.last_response_s < probed_s:
+                    return
+        finally:
+            del self._targets[url]
+            for timeout in target.timeouts:
+                timeout.reschedule(loop.time())
+
+    async def _probe(self, url: str) -> bool:
+        """Return whether the node at `url` responds in time."""
+        try:
+            async with (
+                asyncio.timeout(PROBE_TIMEOUT_S),
+                self._get_session().get(f"{url}/healthz") as response,
+            ):
+                await response.read()
+        except (aiohttp.ClientError, OSError):
+            return False
+        return True
+
+    async def close(self) -> None:
+        """Fail the requests in flight with status 503, and close all connections."""
+        monitors = list(self._monitors)
+        for monitor in monitors:
+            monitor.cancel()
+        if monitors:
+            await asyncio.wait(monitors)
+        if self._session is not None:
+            await self._session.close()
