@@ -75,5 +75,9 @@ class NotAnInteger(CacheError):
     """`incr` failed because the value is not an integer or the sum exceeds 64 bits."""
 
 
+class ListingUnsupportedError(CacheError):
+    """`clear` failed because the backing store is an HTTP origin, which cannot list its keys."""
+
+
 class KeyReused(CacheError):
     """An idempotency key was reused for a different write, which was not applied."""

@@ -6,11 +6,18 @@ A key's *home* is the cluster member that stores the key and tracks its cached c
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from mesi_cache.core.records import Operation
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.vendor.nodekit.http.health import MonitoredNode
+
+
+class KeyPage(NamedTuple):
+    """One page of a key listing. `next_cursor` is None after the last page."""
+
+    keys: list[str]
+    next_cursor: str | None
 
 
 class Listener(Protocol):

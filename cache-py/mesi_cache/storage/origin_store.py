@@ -27,7 +27,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -40,6 +40,7 @@ from mesi_cache.storage.origins import (
     PutResult,
     WriteRejectedError,
     digest,
+    known_digests,
 )
 from mesi_cache.storage.sqlite_store import (
     NEVER_MS,
@@ -54,6 +55,7 @@ from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, SaveBatch, Sto
 log = logging.getLogger(__name__)
 
 PUT_CHUNK_SIZE = 500
+PUT_CHUNK_BYTES = 2 << 20
 LATE_WRITE_WINDOW_MS = 300_000
 BACKOFF_RANGE_MS = (1_000, 60_000)
 MAX_LAG_S = 5.0  # A write-through request times out before this much time has passed.
@@ -242,14 +244,22 @@ class OriginStore(FileStore):
 
     def _is_own_value(self, pending: PendingWriteBack, origin_value: OriginValue | None) -> bool:
         """Return whether the origin has one of this node's writes, or has lost the value."""
-        origin_digest = _digest_of(origin_value)
-        if origin_digest is None and pending.record.value is not None and self._keep_until_durable:
+        if origin_value is None and pending.record.value is not None and self._keep_until_durable:
             return True
-        sent_digests = {value_digest for value_digest, _ in pending.sent}
-        return (
-            origin_digest == digest(pending.record.value)
-            or (origin_digest or ABSENT_DIGEST) in sent_digests
-        )
+        own_digests = {value_digest or None for value_digest, _ in pending.sent}
+        own_digests.add(digest(pending.record.value))
+        origin_text = None if origin_value is None else origin_value.value
+        return not own_digests.isdisjoint(known_digests(origin_text))
+
+    # --- Listing ---
+
+    def check_listable(self) -> None:
+        """Raise `ListingUnsupportedError` if the origin cannot list its keys."""
+        self._origin.check_listable()
+
+    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return some of the origin's keys that start with `prefix`, and the next cursor."""
+        return await self._origin.list_keys(prefix, cursor)
 
     # --- Writing ---
 
@@ -368,9 +378,7 @@ class OriginStore(FileStore):
         ]
         for key, write in writes.items():
             self._record_sent(key, write.record, now_ms)
-        results: list[PutResult] = []
-        for start in range(0, len(changes), PUT_CHUNK_SIZE):  # Each chunk has its own timeout.
-            results += await self._origin.put(changes[start : start + PUT_CHUNK_SIZE])
+        results = await self._put_in_chunks(changes)
         if self._retain_ms and None in results:  # At least one write succeeded.
             result.marker = max(now_ms, self._file.marker + 1)
             # Ignoring a failure is safe: a missing marker only causes these writes to be resent.
@@ -389,7 +397,18 @@ class OriginStore(FileStore):
                 result.pending.append((key, _with_backoff(replace(write, sent=in_flight), now_ms)))
             else:
                 self._on_accepted(key, write, result, now_ms)
-        await self._update_outage(results)
+
+    async def _put_in_chunks(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
+        """Send `changes` in chunks with separate timeouts, so that a slow link makes progress."""
+        results: list[PutResult] = []
+        for chunk in _split_into_chunks(changes):
+            chunk_results = await self._origin.put(chunk)
+            results += chunk_results
+            await self._update_outage(chunk_results)
+            if self.outage_reason:  # Each further chunk would wait for its timeout too.
+                unsent = StoreUnavailableError(self.outage_reason, may_take_effect=False)
+                return results + [unsent] * (len(changes) - len(results))
+        return results
 
     def _on_accepted(
         self, key: str, write: PendingWriteBack, result: _SaveResult, now_ms: int
@@ -532,17 +551,31 @@ def _reconcile(
             None if previous.digest is None else OriginVersion(previous.version + 1, None, 0)
         )
         return Record(None, (new_version or previous).version), new_version
-    value_digest, expires_ms = digest(origin_value.value), 0
+    is_unchanged, expires_ms = previous.digest in known_digests(origin_value.value), 0
     if origin_value.ttl_ms is None:
-        expires_ms = previous.expires_ms if value_digest == previous.digest else 0
+        expires_ms = previous.expires_ms if is_unchanged else 0
     elif origin_value.ttl_ms:
         expires_ms = int(time.time() * 1000) + origin_value.ttl_ms
     new_version = (
         None
-        if value_digest == previous.digest
-        else OriginVersion(previous.version + 1, value_digest, expires_ms)
+        if is_unchanged
+        else OriginVersion(previous.version + 1, digest(origin_value.value), expires_ms)
     )
     return Record(origin_value.value, (new_version or previous).version, expires_ms), new_version
+
+
+def _split_into_chunks(changes: Sequence[OriginWrite]) -> Iterator[list[OriginWrite]]:
+    """Group `changes` into chunks of at most `PUT_CHUNK_SIZE` keys and about `PUT_CHUNK_BYTES`."""
+    chunk: list[OriginWrite] = []
+    size = 0
+    for change in changes:
+        chunk.append(change)
+        size += len(change.value or b"")
+        if len(chunk) == PUT_CHUNK_SIZE or size >= PUT_CHUNK_BYTES:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk
 
 
 def _digest_of(origin_value: OriginValue | None) -> bytes | None:

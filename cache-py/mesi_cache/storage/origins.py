@@ -1,8 +1,9 @@
 """The interface of an origin, and its HTTP implementation.
 
 An origin is an external store that holds plain JSON values and has no notion of versions. Content
-that is not JSON is read as a JSON string. Other applications may write to the origin too, and the
-cache never undoes their writes. See `redis_origin.py` for Redis.
+that is not JSON is read as a JSON string, or as a binary value if it is not text. Other
+applications may write to the origin too, and the cache never undoes their writes. See
+`redis_origin.py` for Redis.
 
 A *home* is a cache node that writes its keys to the origin. A *marker* is an increasing number that
 a home stores after its writes, so that it can detect when the origin has lost them.
@@ -11,7 +12,9 @@ a home stores after its writes, so that it can detect when the origin has lost t
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Protocol, TypeVar
@@ -22,15 +25,19 @@ import msgspec
 from yarl import URL
 
 from mesi_cache.core.records import compact
+from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, wrap_bytes
+from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.storage.store import StoreUnavailableError
 
 TIMEOUT_S = 2.0
+MIN_BYTES_PER_S = 1 << 20  # The timeout of a write grows with its size at this rate.
 MAX_CONCURRENT_REQUESTS = 64
 PROBE_KEY = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
 
 # Servers treat these as relative path segments even when they are percent-encoded, so a request for
 # them would reach a resource outside of the store.
 _DOT_SEGMENTS = frozenset({".", ".."})
+_CANNOT_LIST = "The store is an HTTP origin, which cannot list its keys: delete them by name"
 
 T = TypeVar("T")
 
@@ -99,6 +106,16 @@ class Origin(Protocol):
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes`. Return None for each success and an exception for each failure."""
 
+    def check_listable(self) -> None:
+        """Raise `ListingUnsupportedError` unless `list_keys` is supported."""
+
+    async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return some keys that start with `prefix`, and the next cursor (None at the end).
+
+        Raises:
+            StoreUnavailableError: The origin is unavailable.
+        """
+
     async def check(self) -> None:
         """Raise `StoreUnavailableError` if the origin as a whole is unavailable."""
 
@@ -110,7 +127,8 @@ class HttpOrigin:
     """An `Origin` that uses `GET`, `PUT` and `DELETE` on `url/key`.
 
     Keys are percent-encoded. 404 and 410 mean that a key is absent. A write is rejected permanently
-    if the response is 501 or a 4xx status other than 408, 425 and 429.
+    only if the origin does not support the method (405 or 501). Any other error, such as an expired
+    credential or a locked resource, may end, so the write is retried.
     """
 
     warnings: Sequence[str] = ()
@@ -118,7 +136,7 @@ class HttpOrigin:
 
     def __init__(self, url: str, max_bytes: int) -> None:
         self._url = url.rstrip("/")
-        self._max_bytes = max_bytes
+        self._max_bytes = readable_bytes(max_bytes)
         self._session: aiohttp.ClientSession | None = None
         self._probed = False
         self._request_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
@@ -129,9 +147,18 @@ class HttpOrigin:
 
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes` concurrently."""
+        timeout_s = write_timeout_s(changes)  # The requests share the link's bandwidth.
         return await asyncio.gather(
-            *(self._call_with_timeout(self._put, change) for change in changes)
+            *(self._call_with_timeout(self._put, change, timeout_s=timeout_s) for change in changes)
         )
+
+    def check_listable(self) -> None:
+        """Raise `ListingUnsupportedError`, because HTTP has no way to list resources."""
+        raise ListingUnsupportedError(_CANNOT_LIST)
+
+    async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Raise `ListingUnsupportedError`, because HTTP has no way to list resources."""
+        raise ListingUnsupportedError(_CANNOT_LIST)
 
     async def register(self, home: str) -> bool:
         """Return False, because an HTTP origin has nowhere to record registrations."""
@@ -156,15 +183,16 @@ class HttpOrigin:
             await self._session.close()
 
     async def _call_with_timeout(
-        self, function: Callable[..., Awaitable[T]], *args: object
+        self, function: Callable[..., Awaitable[T]], *args: object, timeout_s: float | None = None
     ) -> T | StoreUnavailableError:
+        timeout_s = timeout_s or TIMEOUT_S
         try:
-            async with self._request_slots, asyncio.timeout(TIMEOUT_S):
+            async with self._request_slots, asyncio.timeout(timeout_s):
                 return await function(*args)
         except aiohttp.ClientConnectorError as e:
             return StoreUnavailableError(f"{self._url}: {e}", may_take_effect=False)
         except TimeoutError:
-            return StoreUnavailableError(f"{self._url}: no response within {TIMEOUT_S:g} s")
+            return StoreUnavailableError(f"{self._url}: no response within {timeout_s:.2g} s")
         except (aiohttp.ClientError, OSError, StoreUnavailableError) as e:
             return StoreUnavailableError(f"{self._url}: {str(e) or type(e).__name__}")
 
@@ -183,9 +211,7 @@ class HttpOrigin:
         if key in _DOT_SEGMENTS:
             return None
         value, _ = await self._fetch(key)
-        if value is not None and len(value) > self._max_bytes:
-            raise StoreUnavailableError(f"the value is larger than {self._max_bytes} bytes")
-        return None if value is None else OriginValue(as_json(value))
+        return None if value is None else OriginValue(as_json(value, self._max_bytes))
 
     async def _fetch(self, key: str) -> tuple[bytes | None, str]:
         """Return the body and the ETag. The body is truncated one byte above the size limit."""
@@ -195,31 +221,48 @@ class HttpOrigin:
             _check_redirect("GET", response)
             if response.status != 200:
                 raise StoreUnavailableError(f"GET returned {response.status}")
-            body = await response.content.read(self._max_bytes + 1)
+            body = bytearray()
             while len(body) <= self._max_bytes and not response.content.at_eof():
                 body += await response.content.read(self._max_bytes + 1 - len(body))
-        return body, response.headers.get("ETag", "")
+        return bytes(body), response.headers.get("ETag", "")
 
     async def _put(self, change: OriginWrite) -> WriteRejectedError | None:
         if change.key in _DOT_SEGMENTS:
             return WriteRejectedError("the key is not a valid URL path segment")
-        headers = {}
         if change.only_digests is not None:
-            current, etag = await self._fetch(change.key)
-            if not matches_digest(current, change.only_digests):
-                return None
-            if etag:
-                headers["If-Match"] = etag
+            return await self._delete_if_unchanged(change.key, change.only_digests)
         method = "DELETE" if change.value is None else "PUT"
-        async with self._request(method, change.key, change.value, headers) as response:
-            status = response.status
-            _check_redirect(method, response)
-        # A delete is also complete if the key is absent, or another application changed it (412).
-        if status < 300 or (change.value is None and status in (404, 410, 412)):
+        return _interpret_write_status(method, await self._send(method, change.key, change.value))
+
+    async def _delete_if_unchanged(
+        self, key: str, digests: frozenset[bytes]
+    ) -> WriteRejectedError | None:
+        """Delete `key` if its value has one of `digests`. Any other value is left alone."""
+        current, etag = await self._fetch(key)
+        if current is None or digests.isdisjoint(known_digests(as_json(current, self._max_bytes))):
             return None
-        if status in (408, 425, 429) or (status >= 500 and status != 501):
-            raise StoreUnavailableError(f"{method} returned {status}")
-        return WriteRejectedError(f"{method} returned {status}")
+        # If-Match uses the strong comparison, so a weak ETag never matches (RFC 9110, 13.1.1).
+        if etag and not etag.startswith("W/"):
+            status = await self._send("DELETE", key, headers={"If-Match": etag})
+            if status != 412:
+                return _interpret_write_status("DELETE", status)
+            if await self._fetch(key) != (current, etag):
+                return None  # Another application has written the key in the meantime.
+            # The origin rejected its own ETag, for example because a proxy rewrites ETags.
+        return _interpret_write_status("DELETE", await self._send("DELETE", key))
+
+    async def _send(
+        self,
+        method: str,
+        key: str,
+        body: bytes | None = None,
+        headers: dict[str, str] | None = None,
+    ) -> int:
+        """Send a write and return the status of the response."""
+        async with self._request(method, key, body, headers) as response:
+            _check_redirect(method, response)
+            status: int = response.status
+        return status
 
     def _request(
         self,
@@ -253,30 +296,76 @@ def _check_redirect(method: str, response: aiohttp.ClientResponse) -> None:
         )
 
 
+def _interpret_write_status(method: str, status: int) -> WriteRejectedError | None:
+    """Return None for a success or the permanent error. Raise an error that may be temporary."""
+    if status < 300 or (method == "DELETE" and status in (404, 410)):
+        return None
+    if status in (405, 501):
+        return WriteRejectedError(f"{method} returned {status}")
+    raise StoreUnavailableError(f"{method} returned {status}")
+
+
+def readable_bytes(max_body_bytes: int) -> int:
+    """Return the size of the largest value to read, which covers all that the cache writes."""
+    return max(max_body_bytes, MAX_VALUE_BYTES)
+
+
+def write_timeout_s(changes: Sequence[OriginWrite]) -> float:
+    """Return the time within which the origin must accept all of `changes`."""
+    return TIMEOUT_S + sum(len(change.value or b"") for change in changes) / MIN_BYTES_PER_S
+
+
+def _parse_number(text: str) -> object:
+    """Parse a JSON number that has a fraction or an exponent. 1.0 and 1e2 become integers."""
+    number = float(text)
+    if not math.isfinite(number):
+        return msgspec.Raw(text.encode())
+    return int(number) if number.is_integer() else number
+
+
+_decode_normalized = msgspec.json.Decoder(float_hook=_parse_number).decode
+_encode_sorted = msgspec.json.Encoder(order="sorted").encode
+
+
 def digest(value: bytes | None) -> bytes | None:
-    """Return the hash that identifies a value stored at an origin, or None if it is absent."""
-    return None if value is None else blake2b(value, digest_size=16).digest()
+    """Return the hash that identifies a value stored at an origin, or None if it is absent.
 
-
-def matches_digest(body: bytes | None, digests: frozenset[bytes]) -> bool:
-    """Return whether the digest of `body` is one of `digests`."""
-    try:
-        return body is not None and digest(as_json(body)) in digests
-    except StoreUnavailableError:  # The body is neither JSON nor text.
-        return False
-
-
-def as_json(body: bytes) -> bytes:
-    """Return `body` as compact JSON, or as a JSON string if it is plain text.
-
-    Raises:
-        StoreUnavailableError: The body is not valid UTF-8.
+    Many HTTP origins parse a value and serialize it again, which changes the order of object
+    members and the spelling of numbers. The hash ignores both, so that the cache recognizes its own
+    value.
     """
+    if value is None:
+        return None
+    if not value.startswith(b'"'):  # A compact string has only one spelling.
+        with suppress(msgspec.MsgspecError, RecursionError, ValueError):  # Hash it as it is.
+            value = _encode_sorted(_decode_normalized(value))
+    return _hash(value)
+
+
+def known_digests(value: bytes | None) -> set[bytes | None]:
+    """Return the digests under which `value` may have been recorded.
+
+    Earlier releases hashed the exact text, and their digests remain in data directories.
+    """
+    return {None} if value is None else {digest(value), _hash(value)}
+
+
+def _hash(text: bytes) -> bytes:
+    return blake2b(text, digest_size=16).digest()
+
+
+def as_json(body: bytes, max_bytes: int) -> bytes:
+    """Return the stored form of an origin's content: JSON, plain text or binary data.
+
+    Content above `max_bytes` becomes a placeholder, so that its key can still be overwritten.
+    """
+    if len(body) > max_bytes:
+        return UNREADABLE
     try:
-        return compact(body)
+        text = compact(body)
     except (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError):
-        pass
-    try:
-        return msgspec.json.encode(body.decode())
-    except (UnicodeError, msgspec.MsgspecError):
-        raise StoreUnavailableError("the value is neither JSON nor text") from None
+        try:
+            text = msgspec.json.encode(body.decode())
+        except UnicodeError:
+            text = wrap_bytes(body)
+    return text if len(text) <= max_bytes else UNREADABLE

@@ -11,25 +11,32 @@ home stores after its writes, so that it can detect when Redis has lost them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping, Sequence
-from contextlib import suppress
+import re
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from mesi_cache.config import ConfigError
+from mesi_cache.core.stored_form import MAX_STORED_KEY_BYTES
+from mesi_cache.storage.origin_address import DEFAULT_REDIS_PREFIX
 from mesi_cache.storage.origins import (
+    PROBE_KEY,
+    TIMEOUT_S,
     OriginValue,
     OriginWrite,
     PutResult,
     WriteRejectedError,
     as_json,
-    matches_digest,
+    known_digests,
+    readable_bytes,
+    write_timeout_s,
 )
 from mesi_cache.storage.store import RESERVED_PREFIX, StoreUnavailableError
 
-TIMEOUT_S = 2.0
-DEFAULT_PREFIX = "mesi_cache:"
+STARTUP_TIMEOUT_S = 0.5  # For the check at startup. An unreachable server is checked later.
+SCAN_COUNT = 1_000
 HOMES_KEY = RESERVED_PREFIX + "homes"  # A hash that maps each registered home to its marker.
 EVERYSEC_SYNC_MS = 5_000.0  # With `appendfsync everysec`, older writes are on disk.
 INFINITE = float("inf")
@@ -40,7 +47,12 @@ class RedisOrigin:
     """An `Origin` for `redis://host:port/db?prefix=...`. Keys are stored under the prefix."""
 
     def __init__(self, url: str, max_bytes: int) -> None:
-        """Create the client. Raise `ConfigError` if redis-py is missing or `url` is invalid."""
+        """Create the client, and check the kind of server. This blocks on the network.
+
+        Raises:
+            ConfigError: redis-py is missing, `url` is invalid, or the server is part of a Redis
+                Cluster or is a Sentinel.
+        """
         try:
             self._redis = import_module("redis.asyncio")
             self._errors = import_module("redis.exceptions")
@@ -48,11 +60,11 @@ class RedisOrigin:
             raise ConfigError("--store: Redis requires redis-py: pip install redis") from None
         self.warnings: Sequence[str] = ()
         self.loss_window_ms = INFINITE
-        self._max_bytes = max_bytes
+        self._max_bytes = readable_bytes(max_bytes)
         self._failure_types = (self._errors.RedisError, OSError, TimeoutError)
         parts = urlsplit(url)
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
-        self._prefix = query.pop("prefix", DEFAULT_PREFIX)
+        self._prefix = query.pop("prefix", DEFAULT_REDIS_PREFIX)
         self._description = f"redis at {parts.hostname}:{parts.port or 6379}"
         if query:
             raise ConfigError(f"--store: a Redis URL accepts only ?prefix=, not {', '.join(query)}")
@@ -60,54 +72,95 @@ class RedisOrigin:
         try:
             self._client = self._redis.Redis.from_url(
                 url_without_prefix,
-                socket_timeout=TIMEOUT_S,
+                socket_timeout=None,  # Each operation has a timeout that depends on its size.
                 socket_connect_timeout=TIMEOUT_S,
                 protocol=2,  # Supported by every Redis version.
             )
         except (ValueError, TypeError) as e:
             raise ConfigError(f"--store: {e}") from None
+        # These keys are in different hash slots, so every node of a Redis Cluster rejects a command
+        # that names both. Unlike INFO and PING, EXISTS needs no permission beyond reading keys.
+        self._probe_names = (f"{self._prefix}{PROBE_KEY}", f"{self._prefix}{PROBE_KEY}-2")
+        self._reject_unsupported_server(url_without_prefix)
+
+    def _reject_unsupported_server(self, url: str) -> None:
+        with import_module("redis").Redis.from_url(
+            url,
+            socket_timeout=STARTUP_TIMEOUT_S,
+            socket_connect_timeout=STARTUP_TIMEOUT_S,
+            protocol=2,
+        ) as client:
+            try:
+                client.exists(*self._probe_names)
+            except self._failure_types as e:  # `check` reports all other failures.
+                if reason := self._unsupported_server_reason(e):
+                    raise ConfigError(f"--store: {reason}") from None
+
+    def _unsupported_server_reason(self, error: Exception) -> str:
+        """Return why the server cannot be a store if `error` reveals that, or else ""."""
+        errors = self._errors
+        cluster_errors = (errors.AskError, errors.ClusterCrossSlotError, errors.ClusterDownError)
+        is_cluster = isinstance(error, cluster_errors) or "in cluster mode" in str(error)
+        if is_cluster and not isinstance(error, errors.MasterDownError):
+            return (
+                f"{self._description} is part of a Redis Cluster, which is not supported: use a "
+                "standalone Redis server"
+            )
+        if re.search(r"unknown command .(exists|select)", str(error), re.IGNORECASE):
+            return (
+                f"{self._description} is a Redis Sentinel, which is not supported: use the address "
+                "of the primary"
+            )
+        return ""
 
     async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         """Read the values and TTLs of `keys` in one pipeline."""
+        names = [self._prefix + key for key in keys]
         try:
-            async with asyncio.timeout(TIMEOUT_S), self._client.pipeline(transaction=False) as pipe:
-                for key in keys:  # MGET would report a key of another type as absent.
-                    pipe.get(self._prefix + key)
-                    pipe.pttl(self._prefix + key)
+            async with self._operation(), self._client.pipeline(transaction=False) as pipe:
+                for name in names:
+                    # MGET would report a key of another type as absent, and GET would download an
+                    # oversized value in full.
+                    pipe.getrange(name, 0, self._max_bytes)
+                    pipe.pttl(name)
                 replies = await pipe.execute(raise_on_error=False)
-        except self._failure_types as e:
-            return [self._to_unavailable_error(e)] * len(keys)
-        return [self._to_value(*pair) for pair in zip(replies[::2], replies[1::2], strict=True)]
+                values, ttls_ms = replies[::2], replies[1::2]
+                for index, name in enumerate(names):
+                    # GETRANGE returns b"" both for an empty string and for an absent key.
+                    if values[index] == b"" and ttls_ms[index] != -2:
+                        values[index] = await self._client.get(name)
+        except StoreUnavailableError as e:
+            return [e] * len(keys)
+        await self._reconnect_if_demoted(values)
+        return [self._to_value(*pair) for pair in zip(values, ttls_ms, strict=True)]
 
     def _to_value(self, value: Any, ttl_ms: Any) -> OriginValue | StoreUnavailableError | None:
-        if value is None or ttl_ms == -2:  # -2: the key expired between GET and PTTL.
+        if value is None or ttl_ms == -2:  # PTTL returns -2 for an absent key.
             return None
         if isinstance(value, Exception):
             if "WRONGTYPE" in str(value):
                 return StoreUnavailableError(f"{self._description}: the key does not hold a string")
             return self._to_unavailable_error(value)
-        if len(value) > self._max_bytes:
-            return StoreUnavailableError(
-                f"{self._description}: the value is larger than {self._max_bytes} bytes"
-            )
-        try:
-            return OriginValue(as_json(value), max(0, ttl_ms) if isinstance(ttl_ms, int) else 0)
-        except StoreUnavailableError as e:
-            return e
+        text = as_json(value, self._max_bytes)
+        return OriginValue(text, max(0, ttl_ms) if isinstance(ttl_ms, int) else 0)
 
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes`, without overwriting keys that hold another Redis type."""
         try:
-            async with asyncio.timeout(TIMEOUT_S):
+            async with self._operation(write_timeout_s(changes)):
                 return await self._put(changes)
-        except self._failure_types as e:
-            return [self._to_unavailable_error(e)] * len(changes)
+        except StoreUnavailableError as e:
+            return [e] * len(changes)
+
+    async def _read_types(self, names: Sequence[str]) -> list[bytes]:
+        async with self._client.pipeline(transaction=False) as pipe:
+            for name in names:
+                pipe.type(name)
+            types: list[bytes] = await pipe.execute()
+        return types
 
     async def _put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
-        async with self._client.pipeline(transaction=False) as pipe:
-            for change in changes:
-                pipe.type(self._prefix + change.key)
-            types = await pipe.execute()
+        types = await self._read_types([self._prefix + change.key for change in changes])
         results: list[PutResult] = [
             None
             if kind in (b"string", b"none")
@@ -124,6 +177,7 @@ class RedisOrigin:
                 else:
                     pipe.set(name, change.value, px=change.ttl_ms or None)
             replies = await pipe.execute(raise_on_error=False) if unconditional else []
+        await self._reconnect_if_demoted(replies)
         for index, reply in zip(unconditional, replies, strict=True):
             if isinstance(reply, Exception):  # For example out of memory, read-only or forbidden.
                 results[index] = self._to_unavailable_error(reply)
@@ -137,42 +191,75 @@ class RedisOrigin:
 
     async def _delete_if_unchanged(self, name: str, digests: frozenset[bytes], ttl_ms: int) -> None:
         """Delete `name` if its digest matches and it expires within `ttl_ms` (0: any TTL)."""
-        async with self._client.pipeline() as pipe:
-            await pipe.watch(name)
-            if not matches_digest(await pipe.get(name), digests):
-                return
-            if ttl_ms and not 0 <= await pipe.pttl(name) <= ttl_ms:
-                return
-            pipe.multi()
-            pipe.delete(name)
-            with suppress(self._errors.WatchError):  # Keep another client's concurrent write.
-                await pipe.execute()
+        try:
+            async with self._client.pipeline() as pipe:
+                await pipe.watch(name)
+                if await self._is_unchanged(pipe, name, digests, ttl_ms):
+                    pipe.multi()
+                    pipe.delete(name)
+                    with suppress(self._errors.WatchError):  # Keep another client's write.
+                        await pipe.execute()
+        except self._errors.NoPermissionError:
+            # The user's ACL lacks @transaction, so the check and the delete cannot be atomic.
+            if await self._is_unchanged(self._client, name, digests, ttl_ms):
+                await self._client.delete(name)
+
+    async def _is_unchanged(
+        self, connection: Any, name: str, digests: frozenset[bytes], ttl_ms: int
+    ) -> bool:
+        body = await connection.getrange(name, 0, self._max_bytes)
+        if digests.isdisjoint(known_digests(as_json(body, self._max_bytes))):
+            return False
+        return not ttl_ms or bool(0 <= await connection.pttl(name) <= ttl_ms)
+
+    def check_listable(self) -> None:
+        """Do nothing, because Redis can list its keys."""
+
+    async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return the cache's keys in one step of a SCAN, and the next cursor (None at the end)."""
+        pattern = re.sub(r"[\[\]*?\\]", r"\\\g<0>", self._prefix + prefix) + "*"
+        async with self._operation():
+            position, names = await self._client.scan(cursor or 0, match=pattern, count=SCAN_COUNT)
+            types = await self._read_types(names)
+        keys = [
+            key
+            for name, kind in zip(names, types, strict=True)
+            if kind == b"string" and (key := self._to_key(name))
+        ]
+        return keys, str(position) if position else None
+
+    def _to_key(self, name: bytes) -> str:
+        """Return the cache key that Redis stores under `name`, or "" if no key has that name."""
+        try:
+            key = name.decode().removeprefix(self._prefix)
+        except UnicodeError:
+            return ""
+        return "" if "\x00" in key or len(key.encode()) > MAX_STORED_KEY_BYTES else key
 
     async def register(self, home: str) -> bool:
         """Read the server's settings, register `home`, and return whether it was known."""
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                self.warnings, self.loss_window_ms = _assess_durability(
-                    self._description, await self._read_settings()
-                )
-                try:
-                    return not await self._client.hsetnx(self._prefix + HOMES_KEY, home, 1)
-                except self._errors.ResponseError:  # The Redis user is read-only.
-                    return False
-        except self._failure_types as e:
-            raise self._to_unavailable_error(e) from None
+        await self.check()
+        async with self._operation():
+            self.warnings, self.loss_window_ms = _assess_durability(
+                self._description, await self._read_settings()
+            )
+            try:
+                return not await self._client.hsetnx(self._prefix + HOMES_KEY, home, 1)
+            except self._errors.ResponseError:  # The Redis user is read-only.
+                return False
 
     async def get_marker(self, home: str) -> int:
         """Return the last marker of `home`, or 0."""
-        return int(await self._execute(self._client.hget(self._prefix + HOMES_KEY, home)) or 0)
+        async with self._operation():
+            return int(await self._client.hget(self._prefix + HOMES_KEY, home) or 0)
 
     async def set_marker(self, home: str, marker: int) -> None:
         """Store the marker of `home`."""
-        await self._execute(self._client.hset(self._prefix + HOMES_KEY, home, marker))
+        async with self._operation():
+            await self._client.hset(self._prefix + HOMES_KEY, home, marker)
 
     async def _read_settings(self) -> Mapping[str, str]:
         """Return the durability settings, or {} if CONFIG is forbidden, as is common in clouds."""
-        await self._client.ping()
         settings: dict[str, str] = {}
         try:
             for name in _SETTINGS:  # Redis before version 7 accepts only one name.
@@ -182,15 +269,32 @@ class RedisOrigin:
         return settings
 
     async def check(self) -> None:
-        """Raise `StoreUnavailableError` if Redis does not respond to PING."""
-        await self._execute(self._client.ping())
+        """Raise `StoreUnavailableError` unless a standalone Redis server responds."""
+        async with self._operation():
+            await self._client.exists(*self._probe_names)
 
-    async def _execute(self, command: Awaitable[Any]) -> Any:
+    @asynccontextmanager
+    async def _operation(self, timeout_s: float = TIMEOUT_S) -> AsyncIterator[None]:
+        """Limit the time of a block, and convert its failures to `StoreUnavailableError`."""
         try:
-            async with asyncio.timeout(TIMEOUT_S):
-                return await command
+            async with asyncio.timeout(timeout_s):
+                yield
+        except (TimeoutError, self._errors.TimeoutError):
+            reason = f"{self._description}: no response within {timeout_s:.2g} s"
+            raise StoreUnavailableError(reason) from None
         except self._failure_types as e:
+            await self._reconnect_if_demoted([e])
             raise self._to_unavailable_error(e) from None
+
+    async def _reconnect_if_demoted(self, replies: Sequence[object]) -> None:
+        """Close all connections if one of `replies` shows that the server is now a replica.
+
+        After a failover behind a single address, open connections still lead to the former primary.
+        """
+        demoted = (self._errors.ReadOnlyError, self._errors.MasterDownError)
+        if any(isinstance(reply, demoted) for reply in replies):
+            with suppress(*self._failure_types):  # The connections are unusable either way.
+                await self._client.connection_pool.disconnect()
 
     async def stop(self) -> None:
         """Close the connections."""
@@ -200,10 +304,9 @@ class RedisOrigin:
         may_take_effect = not isinstance(
             error, self._errors.ResponseError | self._errors.AuthenticationError
         )
-        if isinstance(error, TimeoutError | self._errors.TimeoutError):
-            return StoreUnavailableError(f"{self._description}: no response within {TIMEOUT_S:g} s")
+        reason = self._unsupported_server_reason(error)
         return StoreUnavailableError(
-            f"{self._description}: {str(error) or type(error).__name__}",
+            reason or f"{self._description}: {str(error) or type(error).__name__}",
             may_take_effect=may_take_effect,
         )
 

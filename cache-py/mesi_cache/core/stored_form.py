@@ -1,0 +1,48 @@
+"""The stored form of keys and values that the protocol has no type for.
+
+The protocol, the log and the backing stores know only short keys and JSON text. Everything else is
+mapped onto those before it reaches the core, so that every store and every release can hold it:
+
+* A long key is replaced by its beginning and its hash.
+* A binary value is the JSON object `{"$mesi_bytes":"<base64>"}`.
+* A value that is too large to load from an external store is represented by a placeholder. Reading
+  the key fails, but the key can be overwritten or deleted like any other.
+"""
+
+from binascii import a2b_base64, b2a_base64
+from hashlib import blake2b
+
+MAX_KEY_BYTES = 65_536  # The longest key that a client may use.
+MAX_STORED_KEY_BYTES = 256
+MAX_PREFIX_BYTES = 200  # A shortened key keeps at least this many of its first bytes.
+MAX_VALUE_BYTES = 16 << 20  # Larger values would hold up other peer messages.
+
+MARKER_START = b'{"$mesi_'  # The beginning of both binary values and placeholders.
+UNREADABLE = b'{"$mesi_unreadable":true}'
+UNREADABLE_REASON = "The value in the store is too large to read: overwrite or delete it"
+_BYTES_START, _BYTES_END = b'{"$mesi_bytes":"', b'"}'
+_KEPT_KEY_BYTES = 220
+
+
+def shorten_key(key: str) -> str:
+    """Return `key` if it fits in `MAX_STORED_KEY_BYTES`, or else its beginning and its hash."""
+    encoded = key.encode()
+    if len(encoded) <= MAX_STORED_KEY_BYTES:
+        return key
+    beginning = encoded[:_KEPT_KEY_BYTES].decode(errors="ignore")  # Drop a split character.
+    return f"{beginning}#{blake2b(encoded, digest_size=16).hexdigest()}"
+
+
+def wrap_bytes(content: bytes | bytearray | memoryview) -> bytes:
+    """Return the JSON text that stores a binary value."""
+    return b"".join((_BYTES_START, b2a_base64(content, newline=False), _BYTES_END))
+
+
+def unwrap_bytes(text: bytes) -> bytes | None:
+    """Return the binary value that compact JSON `text` stores, or None for any other JSON."""
+    if not text.startswith(_BYTES_START):
+        return None
+    try:
+        return a2b_base64(text[len(_BYTES_START) : -len(_BYTES_END)], strict_mode=True)
+    except ValueError:  # The object has further members, or its string is not base64.
+        return None
