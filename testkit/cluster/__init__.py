@@ -1,9 +1,11 @@
-"""Clusters of real node processes on loopback, with fault injection and a small HTTP client."""
+"""Clusters of real node processes with fault injection and a small HTTP client."""
 
 from testkit import _compat
 from testkit.cluster.cluster import Cluster, NodeView
 from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
 from testkit.cluster.http import HttpClient, NoReply, Outcome, Reply, unverified_tls_context
+from testkit.cluster.namespace_network import CLIENTS
+from testkit.cluster.namespaces import namespaces_unavailable
 from testkit.cluster.ports import Reservation, free_port
 from testkit.cluster.process import NodeProcess, ProcessFailure
 from testkit.cluster.proxy import LinkProxy
@@ -11,6 +13,7 @@ from testkit.cluster.waiting import record_outcome, until
 
 __all__ = [
     "CAN_LIMIT_FILE_SIZE",
+    "CLIENTS",
     "Cluster",
     "HttpClient",
     "LinkProxy",
@@ -25,6 +28,7 @@ __all__ = [
     "flip_bit",
     "free_port",
     "limit_file_size",
+    "namespaces_unavailable",
     "record_outcome",
     "until",
     "unverified_tls_context",

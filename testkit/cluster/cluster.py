@@ -1,8 +1,10 @@
-"""A cluster of real node processes, with an optional proxy on each link for injecting faults."""
+"""A cluster of real node processes, with process and network faults."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
+import os
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,9 +12,10 @@ from pathlib import Path
 from typing import Final
 
 from testkit.cluster.http import HttpClient, unverified_tls_context
+from testkit.cluster.namespace_network import CLIENTS, NamespaceNetwork
 from testkit.cluster.ports import Reservation
 from testkit.cluster.process import DEFAULT_TIMEOUT_S, NodeProcess
-from testkit.cluster.proxy import LinkProxy
+from testkit.cluster.proxy_network import ProxyNetwork
 
 HTTP: Final = "http"
 
@@ -79,6 +82,11 @@ class Cluster:
         tls: TLS context for clients. By default, certificates are not verified.
         ready_path: Path that returns 200 once a node is ready.
         headers: Headers that `client()` sends with every request.
+        namespaces: Whether each node runs in its own network namespace instead of behind proxies.
+            Faults then act on real IP packets, apply to all channels, and can involve `CLIENTS`.
+            This requires Linux and root; see `NamespaceNetwork` and `namespaces_unavailable()`.
+            The environment variable `TEST_NAMESPACES=1` enables it for every cluster that has a
+            proxied channel.
     """
 
     def __init__(
@@ -95,6 +103,7 @@ class Cluster:
         tls: ssl.SSLContext | None = None,
         ready_path: str = "/readyz",
         headers: Mapping[str, str] | None = None,
+        namespaces: bool = False,
     ) -> None:
         self.size = size
         self.root = root
@@ -107,17 +116,19 @@ class Cluster:
         self._env = env
         self._ready_path = ready_path
         self._headers = dict(headers or {})
-        # Ports are keyed by (node index, channel), and links by (source, target, channel).
-        self._reservations: dict[tuple[int, str], Reservation] = {}
-        self._links: dict[tuple[int, int, str], LinkProxy] = {}
+        self.namespaces = namespaces or (
+            bool(self._proxied) and os.environ.get("TEST_NAMESPACES") == "1"
+        )
+        self._reservations: dict[tuple[int, str], Reservation] = {}  # By node index and channel.
+        self._network: ProxyNetwork | NamespaceNetwork = ProxyNetwork({}, ())
         self.views: list[NodeView] = []
         self.nodes: list[NodeProcess] = []
 
     # Lifecycle
 
     async def __aenter__(self) -> Cluster:
-        self.prepare()
         try:
+            self.prepare()
             await self.start_all()
         except BaseException:
             self.close()
@@ -128,20 +139,17 @@ class Cluster:
         self.close()
 
     def prepare(self) -> None:
-        """Reserve ports, open the proxies and build the command lines. Start no node."""
+        """Reserve ports, create the network and build the command lines. Start no node."""
         for index in range(self.size):
             for channel in self._channels:
                 self._reservations[index, channel] = Reservation()
-        real_addresses = {
-            key: reservation.address for key, reservation in self._reservations.items()
-        }
+        ports = {key: reservation.port for key, reservation in self._reservations.items()}
+        self._network = (
+            NamespaceNetwork(ports) if self.namespaces else ProxyNetwork(ports, self._proxied)
+        )
+        real_addresses = {key: self._network.address(*key) for key in ports}
         for index in range(self.size):
-            proxy_addresses = {}
-            for peer_index in range(self.size):
-                for channel in self._proxied if peer_index != index else ():
-                    link = LinkProxy(real_addresses[peer_index, channel])
-                    self._links[index, peer_index, channel] = link
-                    proxy_addresses[peer_index, channel] = link.address
+            proxy_addresses = self._network.dial_addresses(index)
             view = NodeView(
                 index, self.size, self.root / f"data{index}", real_addresses, proxy_addresses
             )
@@ -154,14 +162,14 @@ class Cluster:
                     cwd=self._cwd,
                     env=self._env(view) if callable(self._env) else self._env,
                     fork=True,
+                    namespace=self._network.namespace(index),
                 )
             )
 
     def close(self) -> None:
-        """Kill all nodes, close the proxies and release the ports."""
+        """Kill all nodes, delete the network and release the ports."""
         self.power_cut()
-        for link in self._links.values():
-            link.close()
+        self._network.close()
         for reservation in self._reservations.values():
             reservation.release()
 
@@ -225,45 +233,60 @@ class Cluster:
     # Network faults. Each applies to the connections that `source` opens to `target`. Unless
     # `one_way` is set, it also applies to those that `target` opens to `source`.
 
-    def _links_between(self, source: int, target: int, *, one_way: bool) -> list[LinkProxy]:
-        assert self._proxied, "this cluster has no proxied channel"
-        pairs = [(source, target)] if one_way else [(source, target), (target, source)]
-        return [
-            self._links[from_index, to_index, channel]
-            for from_index, to_index in pairs
-            for channel in self._proxied
-        ]
-
     def cut(self, source: int, target: int, *, one_way: bool = False) -> None:
         """Reset the connections between two nodes and refuse new ones."""
-        for link in self._links_between(source, target, one_way=one_way):
-            link.cut()
+        self._network.cut(self._pairs(source, target, one_way))
 
-    def blackhole(self, source: int, target: int, *, one_way: bool = False) -> None:
-        """Keep the connections between two nodes open, but forward no data."""
-        for link in self._links_between(source, target, one_way=one_way):
-            link.blackhole()
+    def blackhole(self, source: int, target: int | None = None, *, one_way: bool = False) -> None:
+        """Keep the connections between two nodes open, but forward no data.
 
-    def delay(self, source: int, target: int, delay_ms: float, *, one_way: bool = False) -> None:
-        """Delay the data on the connections between two nodes, in both directions."""
-        for link in self._links_between(source, target, one_way=one_way):
-            link.delay(delay_ms)
+        Without `target`, the node `source` vanishes for all other nodes and for the clients. That
+        requires namespaces.
+        """
+        self._network.blackhole(self._pairs(source, target, one_way))
+
+    def delay(
+        self, source: int, target: int | None, delay_ms: float, *, one_way: bool = False
+    ) -> None:
+        """Delay the data on the connections between two nodes, in both directions.
+
+        With namespaces, `one_way` has no effect, and a `target` of None stands for all other nodes
+        and the clients.
+        """
+        self._network.delay(self._pairs(source, target, one_way), delay_ms)
+
+    def lose_packets(
+        self, source: int, target: int | None = None, *, percent: float, one_way: bool = False
+    ) -> None:
+        """Drop a random share of the IP packets between two nodes. This requires namespaces.
+
+        Unlike in the other faults, `one_way` selects the packets that `source` sends, whichever
+        side opened the connection. Without `target`, the loss applies between `source` and all
+        other nodes and the clients.
+        """
+        self._network.lose_packets(self._pairs(source, target, one_way), percent)
 
     def partition(self, *groups: Iterable[int], silent: bool = False) -> None:
         """Partition the network so that only nodes in the same group can communicate.
 
-        A node that is in no group is isolated. If `silent` is true, the links are blackholed
-        instead of cut.
+        A node that is in no group is isolated. The clients still reach every node. If `silent` is
+        true, the links are blackholed instead of cut.
         """
-        disconnect = self.blackhole if silent else self.cut
         group_of = {index: number for number, group in enumerate(groups) for index in group}
-        for source in range(self.size):
-            for target in range(self.size):
-                in_same_group = source in group_of and group_of[source] == group_of.get(target)
-                if source != target and not in_same_group:
-                    disconnect(source, target, one_way=True)
+        disconnect = self._network.blackhole if silent else self._network.cut
+        disconnect(
+            (source, target)
+            for source, target in itertools.permutations(range(self.size), 2)
+            if source not in group_of or group_of[source] != group_of.get(target)
+        )
 
     def heal(self) -> None:
         """Restore all links."""
-        for link in self._links.values():
-            link.heal()
+        self._network.heal()
+
+    def _pairs(self, source: int, target: int | None, one_way: bool) -> list[tuple[int, int]]:
+        """Return the ordered pairs of nodes that a fault applies to."""
+        everyone = (CLIENTS, *range(self.size))
+        targets = [other for other in everyone if other != source] if target is None else [target]
+        pairs = [(source, other) for other in targets]
+        return pairs if one_way else pairs + [(other, source) for other in targets]

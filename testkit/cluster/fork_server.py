@@ -29,7 +29,8 @@ from pathlib import Path
 from typing import Any
 
 PR_SET_PDEATHSIG = 1  # The prctl() option that sends a process a signal when its parent dies.
-FDS_PER_REQUEST = 3  # The node's stdout, its stderr, and a pipe for its PID and exit code.
+# The node's stdout, its stderr, a pipe for its PID and exit code, and its network namespace.
+FDS_PER_REQUEST = 4
 
 
 def preload(program: str) -> None:
@@ -47,6 +48,14 @@ def preload(program: str) -> None:
                     importlib.import_module(server)
     finally:
         sys.path.pop(0)
+
+
+def enter_network_namespace(descriptor: int) -> None:
+    """Move this process into a network namespace. Changing the namespace requires root."""
+    if os.path.samestat(os.fstat(descriptor), os.stat("/proc/self/ns/net")):
+        return
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
+        raise OSError(ctypes.get_errno(), "cannot enter the node's network namespace")
 
 
 def serve(control: socket.socket) -> dict[str, Any]:
@@ -78,7 +87,7 @@ def serve(control: socket.socket) -> dict[str, Any]:
             request: dict[str, Any] = json.loads(
                 control.recv(int.from_bytes(length_prefix, "big"), socket.MSG_WAITALL)
             )
-            stdout_fd, stderr_fd, status_fd = descriptors
+            stdout_fd, stderr_fd, status_fd, namespace_fd = descriptors
             server_pid, pid = os.getpid(), os.fork()
             if pid == 0:
                 ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
@@ -86,11 +95,13 @@ def serve(control: socket.socket) -> dict[str, Any]:
                     os._exit(1)
                 os.dup2(stdout_fd, 1)
                 os.dup2(stderr_fd, 2)
+                enter_network_namespace(namespace_fd)
                 control.detach()
                 os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
                 return request
             os.close(stdout_fd)
             os.close(stderr_fd)
+            os.close(namespace_fd)
             os.write(status_fd, b"%d\n" % pid)
             pidfd = os.pidfd_open(pid)
             children[pidfd] = pid, status_fd

@@ -16,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
+from testkit.cluster.namespaces import CURRENT_NAMESPACE
+
 SERVER_SCRIPT: Final = Path(__file__).with_name("fork_server.py")
 
 
@@ -90,14 +92,15 @@ class _ForkServer:
         """Send a fork request, and wait until the server reports the PID of the child."""
         request = json.dumps({"argv": argv, "cwd": cwd, "env": env}).encode()
         read_fd, write_fd = os.pipe()
+        namespace_fd = os.open(CURRENT_NAMESPACE, os.O_RDONLY)
         try:
             length_prefix = len(request).to_bytes(4, "big")
-            socket.send_fds(
-                self._control, [length_prefix], [output.fileno(), errors.fileno(), write_fd]
-            )
+            descriptors = [output.fileno(), errors.fileno(), write_fd, namespace_fd]
+            socket.send_fds(self._control, [length_prefix], descriptors)
             self._control.sendall(request)
         finally:
             os.close(write_fd)
+            os.close(namespace_fd)
         pid_line = b""
         while not pid_line.endswith(b"\n"):
             # At end of file, substitute the invalid PID 0.
@@ -150,7 +153,7 @@ def _is_supported() -> bool:
         os.close(os.pidfd_open(os.getpid()))
     except (AttributeError, OSError):
         return False
-    return sys.platform == "linux"
+    return sys.platform == "linux" and os.path.exists(CURRENT_NAMESPACE)
 
 
 @atexit.register

@@ -13,11 +13,13 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import IO, Final
 
 from testkit.cluster import forked, windows
 from testkit.cluster.http import HttpClient, Reply
+from testkit.cluster.namespaces import Namespace
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.vendor import process_control
 
@@ -68,7 +70,8 @@ class NodeProcess:
     behind.
 
     If `fork` is true and the platform supports it, the node is forked from a process that has
-    already imported the program, which is much faster.
+    already imported the program, which is much faster. If `namespace` is given, the node runs in
+    that network namespace instead of the caller's.
     """
 
     def __init__(
@@ -80,6 +83,7 @@ class NodeProcess:
         cwd: Path | str | None = None,
         env: Mapping[str, str] | None = None,
         fork: bool = False,
+        namespace: Namespace | None = None,
     ) -> None:
         self.name = name
         self.argv = list(argv)
@@ -87,6 +91,7 @@ class NodeProcess:
         self._cwd = cwd
         self._env = dict(env or {})
         self._fork = fork
+        self._namespace = namespace
         self._child: subprocess.Popen[bytes] | forked.ForkedProcess | None = None
         self._log_start = 0  # The log offset at which the current incarnation's output starts.
 
@@ -102,7 +107,8 @@ class NodeProcess:
             "PYTHONIOENCODING": "utf-8",  # Windows would default to the system code page.
             **self._env,
         }
-        with self.log.open("ab") as log_file:
+        in_namespace = nullcontext() if self._namespace is None else self._namespace.entered()
+        with self.log.open("ab") as log_file, in_namespace:
             self._log_start = log_file.tell()
             forked_child = forked.start(self.argv, log_file, self._cwd, env) if self._fork else None
             self._child = forked_child or self._spawn(log_file, env)

@@ -3,7 +3,8 @@
 Usage: `python proxy_launcher.py ROUTES main.py [ARGUMENT...]`
 
 ROUTES is a comma-separated list of `DESTINATION=PROXY` pairs, where both sides have the form
-`host:port`.
+`host:port`. A pair of the form `listen:ADDRESS=OTHER` makes the program listen on OTHER when it
+binds ADDRESS, so that a proxy can receive the connections to the address that it advertises.
 
 The program needs no changes. Redirection also covers addresses that a node discovers at run time,
 such as that of a node that joins the ring. Only connections opened through aiohttp or
@@ -17,19 +18,23 @@ from __future__ import annotations
 import asyncio
 import os
 import runpy
+import socket
 import sys
 from collections.abc import Callable
 from typing import Any
 
 import aiohappyeyeballs
 
+LISTEN_PREFIX = "listen:"
 
-def parse_routes(text: str) -> dict[tuple[str, int], tuple[str, int]]:
-    """Parse the ROUTES argument into a mapping from destination to proxy address."""
+
+def parse_routes(text: str, *, listen: bool = False) -> dict[tuple[str, int], tuple[str, int]]:
+    """Return the routes for outgoing connections in ROUTES, or those for listening sockets."""
     routes = {}
     for route in text.split(","):
-        destination, _, proxy = route.partition("=")
-        routes[_parse_address(destination)] = _parse_address(proxy)
+        if route.startswith(LISTEN_PREFIX) == listen:
+            destination, _, proxy = route.removeprefix(LISTEN_PREFIX).partition("=")
+            routes[_parse_address(destination)] = _parse_address(proxy)
     return routes
 
 
@@ -63,6 +68,16 @@ def install_routes(route_table: dict[tuple[str, int], tuple[str, int]]) -> None:
         )
 
 
+def install_listen_routes(route_table: dict[tuple[str, int], tuple[str, int]]) -> None:
+    """Patch `socket.bind` to replace the addresses in `route_table`."""
+    original_bind = socket.socket.bind
+
+    def bind(sock: socket.socket, address: Any) -> None:
+        original_bind(sock, route_table.get(address, address))
+
+    socket.socket.bind = bind  # type: ignore[method-assign, assignment]
+
+
 def _wrap_create_connection(
     original: Callable[..., Any], route_table: dict[tuple[str, int], tuple[str, int]]
 ) -> Callable[..., Any]:
@@ -77,6 +92,7 @@ def _wrap_create_connection(
 
 if __name__ == "__main__":
     install_routes(parse_routes(sys.argv[1]))
+    install_listen_routes(parse_routes(sys.argv[1], listen=True))
     program = sys.argv[2]
     sys.argv = sys.argv[2:]
     sys.path[0] = os.path.dirname(os.path.abspath(program))

@@ -26,6 +26,10 @@ KINDS: Final = (
     "sync_failure",
     "wall_jump",
     "corrupt",
+    "vanish",
+    "blackhole",
+    "partial",
+    "loss",
 )
 
 
@@ -43,6 +47,10 @@ class Faults:
     * `sync_failure` makes a node's next sync fail.
     * `wall_jump` moves a node's wall clock forward or backward.
     * `corrupt` crashes a node and damages one record in one of its logs.
+    * `vanish` cuts a node's power. Unlike after a `crash`, its peers see no connection reset.
+    * `blackhole` holds back the messages to a node, from it, or both, and delivers them late.
+    * `partial` cuts the link between two nodes, which both still reach all other nodes.
+    * `loss` drops a large share of the messages to and from one node.
 
     Attributes:
         drift_ppm: Maximum drift of each node's monotonic clock. If it is set, each clock also
@@ -75,6 +83,10 @@ class Faults:
     max_down: int | None = None
     max_wipes: int = 1
     max_corruptions: int = 1
+    vanish: int = 0
+    blackhole: int = 0
+    partial: int = 0
+    loss: int = 0
 
     def weights(self) -> list[int]:
         """Return the weights in the order of `KINDS`."""
@@ -235,6 +247,45 @@ class FaultPlan:
         self._world.network.cut(source, target, one_way=True)
         self._schedule_recovery(self._faults.cut_ms, self._heal)
         return True
+
+    def _vanish(self) -> bool:
+        victim = self._pick_victim()
+        if victim is not None:
+            self._world.crash(victim, power=True, silent=True)
+            self._schedule_recovery(self._faults.down_ms, self._world.start, victim)
+        return victim is not None
+
+    def _blackhole(self) -> bool:
+        world = self._world
+        name = self._rng.choice(world.names)
+        direction = self._rng.choice(("both", "both", "inbound", "outbound"))
+        world.trace.add(world.clock.now_us, "BLACKHOLE", name, direction)
+        for peer in self._peers_of(name):
+            source, target = (peer, name) if direction == "inbound" else (name, peer)
+            world.network.blackhole(source, target, one_way=direction != "both")
+        self._schedule_recovery(self._faults.cut_ms, self._heal)
+        return True
+
+    def _partial(self) -> bool:
+        if len(self._world.names) < 2:
+            return False
+        source, target = self._rng.sample(self._world.names, 2)
+        self._world.trace.add(self._world.clock.now_us, "CUT", source, "<->", target)
+        self._world.network.cut(source, target)
+        self._schedule_recovery(self._faults.cut_ms, self._heal)
+        return True
+
+    def _loss(self) -> bool:
+        name = self._rng.choice(self._world.names)
+        probability = self._rng.choice((0.1, 0.3, 0.6))
+        self._world.trace.add(self._world.clock.now_us, "LOSS", name, probability)
+        for peer in self._peers_of(name):
+            self._world.network.lose(name, peer, probability)
+        self._schedule_recovery(self._faults.cut_ms, self._heal)
+        return True
+
+    def _peers_of(self, name: str) -> list[str]:
+        return [peer for peer in self._world.names if peer != name]
 
     def _wall_jump(self) -> bool:
         name = self._rng.choice(self._world.names)

@@ -48,11 +48,14 @@ ROUGH = LinkSettings(delay_ms=(0.1, 5.0), slow=0.05, slow_ms=100.0, drop=0.02, d
 
 
 class _Link:
-    __slots__ = ("cut", "last_arrival_us", "last_delivered", "sent", "settings")
+    __slots__ = ("cut", "held", "last_arrival_us", "last_delivered", "loss", "sent", "settings")
 
     def __init__(self, settings: LinkSettings) -> None:
         self.settings = settings
         self.cut = False
+        self.loss = 0.0  # Probability of loss during a fault, in addition to `settings.drop`.
+        # The messages that wait in a blackhole, with their sequence numbers, or None.
+        self.held: list[tuple[int, Any]] | None = None
         self.sent = 0  # Sequence number of the last message that was sent.
         self.last_delivered = 0  # Sequence number of the last message that was delivered.
         self.last_arrival_us = 0
@@ -89,8 +92,9 @@ class Network:
     function such as `lambda m: decode(encode(m))` as `wire` to exercise the real codec.
 
     Attributes:
-        counters: Message counts under the keys sent, delivered, dropped, duplicated, cut, reordered
-            and targeted. `targeted` counts messages dropped by a `DropRule`.
+        counters: Message counts under the keys sent, delivered, dropped, duplicated, cut, held,
+            reordered and targeted. `held` counts messages that entered a blackhole, and `targeted`
+            counts messages dropped by a `DropRule`.
         tap: Optional callback for every message that is sent, lost or delivered. It receives the
             event, the source, the target, the sequence number on the link, and the message.
     """
@@ -130,7 +134,7 @@ class Network:
         if link.cut:
             self._record_loss("cut", source, target, link.sent, message)
             return
-        if settings.drop and rng.random() < settings.drop:
+        if (drop := settings.drop + link.loss) and rng.random() < drop:
             self._record_loss("dropped", source, target, link.sent, message)
             return
         if self._rules and any(rule.should_drop(source, target, message) for rule in self._rules):
@@ -170,6 +174,10 @@ class Network:
         if link.cut:
             self._record_loss("cut", source, target, sequence_number, message)
             return
+        if link.held is not None:
+            self.counters["held"] += 1
+            link.held.append((sequence_number, message))
+            return
         if self.tap is not None:
             self.tap("arrived", source, target, sequence_number, message)
         self.counters["delivered"] += 1
@@ -198,10 +206,32 @@ class Network:
         if not one_way:
             self._links[target, source].cut = True
 
+    def blackhole(self, source: str, target: str, *, one_way: bool = False) -> None:
+        """Hold back the messages from `source` to `target`, and the reverse unless `one_way`.
+
+        The messages arrive when the link heals, as TCP retransmits them after silent packet loss.
+        """
+        for key in [(source, target)] if one_way else [(source, target), (target, source)]:
+            link = self._links[key]
+            link.held = link.held or []
+
+    def lose(self, source: str, target: str, probability: float) -> None:
+        """Drop each message between two nodes with this probability, until the link heals."""
+        self._links[source, target].loss = self._links[target, source].loss = probability
+
     def heal(self, source: str, target: str) -> None:
         """Restore the links between two nodes in both directions."""
-        self._links[source, target].cut = False
-        self._links[target, source].cut = False
+        self._restore([(source, target), (target, source)])
+
+    def _restore(self, routes: Iterable[tuple[str, str]]) -> None:
+        """Remove the faults of some links, and then deliver the messages that they held back."""
+        late_arrivals = []
+        for source, target in routes:
+            link = self._links[source, target]
+            late_arrivals += [(source, target, link, *held) for held in link.held or ()]
+            link.cut, link.loss, link.held = False, 0.0, None
+        for arrival in late_arrivals:
+            self._arrive(*arrival)
 
     def isolate(self, name: str) -> None:
         """Cut all links to and from one node."""
@@ -223,12 +253,12 @@ class Network:
 
     def heal_all(self) -> None:
         """Restore all links. Link settings and drop rules remain in effect."""
-        for link in self._links.values():
-            link.cut = False
+        self._restore(self._links)
 
     def is_cut(self, source: str, target: str) -> bool:
-        """Return whether the link from `source` to `target` is cut."""
-        return self._links[source, target].cut
+        """Return whether the link from `source` to `target` is cut or blackholed."""
+        link = self._links[source, target]
+        return link.cut or link.held is not None
 
     def drop_if(self, predicate: Predicate, times: int | None = None) -> DropRule:
         """Drop messages for which `predicate(source, target, message)` is true.

@@ -59,6 +59,7 @@ class Network:
         """The DER-encoded certificate that the server at each address presents to TLS clients."""
         self.listening: dict[Address, Server] = {}
         self.connections: list[Connection] = []
+        self._silent_routes: set[tuple[str, str]] = set()  # Pairs of process names.
         self._next_port = 40_000
         self._blackhole_ended = asyncio.Event()
 
@@ -72,10 +73,36 @@ class Network:
     def end_blackhole(self, address: Address) -> None:
         """Remove `address` from `blackholed` and deliver the traffic that was held back."""
         self.blackholed.discard(address)
+        self._resume(lambda connection: connection.address == address)
+
+    def blackhole_between(self, source: str, target: str, *, one_way: bool = False) -> None:
+        """Hold back the traffic between two processes, given their names, until `heal()`.
+
+        Their other connections keep working, so this creates a partial partition. With `one_way`,
+        data from `target` still arrives on existing connections. New connections hang in any case,
+        because the TCP handshake needs both directions.
+        """
+        self._silent_routes.add((source, target))
+        if not one_way:
+            self._silent_routes.add((target, source))
+
+    def heal(self) -> None:
+        """End all blackholes and deliver the traffic that was held back."""
+        self.blackholed.clear()
+        self._silent_routes.clear()
+        self._resume(lambda _: True)
+
+    def is_silent(self, source: Process | None, target: Process | None) -> bool:
+        """Return whether `blackhole_between()` holds back the data from `source` to `target`."""
+        if source is None or target is None:
+            return False
+        return (source.name, target.name) in self._silent_routes
+
+    def _resume(self, predicate: Callable[[Connection], bool]) -> None:
         self._blackhole_ended.set()
         self._blackhole_ended = asyncio.Event()
         for connection in list(self.connections):
-            if connection.address == address:
+            if predicate(connection):
                 connection.client.schedule_delivery()
                 connection.server.schedule_delivery()
 
@@ -110,13 +137,23 @@ class Network:
         ConnectionRefusedError if nothing listens there.
         """
         await asyncio.sleep(self.random_delay_s())
-        while address in self.blackholed:
+        while self._is_unreachable(address):
             await self._blackhole_ended.wait()
-        server = self.listening.get(address) or self.listening.get((ANY_HOST, address[1]))
+        server = self._find_server(address)
         if server is None or address in self.refusing:
             # 111 is ECONNREFUSED on Linux.
             raise ConnectionRefusedError(111, f"Connect call failed {address}")
         return server
+
+    def _find_server(self, address: Address) -> Server | None:
+        return self.listening.get(address) or self.listening.get((ANY_HOST, address[1]))
+
+    def _is_unreachable(self, address: Address) -> bool:
+        """Return whether a connection attempt of the current process would hang."""
+        server = self._find_server(address)
+        source, target = current_process(), None if server is None else server.process
+        is_silent = self.is_silent(source, target) or self.is_silent(target, source)
+        return is_silent or address in self.blackholed
 
 
 class Connection:
@@ -300,7 +337,10 @@ class Endpoint(asyncio.Transport):
 
     def _deliver_next(self) -> None:
         self._delivery_scheduled = False
-        is_blackholed = self._connection.address in self._loop.net.blackholed
+        net, sender = self._loop.net, self._connection.peer_of(self).process
+        is_blackholed = self._connection.address in net.blackholed or net.is_silent(
+            sender, self.process
+        )
         if not self._is_reading or self._is_disconnected or is_blackholed or not self._inbound:
             return
         data = self._inbound.popleft()

@@ -245,15 +245,16 @@ class World(Generic[N]):
         self.nodes[name] = node
         self._dispatch(name, "", lambda new_node: new_node.start(host.disk))
 
-    def crash(self, name: str, *, power: bool = False) -> None:
+    def crash(self, name: str, *, power: bool = False, silent: bool = False) -> None:
         """Kill a node's process, or cut the power to its machine if `power` is true.
 
         A process crash may lose unflushed writes. A power failure may lose all unsynced writes.
+        If `silent` is true, the peers see no connection reset and must detect the crash by timeout.
         """
         if name not in self.nodes:
             return
         self._trace_fault("crash", name, "power" if power else "process")
-        self._take_down(name)
+        self._take_down(name, silent=silent)
         self.disks[name].crash(power=power)
 
     def stop(self, name: str) -> None:
@@ -374,12 +375,12 @@ class World(Generic[N]):
         action(node)
         self._check(name)
 
-    def _take_down(self, name: str) -> None:
+    def _take_down(self, name: str, *, silent: bool = False) -> None:
         """End a node's incarnation. With `reset_hints`, reachable peers see a connection reset."""
         self._hosts[name].retire()
         self.nodes.pop(name, None)
         self._paused.pop(name, None)
-        if self._notify_peers_on_crash:
+        if self._notify_peers_on_crash and not silent:
             for peer in self.names:
                 if peer in self.nodes and not self.network.is_cut(name, peer):
                     delay_ms = 0.1 + self.rng.random()

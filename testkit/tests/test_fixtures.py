@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from testkit.cluster import HttpClient, NoReply, Reply, unverified_tls_context
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.clusters import LiveCluster, NotInstalled
 from testkit.fixtures.services import LAYOUTS
@@ -126,3 +127,23 @@ def test_layout_creates_async_and_blocking_clients(service: str, kind: str, tmp_
     layout = LAYOUTS[service]
     client = layout.client(import_module(f"{layout.package}.{kind}"), ["http://node:1"], tmp_path)
     assert hasattr(client, "__aenter__" if kind == "client" else "__enter__")
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("service", LAYOUTS)
+async def test_blackholed_node_is_silent_until_healed(service: str, tmp_path: Path) -> None:
+    with closing(LiveCluster(LAYOUTS[service], tmp_path)) as cluster:
+        cluster.begin()
+        name = cluster.leader if service == "lock" else cluster.nodes[0]
+        url = cluster.urls[cluster.nodes.index(name)]
+        tls = unverified_tls_context() if url.startswith("https") else None
+        async with HttpClient.from_url(url, tls=tls) as client:
+            assert isinstance(await client.get("/healthz"), Reply)
+            cluster.blackhole(name)
+            outcome = await client.get("/healthz", timeout_s=0.3)
+            assert isinstance(outcome, NoReply)
+            assert outcome.kind == "timeout"
+            if service == "lock":
+                assert cluster.leader != name
+            cluster.heal()
+            assert isinstance(await client.get("/healthz"), Reply)

@@ -33,6 +33,10 @@ from testkit.tests.toy_sim import BUGGY, CORRECT, ToyHarness, ToyNode
 
 ROOT = Path(__file__).resolve().parents[2]
 FAULT_KINDS = (
+    "vanish",
+    "blackhole",
+    "partial",
+    "loss",
     "crash",
     "stop",
     "pause",
@@ -310,6 +314,23 @@ def test_cut_partition_and_isolate() -> None:
     assert fixture.send_burst("a", "b") == fixture.send_burst("b", "c") == []
     assert fixture.send_burst("a", "c") == [0]
     assert fixture.network.counters["cut"] == 4
+
+
+def test_blackhole_delivers_messages_in_order_after_healing() -> None:
+    fixture = NetworkFixture()
+    fixture.network.blackhole("a", "b", one_way=True)
+    assert fixture.send_burst("b", "a") == [0]
+    assert fixture.send_burst("a", "b", 3) == []
+    fixture.network.heal_all()
+    assert fixture.delivered == [("a", "b", number) for number in range(3)]
+
+
+def test_loss_ends_when_the_link_heals() -> None:
+    fixture = NetworkFixture()
+    fixture.network.lose("a", "b", 0.3)
+    assert 300 < len(fixture.send_burst("b", "a", 500)) < 400
+    fixture.network.heal("a", "b")
+    assert len(fixture.send_burst("b", "a", 500)) == 500
 
 
 def test_cut_drops_messages_in_flight() -> None:

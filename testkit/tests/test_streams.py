@@ -190,3 +190,31 @@ def test_connection_can_be_reset_before_it_is_accepted() -> None:
             assert await request_error(session, "/") is None
 
     run_streaming(main, Random(1))
+
+
+@pytest.mark.parametrize("route", [("near", "node"), ("node", "near")])
+def test_blackhole_between_two_processes_spares_the_others(route: tuple[str, str]) -> None:
+    async def main(loop: StreamLoop) -> None:
+        finished: list[str] = []
+
+        async def fetch_twice(name: str) -> None:
+            async with aiohttp.ClientSession() as session:
+                for _ in range(2):
+                    async with session.get(URL):
+                        finished.append(name)
+                    await asyncio.sleep(2)
+
+        start_server(loop)
+        await asyncio.sleep(0.1)
+        for name in ("near", "far"):
+            loop.process(name).spawn(fetch_twice(name))
+        await asyncio.sleep(1)
+        finished.clear()
+        loop.net.blackhole_between(*route, one_way=True)
+        await asyncio.sleep(10)
+        assert finished == ["far"]
+        loop.net.heal()
+        await asyncio.sleep(5)
+        assert finished == ["far", "near"]
+
+    run_streaming(main, Random(1))

@@ -98,6 +98,10 @@ class ToyHarness(Harness[ToyNode]):
 
 
 MIXED_FAULTS = Faults(
+    vanish=1,
+    blackhole=1,
+    partial=1,
+    loss=1,
     crash=4,
     stop=1,
     pause=1,
