@@ -1,0 +1,133 @@
+"""Listing of the keys that start with a prefix, across the whole cluster.
+
+`clear` lists keys page by page and deletes them with ordinary writes. Every member reads its part
+of a page from its store's index in a worker thread, so no read or write of a client ever scans.
+
+A listing contains every key that had a value when it began and still has one. The cursor is the
+last key of the previous page, so any node can continue a listing, even after a failover.
+
+Redis also holds keys that no member has a record of. They are listed after the members' own keys,
+because a write moves from a member to Redis and never in the other direction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from mesi_cache.api.service import KeyPage
+from mesi_cache.core.step import Unavailable
+from mesi_cache.node.queries import PendingReplies
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.transport.peers import Peers
+from mesi_cache.transport.wire import KeysRequest, KeysResponse
+
+PAGE_SIZE = 2_000
+REPLY_TIMEOUT_S = 1.5
+MIN_PROTOCOL_VERSION = 3  # The first version of the peer protocol that has `KeysRequest`.
+# The first character of a cursor selects the source of the next page.
+MEMBERS_PHASE, ORIGIN_PHASE = "m", "o"
+
+
+class Cluster(Protocol):
+    """The part of the node that a listing uses."""
+
+    @property
+    def name(self) -> str:
+        """This member's name."""
+
+    def listing_scope(self) -> tuple[object, Sequence[str]] | None:
+        """Return an ID of the current assignment of keys, and the members that hold the keys.
+
+        The result is None while keys are moving between members.
+        """
+
+
+class KeyListing:
+    """Both sides of the listing protocol on one member."""
+
+    def __init__(self, cluster: Cluster, memory: MainMemory, peers: Callable[[], Peers]) -> None:
+        self._cluster = cluster
+        self._memory = memory
+        self._peers = peers
+        self._replies: PendingReplies[list[str] | None] = PendingReplies()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def page(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
+        """Return the page of keys at `cursor`, which is "" for the first page.
+
+        Raises:
+            ListingUnsupportedError: The backing store cannot list its keys.
+        """
+        self._memory.store.check_listable()
+        if cursor.startswith(ORIGIN_PHASE):
+            return await self._origin_page(prefix, cursor[1:])
+        scope = self._cluster.listing_scope()
+        if scope is None:
+            return Unavailable(True, "Keys are moving between members")
+        parts = await asyncio.gather(
+            *(self._request_keys(member, prefix, cursor[1:]) for member in scope[1])
+        )
+        listed: set[str] = set()
+        for part in parts:
+            if isinstance(part, Unavailable):
+                return part
+            listed.update(part)
+        if self._cluster.listing_scope() != scope:
+            return Unavailable(True, "Keys are moving between members")
+        keys = sorted(listed)[:PAGE_SIZE]
+        return KeyPage(keys, MEMBERS_PHASE + keys[-1] if len(keys) == PAGE_SIZE else ORIGIN_PHASE)
+
+    async def _origin_page(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
+        try:
+            keys, next_cursor = await self._memory.store.list_origin_keys(prefix, cursor)
+        except StoreUnavailableError as e:
+            return Unavailable(True, f"The store is unavailable: {e}")
+        return KeyPage(keys, None if next_cursor is None else ORIGIN_PHASE + next_cursor)
+
+    async def _request_keys(self, member: str, prefix: str, after: str) -> list[str] | Unavailable:
+        if member == self._cluster.name:
+            keys = await self._list_local_keys(prefix, after)
+        else:
+            link = self._peers().links.outgoing.get(member)
+            if link is None:
+                return Unavailable(True, f"Member {member} is not connected")
+            if link.version < MIN_PROTOCOL_VERSION:
+                return Unavailable(True, f"Member {member} cannot list its keys: upgrade it")
+            with self._replies.expect() as (request_id, reply):
+                self._peers().send(member, KeysRequest(prefix, after, request_id))
+                await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)
+                if not reply.done():
+                    return Unavailable(True, f"Member {member} is not responding")
+                keys = reply.result()
+        return Unavailable(True, "Keys are moving between members") if keys is None else keys
+
+    async def _list_local_keys(self, prefix: str, after: str) -> list[str] | None:
+        """Return this member's first matching keys, or None if it may not have all of its keys."""
+        scope = self._cluster.listing_scope()
+        if scope is None:
+            return None
+        keys = await self._memory.list_keys(prefix, after, PAGE_SIZE)
+        return keys if self._cluster.listing_scope() == scope else None
+
+    def on_request(self, member: str, request: KeysRequest) -> None:
+        """Send this member's part of a page to `member`."""
+        task = asyncio.ensure_future(self._respond(member, request))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _respond(self, member: str, request: KeysRequest) -> None:
+        keys = await self._list_local_keys(request.prefix, request.after)
+        self._peers().send(member, KeysResponse(request.request_id, keys))
+
+    def on_response(self, response: KeysResponse) -> None:
+        """Deliver another member's part of a page."""
+        self._replies.resolve(response.request_id, response.keys)
+
+    async def stop(self) -> None:
+        """Cancel the responses that are being prepared."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
