@@ -1,1 +1,10 @@
-"""Building blocks for the Python clients and the command-line tools."""
+"""The client stack that all four services share.
+
+A service's client builds a `Request` and passes it to a `NodeGroup` (in `group`), which chooses a
+node and fails over to others (`failover`). The group performs its I/O through a transport, which
+uses either asyncio (`asyncio_transport`) or plain sockets (`socket_transport`).
+
+On plain sockets, no coroutine of this stack ever suspends. One `async def` method can therefore
+serve both the asyncio client and the blocking client, which runs it with `blocking.run_inline`.
+Work that must continue between calls, such as lease renewal, runs on the `background` event loop.
+"""

@@ -1,26 +1,40 @@
-"""A small HTTP client for the command-line tools, with failover between nodes."""
+"""Single requests for the command-line tools, with the same failover as the clients."""
 
 from __future__ import annotations
 
 import ssl
-from collections import deque
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
-from urllib.parse import urlsplit
 
-import aiohttp
 import msgspec
 
 from ..formats.json_codec import decode_exactly, encode
+from .arguments import Settings, parse_urls
+from .asyncio_transport import AsyncioTransport
+from .errors import MisconfiguredError, NodeError, UnavailableError
+from .failover import Limits
+from .group import NodeGroup
+from .messages import Request, Response, Safety, build_target, encode_headers
+from .review import Verdict, WrongService
+
+__all__ = [
+    "MisconfiguredError",
+    "RejectedError",
+    "UnavailableError",
+    "list_all",
+    "not_ready_reason",
+    "request",
+    "service",
+]
 
 REQUEST_TIMEOUT_S = 10.0
 READY_TIMEOUT_S = 3.0
 CONNECT_TIMEOUT_S = 2.0
-MAX_REDIRECTS = 5
+ELECTION_TIMEOUT_S = 3.0  # How long to retry while nodes respond but cannot serve the request.
 
-
-class UnavailableError(Exception):
-    """No node is reachable or able to serve the request. The message gives each node's reason."""
+service: ContextVar[str] = ContextVar("service", default="")
+"""The package name of the running command. Responses from the other services are rejected."""
 
 
 class RejectedError(Exception):
@@ -33,6 +47,14 @@ class RejectedError(Exception):
         self.body = body
 
 
+class _SingleNode(NodeGroup):
+    """One node whose errors are results, not reasons for a retry."""
+
+    def review(self, response: Response) -> Verdict:
+        verdict = super().review(response)
+        return verdict if isinstance(verdict, WrongService) else None
+
+
 async def request(
     urls: Sequence[str],
     method: str,
@@ -43,61 +65,35 @@ async def request(
     headers: Mapping[str, str] | None = None,
     token: str | None = None,
     tls: ssl.SSLContext | None = None,
+    idempotent: bool = False,
+    timeout_s: float = REQUEST_TIMEOUT_S,
+    wait_s: float = 0.0,
 ) -> Any:
-    """Send a request to each URL in turn, and return the body of the first successful response.
+    """Send a request to a node that can serve it, and return the decoded body of the response.
 
-    The request may reach several nodes, so a write should have an idempotency key in `headers`.
+    A write whose outcome is unknown is sent again only if it is `idempotent` or has an
+    `Idempotency-Key` header. `wait_s` is how long the node may need in addition to `timeout_s`.
 
     Raises:
         UnavailableError: No node could serve the request.
-        RejectedError: A node responded with an error other than 502, 503 or 504.
+        MisconfiguredError: The certificate is not trusted, or the server is another service.
+        RejectedError: A node responded with a permanent error.
     """
-    data = None if body is None else encode(body)
-    request_headers = dict(headers or {})
-    if token is not None:
-        request_headers["Authorization"] = f"Bearer {token}"
-    timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
-    failures = []
-    remaining_urls = deque(urls)
-    redirect_count = 0
-    connector = aiohttp.TCPConnector(ssl=tls or True)
-    async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
-        while remaining_urls:
-            url = remaining_urls.popleft()
-            try:
-                async with session.request(
-                    method,
-                    url + path,
-                    params=query,
-                    data=data,
-                    headers=request_headers,
-                    allow_redirects=False,
-                ) as response:
-                    result = _decode_or_none(await response.read())
-            except (aiohttp.ClientError, OSError) as exc:
-                failures.append(f"{url}: {_describe_error(exc)}")
-                continue
-            # Follow redirects manually, because aiohttp would drop the Authorization header.
-            if response.status == 307:
-                leader_url = urlsplit(response.headers.get("Location", ""))
-                failures.append(f"{url}: not the leader")
-                redirect_count += 1
-                # Never follow a redirect from HTTPS to HTTP, which would expose the token.
-                if redirect_count <= MAX_REDIRECTS and leader_url.scheme in (
-                    "https",
-                    response.url.scheme,
-                ):
-                    remaining_urls.appendleft(f"{leader_url.scheme}://{leader_url.netloc}")
-                continue
-            if response.status < 300:
-                return result
-            fields = result if isinstance(result, dict) else {}
-            if response.status not in (502, 503, 504):
-                raise RejectedError(response.status, fields)
-            failures.append(
-                f"{url}: {fields.get('reason') or fields.get('error') or response.status}"
-            )
-    raise UnavailableError("; ".join(failures))
+    is_idempotent = idempotent or "Idempotency-Key" in (headers or {})
+    write_safety = Safety.IDEMPOTENT if is_idempotent else Safety.ONCE
+    message = Request(
+        method,
+        build_target(path, query),
+        Safety.READ if method == "GET" else write_safety,
+        b"" if body is None else encode(body),
+        encode_headers(headers or {}),
+        wait_s,
+    )
+    group = _create_group(urls, token, tls)
+    try:
+        return await _send(group, message, timeout_s)
+    finally:
+        await group.close()
 
 
 async def list_all(
@@ -108,42 +104,56 @@ async def list_all(
     Each page holds its rows in the field `name`. This function raises the same errors as `request`.
     """
     rows: list[Any] = []
-    query: dict[str, str] = {}
-    while True:
-        page = await request(urls, "GET", f"/{name}", query=query, token=token, tls=tls)
-        rows += page[name]
-        if page.get("next") is None:
-            return rows
-        query = {"after": page["next"]}
+    after = None
+    group = _create_group(urls, token, tls)
+    try:
+        while True:
+            message = Request("GET", build_target(f"/{name}", {"after": after}), Safety.READ)
+            page = await _send(group, message, REQUEST_TIMEOUT_S)
+            if not (isinstance(page, dict) and isinstance(page.get(name), list)):
+                raise MisconfiguredError(f"the response to GET /{name} is not a list of {name}")
+            rows += page[name]
+            after = page.get("next")
+            if after is None:
+                return rows
+    finally:
+        await group.close()
 
 
-async def not_ready_reason(session: aiohttp.ClientSession, url: str) -> str | None:
+async def not_ready_reason(url: str, tls: ssl.SSLContext | None = None) -> str | None:
     """Return why the node at `url` cannot serve requests, or None if it is ready.
 
-    The certificate is not verified, because this request contains no credentials.
+    Without `tls`, the certificate is not verified, because this request contains no credentials.
     """
-    timeout = aiohttp.ClientTimeout(total=READY_TIMEOUT_S)
+    if tls is None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    group = _SingleNode(Settings(service.get(), parse_urls(url), tls=tls), AsyncioTransport())
     try:
-        async with session.get(f"{url}/readyz", ssl=False, timeout=timeout) as response:
-            if response.status == 200:
-                return None
-            result = _decode_or_none(await response.read())
-    except (aiohttp.ClientError, OSError) as exc:
-        return _describe_error(exc)
-    fields = result if isinstance(result, dict) else {}
+        response = await group.send(
+            Request("GET", "/readyz", Safety.READ), Limits(READY_TIMEOUT_S, retry_s=0)
+        )
+    except NodeError as error:
+        return str(error).removeprefix(f"{group.monitor.preferred.url}: ")
+    finally:
+        await group.close()
+    if response.status == 200:
+        return None
+    fields = response.fields()
     return str(fields.get("reason") or fields.get("error") or f"HTTP status {response.status}")
 
 
-def _decode_or_none(body: bytes) -> Any:
+def _create_group(urls: Sequence[str], token: str | None, tls: ssl.SSLContext | None) -> NodeGroup:
+    return NodeGroup(Settings(service.get(), parse_urls(urls), token, tls), AsyncioTransport())
+
+
+async def _send(group: NodeGroup, message: Request, timeout_s: float) -> Any:
+    limits = Limits(timeout_s, retry_s=ELECTION_TIMEOUT_S, retry_unreachable=False)
+    response = await group.send(message, limits)
     try:
-        return decode_exactly(body)
+        result = decode_exactly(response.body)
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        return None  # Probably a proxy's error page. The status code is enough.
-
-
-def _describe_error(error: Exception) -> str:
-    if isinstance(error, TimeoutError):
-        return "timed out"
-    if isinstance(error, aiohttp.ClientConnectorError):
-        return error.os_error.strerror or str(error.os_error)
-    return str(error) or type(error).__name__
+        result = None  # For example, the empty body of a 204 response.
+    if response.status >= 300:
+        raise RejectedError(response.status, result if isinstance(result, dict) else {})
+    return result

@@ -14,7 +14,7 @@ from nodekit.tests.support import Counters, serving
 
 
 def serve_locks(handler):
-    return serving(Api("node", [Route("GET", "/locks", handler, "")], Counters()))
+    return serving(Api("lock_manager", [Route("GET", "/locks", handler, "")], Counters()))
 
 
 def redirect(request, host):

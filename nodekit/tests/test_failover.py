@@ -1,0 +1,299 @@
+"""Tests of `NodeGroup` against scripted nodes, on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from contextvars import Context
+from random import Random
+
+import pytest
+from aiohttp import web
+
+from nodekit.client.arguments import Settings
+from nodekit.client.asyncio_transport import AsyncioTransport
+from nodekit.client.errors import UnavailableError, WrongServiceError
+from nodekit.client.failover import Limits
+from nodekit.client.group import NodeGroup
+from nodekit.client.messages import Request, Safety
+from testkit.sim.streams import run_streaming
+from testkit.sim.virtual_loop import current_process
+
+pytestmark = pytest.mark.sim
+
+READ = Request("GET", "/read", Safety.READ)
+WRITE = Request("POST", "/write", Safety.IDEMPOTENT, b"{}")
+UNSAFE_WRITE = Request("POST", "/write", Safety.ONCE, b"{}")
+WAIT = Request("POST", "/wait", Safety.IDEMPOTENT, b"{}", wait_s=60)
+STREAM = Request("GET", "/events", Safety.READ, is_stream=True)
+LIMITS = Limits(10)
+
+
+class Cluster:
+    """Three nodes that serve every request, unless a test sets a leader or a status."""
+
+    def __init__(self, loop):
+        self.loop = loop
+        self.urls = [f"http://10.0.0.{index + 1}:80" for index in range(3)]
+        self.received = []  # The node and the path of each request, except for probes.
+        self.leader = None
+        self.statuses = {}
+        self.server_names = {}
+        self.released = asyncio.Event()
+
+    async def start(self):
+        self.processes = [self.loop.process(f"node{index}") for index in range(3)]
+        for index, process in enumerate(self.processes):
+            process.spawn(self._serve(index))
+        await asyncio.sleep(0.01)
+
+    def group(self, *indexes):
+        urls = tuple(self.urls[index] for index in indexes or range(3))
+        return NodeGroup(Settings("lock_manager", urls), AsyncioTransport())
+
+    def blackhole(self, index):
+        self.loop.net.blackholed.add((f"10.0.0.{index + 1}", 80))
+
+    def heal(self, index):
+        self.loop.net.end_blackhole((f"10.0.0.{index + 1}", 80))
+
+    async def timed(self, awaitable):
+        started_s = self.loop.time()
+        return await awaitable, self.loop.time() - started_s
+
+    async def _serve(self, index):
+        server = web.Server(lambda request: self._handle(index, request), handler_cancellation=True)
+        runner = web.ServerRunner(server, handle_signals=False, access_log=None)
+        await runner.setup()
+        await web.TCPSite(runner, f"10.0.0.{index + 1}", 80).start()
+
+    async def _handle(self, index, request):
+        headers = {"Server": self.server_names.get(index, "lock_manager")}
+        if request.path == "/healthz":
+            return web.json_response({}, headers=headers)
+        self.received.append((index, request.path))
+        if index in self.statuses:
+            status, body = self.statuses[index]
+            return web.json_response(body, status=status, headers=headers)
+        if self.leader not in (None, index) and "X-Forward" not in request.headers:
+            return web.json_response(
+                {"leader": self.urls[self.leader]}, status=307, headers=headers
+            )
+        if request.path == "/events":
+            stream = web.StreamResponse(headers={**headers, "Content-Type": "text/event-stream"})
+            await stream.prepare(request)
+            await stream.write(b"event: a\r\ndata: 1\r\ndata: 2\r\nid: 7\r\n\r\nda")
+            await stream.write(b"ta: x\n\n")
+            while True:
+                await asyncio.sleep(1)
+                await stream.write(b": keepalive\n\n")
+        if request.path == "/wait":
+            await self.released.wait()
+        return web.json_response({"node": index}, headers=headers)
+
+
+def simulated(test):
+    """Run a test as a simulated program, with a `Cluster` as its first argument."""
+
+    def run(message=None):
+        async def main(loop):
+            cluster = Cluster(loop)
+            await cluster.start()
+            arguments = () if message is None else (message,)
+            await loop.process("program").spawn(test(cluster, *arguments))
+
+        run_streaming(main, Random(1))
+
+    def without_parameter():
+        run()
+
+    def with_parameter(message):
+        run(message)
+
+    return with_parameter if test.__code__.co_argcount == 2 else without_parameter
+
+
+@pytest.mark.parametrize("message", [READ, WRITE])
+@simulated
+async def test_silent_node_delays_only_one_request_and_is_used_again_after_recovery(
+    cluster, message
+):
+    group = cluster.group()
+    at_home = Request(message.method, message.target, message.safety, prefer=cluster.urls[0])
+    await group.send(at_home, LIMITS)
+    cluster.blackhole(0)
+    response, duration_s = await cluster.timed(group.send(at_home, LIMITS))
+    assert response.url == cluster.urls[1]
+    assert duration_s < 0.5
+    for _ in range(50):
+        await asyncio.sleep(0.1)
+        assert (await cluster.timed(group.send(at_home, LIMITS)))[1] < 0.01
+    cluster.heal(0)
+    for _ in range(25):
+        await asyncio.sleep(0.1)
+        response = await group.send(at_home, LIMITS)
+    assert response.url == cluster.urls[0]
+
+
+@simulated
+async def test_unsafe_write_is_raced_only_while_connecting(cluster):
+    cluster.blackhole(0)
+    response, duration_s = await cluster.timed(cluster.group().send(UNSAFE_WRITE, LIMITS))
+    assert duration_s < 1
+    assert response.definite
+    cluster.heal(0)
+    await asyncio.sleep(5)
+    assert cluster.received == [(1, "/write")]
+
+
+@simulated
+async def test_unsafe_write_to_silent_node_fails_early_and_is_not_repeated(cluster):
+    group = cluster.group()
+    await group.send(READ, LIMITS)
+    cluster.processes[0].pause()
+    started_s = cluster.loop.time()
+    with pytest.raises(UnavailableError, match="timed out") as raised:
+        await group.send(UNSAFE_WRITE, LIMITS)
+    assert not raised.value.definite
+    assert cluster.loop.time() - started_s < 2.5
+    assert cluster.received == [(0, "/read")]
+    assert (await group.send(UNSAFE_WRITE, LIMITS)).url == cluster.urls[1]
+
+
+@simulated
+async def test_only_node_gets_the_whole_timeout(cluster):
+    group = cluster.group(0)
+    await group.send(READ, LIMITS)
+    cluster.processes[0].pause()
+    cluster.loop.call_later(8, cluster.processes[0].resume)
+    assert (await group.send(UNSAFE_WRITE, LIMITS)).status == 200
+
+
+@pytest.mark.parametrize("message", [READ, WRITE, UNSAFE_WRITE])
+@simulated
+async def test_slow_link_causes_no_failover(cluster, message):
+    cluster.loop.net.delay_ms = (150, 160)
+    group = cluster.group()
+    for _ in range(20):
+        await group.send(message, LIMITS)
+    assert cluster.received == [(0, message.target)] * 20
+
+
+@simulated
+async def test_blocked_event_loop_causes_no_failover(cluster):
+    group, program = cluster.group(), current_process()
+    sending = asyncio.create_task(group.send(UNSAFE_WRITE, Limits(2)))
+    await asyncio.sleep(0)
+    program.pause()
+    cluster.loop.call_later(30, program.resume, context=Context())
+    assert (await sending).url == cluster.urls[0]
+
+
+@pytest.mark.parametrize("message", [READ, WRITE, UNSAFE_WRITE])
+@simulated
+async def test_unreachable_leader_is_reached_by_forwarding(cluster, message):
+    cluster.leader = 0
+    cluster.blackhole(0)
+    group = cluster.group()
+    assert (await cluster.timed(group.send(message, LIMITS)))[1] < 1.6
+    for _ in range(30):
+        await asyncio.sleep(0.1)
+        assert (await cluster.timed(group.send(message, LIMITS)))[1] < 0.02
+    cluster.heal(0)
+    for _ in range(25):
+        await asyncio.sleep(0.1)
+        response = await group.send(message, LIMITS)
+    assert response.url == cluster.urls[0]
+
+
+@simulated
+async def test_long_wait_stays_at_healthy_node_with_few_copies(cluster):
+    cluster.leader = 1
+    cluster.loop.call_later(20, cluster.released.set)
+    response = await cluster.group().send(WAIT, LIMITS)
+    assert response.url == cluster.urls[1]
+    assert cluster.received[0] == (0, "/wait")
+    assert set(cluster.received[1:]) == {(1, "/wait")}
+    assert len(cluster.received) <= 9
+
+
+@pytest.mark.parametrize("message", [WAIT, Request("GET", "/wait", Safety.READ, wait_s=60)])
+@simulated
+async def test_long_wait_leaves_silent_node_within_three_seconds(cluster, message):
+    waiting = asyncio.create_task(cluster.group().send(message, LIMITS))
+    await asyncio.sleep(10.1)
+    cluster.blackhole(0)
+    await asyncio.sleep(2.6)
+    assert (1, "/wait") in cluster.received
+    cluster.released.set()
+    assert (await waiting).url == cluster.urls[1]
+
+
+@simulated
+async def test_temporary_errors_are_retried_until_the_timeout(cluster):
+    cluster.statuses = dict.fromkeys(range(3), (503, {"error": "No leader"}))
+    started_s = cluster.loop.time()
+    with pytest.raises(UnavailableError, match=r"10\.0\.0\.3:80: No leader") as raised:
+        await cluster.group().send(UNSAFE_WRITE, Limits(3))
+    assert 3 <= cluster.loop.time() - started_s < 3.01
+    assert raised.value.last_response.status == 503
+    cluster.loop.call_later(1, cluster.statuses.pop, 2)
+    assert (await cluster.group().send(UNSAFE_WRITE, LIMITS)).url == cluster.urls[2]
+
+
+@simulated
+async def test_indefinite_error_stops_unsafe_write_and_is_reported_for_others(cluster):
+    cluster.statuses[0] = (503, {"error": "Timed out", "definite": False})
+    with pytest.raises(UnavailableError) as raised:
+        await cluster.group().send(UNSAFE_WRITE, LIMITS)
+    assert not raised.value.definite
+    assert cluster.received == [(0, "/write")]
+    assert not (await cluster.group().send(WRITE, LIMITS)).definite
+
+
+@simulated
+async def test_single_round_tries_each_node_once(cluster):
+    cluster.statuses = dict.fromkeys(range(3), (503, {}))
+    with pytest.raises(UnavailableError):
+        await cluster.group().send(READ, Limits(10, retry_s=0))
+    assert cluster.received == [(index, "/read") for index in range(3)]
+
+
+@simulated
+async def test_short_timeouts_do_not_stay_with_silent_node(cluster):
+    group = cluster.group()
+    await group.send(READ, LIMITS)
+    cluster.blackhole(0)
+    for _ in range(20):
+        try:
+            assert (await group.send(READ, Limits(0.1))).url == cluster.urls[1]
+            return
+        except UnavailableError:
+            continue
+    pytest.fail("the client never left the silent node")
+
+
+@simulated
+async def test_other_service_fails_immediately_unless_a_node_responds(cluster):
+    cluster.server_names[0] = "mesi-cache"
+    started_s = cluster.loop.time()
+    with pytest.raises(WrongServiceError, match="mesi-cache node, not a lock-manager"):
+        await cluster.group(0).send(READ, LIMITS)
+    assert cluster.loop.time() - started_s < 0.01
+    assert (await cluster.group().send(READ, LIMITS)).url == cluster.urls[1]
+
+
+@simulated
+async def test_stream_delivers_events_and_ends_when_its_node_goes_silent(cluster):
+    group, received = cluster.group(), []
+    _, events = await group.stream(STREAM, LIMITS)
+    cluster.loop.call_later(30.05, cluster.blackhole, 0)
+    started_s = cluster.loop.time()
+    async with aclosing(events):
+        received = [tuple(event) async for event in events]
+    assert received == [("a", "1\n2", "7"), ("", "x", "")]
+    assert 30 < cluster.loop.time() - started_s < 33
+    response, events = await group.stream(STREAM, LIMITS)
+    assert response.url == cluster.urls[1]
+    async with aclosing(events):
+        assert (await anext(events)).id == "7"
