@@ -31,6 +31,7 @@ from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.static import StaticFiles
 from lock_manager.vendor.nodekit.observability import logs
+from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 from lock_manager.vendor.nodekit.system import process
 
@@ -106,9 +107,10 @@ async def serve(
     stop_event = process.create_stop_event()
     max_connections = process.raise_descriptor_limit()
     peer_proxy = PeerProxy(node.peer_urls, tls.client if tls else None)
+    forwarder = Forwarder(tls.client if tls else None)
     max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
     service_routes = (
-        *routes(node, max_waiting, peer_proxy),
+        *routes(node, max_waiting, peer_proxy, forwarder),
         peer_proxy.route(
             config.node_id,
             f"{config.scheme}://{config.public_http_addr}",
@@ -160,6 +162,7 @@ async def serve(
                 await node.stop()
             events.close()
             await peer_proxy.close()
+            await forwarder.close()
             # Close the peer links first, because the HTTP servers wait for the handlers that serve
             # them.
             await links.stop()

@@ -10,10 +10,12 @@ from lock_manager.core.locks import invariants
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
+    AcquireWithOptions,
     Batch,
     Cancel,
     Command,
     ForceRelease,
+    HoldOptions,
     Keepalive,
     LeaderStarted,
     LockRequest,
@@ -68,9 +70,21 @@ class MachineDriver:
         return self.outcomes.replies
 
     def acquire(
-        self, client: str, *locks: str, wait_ms: int = 10_000, ttl_ms: int = 0, request_id: str = ""
+        self,
+        client: str,
+        *locks: str,
+        wait_ms: int = 10_000,
+        ttl_ms: int = 0,
+        request_id: str = "",
+        **options: Any,
     ) -> Any:
-        command = Acquire(client, tuple(map(parse_lock, locks)), wait_ms, ttl_ms, request_id)
+        """Acquire locks. `options` are the fields of `HoldOptions`."""
+        fields = (client, tuple(map(parse_lock, locks)), wait_ms, ttl_ms, request_id)
+        command = (
+            AcquireWithOptions(*fields, options=HoldOptions(**options))
+            if options
+            else Acquire(*fields)
+        )
         return self.apply(replace(command, fingerprint=fingerprint(command)))[0]
 
     def release(self, client: str, lock: str, token: int = 0, request_id: str = "") -> Any:
@@ -118,7 +132,7 @@ class MachineDriver:
 
     def holders(self, lock: str) -> list[str]:
         state = self.machine.table.locks.get(lock)
-        return [hold.client_id for hold in state.iter_holds()] if state else []
+        return [hold.owner for hold in state.iter_holds()] if state else []
 
     def queue(self, lock: str) -> list[str]:
         """Return the IDs of the clients that wait for a lock, in queue order."""

@@ -6,7 +6,7 @@ values of tokens and tickets, and which of several deadlock cycles is reported.
 
 A conversion changes the type or the permits of a lock that the client already holds. The epoch
 counts leader changes. A lock delay keeps a lock unavailable for a while after a lease on it
-expires.
+expires. A reservation takes the place of a hold that ended before its minimum hold time.
 
 All times are in milliseconds. A `ttl` of 0 means that no lease duration is specified.
 """
@@ -14,7 +14,7 @@ All times are in milliseconds. A `ttl` of 0 means that no lease duration is spec
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 RETAIN_MS = 600_000  # How long replies and lost holds are remembered (guarantee 5).
@@ -31,6 +31,13 @@ class LockSpec(NamedTuple):
     type: str
     permits: int
     limit: int
+
+
+class Options(NamedTuple):
+    """The value and the minimum hold time of a request."""
+
+    value: str = ""
+    min_hold: int = 0
 
 
 class Claim(NamedTuple):
@@ -55,6 +62,9 @@ class Holding:
     ttl: int = 0
     expires: int = 0  # When the lease ends, or 0 if there is none.
     reap: int = 0  # When an undelivered grant is reclaimed, or 0 if it was delivered.
+    value: str = ""
+    keep_until: int = 0  # When the minimum hold time ends.
+    reserved_by: str = ""  # For a reservation, the former holder. `client` is then a unique name.
 
     def matches(self, spec: LockSpec) -> bool:
         """Return whether this hold is exactly what `spec` requests."""
@@ -78,6 +88,7 @@ class Wait:
     client: str
     specs: tuple[LockSpec, ...]
     ttl: int
+    options: Options
     converts: set[str]  # The locks that the client already held when it started to wait.
     tickets: list[Ticket] = field(default_factory=list)
 
@@ -225,16 +236,17 @@ class ReferenceModel:
         specs: tuple[LockSpec, ...],
         wait_ms: int,
         ttl: int,
+        options: Options,
         request_id: str,
         ticket_number: int,
     ) -> Reply:
         """Run an acquire command. `ticket_number` is used if the request has to wait."""
-        body = (specs, wait_ms, ttl)
+        body = (specs, wait_ms, ttl, options)
         if request_id and (client, request_id) in self.cached_replies:
             return self.retry_acquire(client, request_id, body)
         self.lost = {key: until for key, until in self.lost.items() if key[0] != client}
         ticket = Ticket(ticket_number, request_id, self.now + wait_ms, self.epoch)
-        reply = self.grant_or_queue(client, specs, ttl, ticket if wait_ms else None)
+        reply = self.grant_or_queue(client, specs, ttl, options, ticket if wait_ms else None)
         if request_id and reply[0] == "queued":
             self.cached_replies[client, request_id] = CachedReply(body)
         elif request_id:
@@ -270,7 +282,12 @@ class ReferenceModel:
         return cached.reply
 
     def grant_or_queue(
-        self, client: str, specs: tuple[LockSpec, ...], ttl: int, ticket: Ticket | None
+        self,
+        client: str,
+        specs: tuple[LockSpec, ...],
+        ttl: int,
+        options: Options,
+        ticket: Ticket | None,
     ) -> Reply:
         """Handle a new acquire. `ticket` is `None` if the request must not wait."""
         for spec in specs:
@@ -280,7 +297,7 @@ class ReferenceModel:
                 return ("mismatch", spec.lock)
         holds = {spec: self.find_holding(spec.lock, client) for spec in specs}
         if all(hold is not None and hold.matches(spec) for spec, hold in holds.items()):
-            return self.grant(client, specs, ttl, deliveries=1)
+            return self.grant(client, specs, ttl, options, deliveries=1)
 
         own_waits = [
             wait
@@ -291,17 +308,17 @@ class ReferenceModel:
         if own_waits:
             if ticket is None:
                 return ("held",)
-            if own_waits[0].specs != specs:
+            if (own_waits[0].specs, own_waits[0].options) != (specs, options):
                 return ("waiting",)
             own_waits[0].tickets.append(ticket)
             return ("queued", ticket.number)
 
         converts = {spec.lock for spec, hold in holds.items() if hold is not None}
-        wait = Wait(client, specs, ttl, converts)
+        wait = Wait(client, specs, ttl, options, converts)
         self.waits.append(wait)
         if self.is_grantable(wait):
             self.waits.remove(wait)
-            return self.grant(client, specs, ttl, deliveries=1)
+            return self.grant(client, specs, ttl, options, deliveries=1)
         if ticket is None:
             self.waits.remove(wait)
             return ("held",)
@@ -318,7 +335,9 @@ class ReferenceModel:
         wait.tickets.append(ticket)
         return ("queued", ticket.number)
 
-    def grant(self, client: str, specs: tuple[LockSpec, ...], ttl: int, deliveries: int) -> Reply:
+    def grant(
+        self, client: str, specs: tuple[LockSpec, ...], ttl: int, options: Options, deliveries: int
+    ) -> Reply:
         """Create or convert the client's holds."""
         grant_ids = []
         for lock, lock_type, permits, limit in specs:
@@ -336,6 +355,8 @@ class ReferenceModel:
                 hold.reap = 0 if hold.deliveries else hold.reap
             if ttl:
                 hold.ttl, hold.expires = ttl, self.now + ttl
+            hold.value = options.value or hold.value
+            hold.keep_until = max(hold.keep_until, self.now + options.min_hold)
             grant_ids.append((lock, hold.grant_id))
         return ("acquired", tuple(grant_ids))
 
@@ -344,7 +365,9 @@ class ReferenceModel:
             wait = grantable[0]
             self.waits.remove(wait)
             is_connected = any(ticket.epoch == self.epoch for ticket in wait.tickets)
-            reply = self.grant(wait.client, wait.specs, wait.ttl, deliveries=int(is_connected))
+            reply = self.grant(
+                wait.client, wait.specs, wait.ttl, wait.options, deliveries=int(is_connected)
+            )
             for ticket in wait.tickets:
                 self.resolve(wait, ticket, reply)
 
@@ -366,9 +389,25 @@ class ReferenceModel:
                     self.resolve(wait, ticket, ("lost",))
         self.holdings.remove(hold)
 
+    def reserve(self, hold: Holding) -> None:
+        """Keep the share of an ending hold unavailable until its minimum hold time has passed."""
+        if hold.keep_until > self.now:
+            self.holdings.append(
+                replace(
+                    hold,
+                    client=f"reservation {hold.grant_id}",
+                    reserved_by=hold.client,
+                    deliveries=1,
+                    reap=0,
+                    ttl=hold.keep_until - self.now,
+                    expires=hold.keep_until,
+                )
+            )
+
     def revoke(self, hold: Holding) -> None:
         """Remove a hold that its client did not release, and record the loss."""
-        self.lost[hold.client, hold.lock] = self.now + RETAIN_MS
+        if not hold.reserved_by:
+            self.lost[hold.client, hold.lock] = self.now + RETAIN_MS
         self.drop(hold)
 
     def release(
@@ -385,6 +424,7 @@ class ReferenceModel:
         hold = self.find_holding(lock, client)
         reply: Reply = ("not held",)
         if hold is not None and (is_current or not token):
+            self.reserve(hold)
             self.drop(hold)
             reply = ("released",)
         if request_id:
@@ -395,6 +435,7 @@ class ReferenceModel:
     def release_all(self, client: str) -> Reply:
         holds = [hold for hold in self.holdings if hold.client == client]
         for hold in holds:
+            self.reserve(hold)
             self.drop(hold)
         self.grant_to_waiters()
         return ("released many", len(holds))
@@ -402,7 +443,9 @@ class ReferenceModel:
     def force_release(self, lock: str, client: str) -> Reply:
         """Revoke the hold of `client` on a lock, or every hold on the lock if `client` is empty."""
         holds = [
-            hold for hold in self.holdings if hold.lock == lock and client in ("", hold.client)
+            hold
+            for hold in self.holdings
+            if hold.lock == lock and client in ("", hold.reserved_by or hold.client)
         ]
         for hold in holds:
             self.revoke(hold)
@@ -484,8 +527,12 @@ class ReferenceModel:
                 self.end_tickets(lambda ticket, epoch=epoch: ticket.epoch < epoch, None)
         self.sweeps = [(due, epoch) for due, epoch in self.sweeps if due > now]
         for hold in list(self.holdings):
-            if 0 < hold.expires <= now:
+            if hold.reserved_by:
+                if hold.expires <= now:
+                    self.drop(hold)
+            elif 0 < hold.expires <= now:
                 self.ended.append((hold.lock, hold.client, False))
+                self.reserve(hold)
                 self.revoke(hold)
                 if lock_delay:
                     self.delays[hold.lock] = now + lock_delay
@@ -494,3 +541,16 @@ class ReferenceModel:
                 self.drop(hold)
         self.delays = {lock: until for lock, until in self.delays.items() if until > now}
         self.grant_to_waiters()
+
+    # Backup and restore
+
+    def restored_copy(self) -> ReferenceModel:
+        """Return the model of a new cluster into which a backup of this one was restored."""
+        copy = ReferenceModel()
+        copy.now, copy.grant_count = self.now, self.grant_count
+        for hold in self.holdings:
+            if hold.deliveries:
+                ttl = hold.expires - self.now if hold.reserved_by else hold.ttl
+                expires = self.now + ttl if ttl else 0
+                copy.holdings.append(replace(hold, deliveries=1, ttl=ttl, expires=expires))
+        return copy

@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
+from lock_manager.api.backup import choose_token_floor
 from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.member_addresses import MemberDirectory
+from lock_manager.api.pending import leadership_lost_error
+from lock_manager.api.upgrade_gate import UpgradeGate
 from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -43,6 +47,12 @@ class AdminOperations:
         wake: Schedules the node to carry out the core's effects.
         no_leader_reason: Returns why there is no leader, or an empty string if that is unknown.
         connected_peers: Returns the positions of the peers that are reachable.
+        upgrade_gate: Decides whether all members can apply the command that a recovery needs.
+        last_token: Returns the last fencing token in the node's state.
+
+    Attributes:
+        token_floor: The value to which a recovery raises the fencing tokens, or 0. If this node
+            wins an election while its last token is lower, it must raise the tokens first.
     """
 
     def __init__(
@@ -53,6 +63,9 @@ class AdminOperations:
         wake: Callable[[], None],
         no_leader_reason: Callable[[], str],
         connected_peers: Callable[[], frozenset[int]],
+        *,
+        upgrade_gate: UpgradeGate,
+        last_token: Callable[[], int],
     ) -> None:
         self._core = core
         self._directory = directory
@@ -60,6 +73,9 @@ class AdminOperations:
         self._wake = wake
         self._no_leader_reason = no_leader_reason
         self._connected_peers = connected_peers
+        self._upgrade_gate = upgrade_gate
+        self._last_token = last_token
+        self.token_floor = 0
         self._changes: dict[int, _PendingChange] = {}  # By log index.
 
     async def transfer(self, target: str | None) -> str:
@@ -116,11 +132,14 @@ class AdminOperations:
         await self._commit_change(lambda: self._core.remove(member.node_id))
         return member.node_id
 
-    async def recover(self, lost: list[str]) -> list[str]:
-        """Remove permanently lost nodes without a majority.
+    async def recover(
+        self, lost: list[str], min_fencing_token: int | None
+    ) -> tuple[list[str], int]:
+        """Remove permanently lost nodes without a majority, and raise the fencing tokens.
 
         Returns:
-            The names of the remaining members, once this node has become their leader.
+            The names of the remaining members and a lower bound for all later fencing tokens, once
+            this node has become the leader and has committed that bound.
 
         Raises:
             ApiError: Recovery is not allowed (409), or this node was not elected (503).
@@ -135,16 +154,27 @@ class AdminOperations:
         positions = frozenset(
             member.node_id for member in lost_members.values() if member is not None
         )
+        token_floor = choose_token_floor(self._last_token(), min_fencing_token)
+        self._upgrade_gate.check_survivors(positions)
         rejection = self._core.force_remove(positions, self._now_ms())
         self._wake()
         if rejection is not None:
             raise ApiError(409, "Not possible now", reason=rejection.reason.value)
+        self._upgrade_gate.exclude_outdated_peers()
+        self.token_floor = token_floor
         log.warning("recovering without a majority: an operator declared %s lost", ", ".join(lost))
         if not await self._wait_until(lambda: self._core.role is Role.LEADER, RECOVER_TIMEOUT_S):
             message = "Not elected: another node that is left may know more; ask it"
             raise ApiError(503, message, definite=False)
+        # There is no timeout, because the node may first have to restore a large snapshot.
+        await self._wait_until(
+            lambda: self._last_token() >= token_floor or self._core.role is not Role.LEADER,
+            math.inf,
+        )
+        if self._last_token() < token_floor:
+            raise leadership_lost_error(definite=False)
         members = self._core.configuration.members
-        return [self._directory.name(member.node_id) or "" for member in members]
+        return [self._directory.name(member.node_id) or "" for member in members], token_floor + 1
 
     @staticmethod
     async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
@@ -193,7 +223,7 @@ class AdminOperations:
 
     def on_leadership_lost(self) -> None:
         """Fail all pending membership changes. Their outcome is unknown."""
-        error = ApiError(503, "Leadership lost", headers={"Retry-After": "1"}, definite=False)
+        error = leadership_lost_error(definite=False)
         for _, future in self._changes.values():
             if not future.done():
                 future.set_exception(error)

@@ -108,6 +108,8 @@ def _iter_lock_edges(lock: Lock) -> Iterator[Edge]:
     """
     # The (client ID, weight) of each holder and of each waiter that was already visited.
     ahead = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]
+    # A reservation is shown under the name of the client that it replaces.
+    owners = {hold.client_id: hold.owner for hold in lock.iter_holds() if hold.is_reservation}
     exclusive_ahead = [(client_id, weight) for client_id, weight in ahead if weight == FULL_WEIGHT]
     free_capacity = lock.capacity - lock.load
     for entry in list(lock.queue_entries()):
@@ -116,7 +118,7 @@ def _iter_lock_edges(lock: Lock) -> Iterator[Edge]:
             blockers = ahead if lock.limit or entry.weight == FULL_WEIGHT else exclusive_ahead
             for client_id, _ in blockers:
                 if client_id != waiting_client:
-                    yield Edge(waiting_client, client_id, lock.name)
+                    yield Edge(waiting_client, owners.get(client_id, client_id), lock.name)
         free_capacity -= added_weight
         ahead.append((waiting_client, entry.weight))
         if entry.weight == FULL_WEIGHT:

@@ -25,7 +25,11 @@ _encode = msgspec.json.Encoder().encode
 
 
 class HolderSummary(msgspec.Struct, omit_defaults=True):
-    """A holder of a lock. `expires_in_ms` and `ttl_ms` are omitted if it has no lease."""
+    """A holder of a lock. `expires_in_ms` and `ttl_ms` are omitted if it has no lease.
+
+    `min_hold_ms` is what remains of the minimum hold time. If `released` is true, the client no
+    longer holds the lock, and only that time keeps the lock unavailable.
+    """
 
     client_id: str
     lock_type: LockType
@@ -33,6 +37,9 @@ class HolderSummary(msgspec.Struct, omit_defaults=True):
     expires_in_ms: int | None = None
     ttl_ms: int | None = None
     permits: int = 0
+    value: str = ""
+    min_hold_ms: int = 0
+    released: bool = False
 
 
 class LockSummary(msgspec.Struct, omit_defaults=True):
@@ -118,6 +125,9 @@ def _summarize(lock: Lock, now_ms: int) -> LockSummary:
                 view.expires_in_ms,
                 hold.ttl_ms or None,
                 view.permits,
+                view.value,
+                max(0, (hold.expires_ms if view.released else hold.keep_until_ms) - now_ms),
+                view.released,
             )
             for hold, view in zip(holds, holder_views(lock, holds, now_ms), strict=True)
         ],

@@ -14,12 +14,15 @@ from lock_manager.core.locks.replies import (
     LeaseLost,
     LockBusy,
     Malformed,
+    NotEmpty,
     NotHeld,
     Released,
     ReleasedMany,
     Renewed,
     Reply,
     RequestReused,
+    Restored,
+    RestoreInProgress,
     TimedOut,
     TooManyRequests,
 )
@@ -70,10 +73,26 @@ def response_body(reply: Reply) -> dict[str, object]:
             raise ApiError(400, "Invalid field", detail=problem)
         case TooManyRequests():
             raise ApiError(503, "Too many request ids to remember", headers={"Retry-After": "10"})
+        case Restored(min_fencing_token):
+            return {"status": "restored", "min_fencing_token": min_fencing_token}
+        case NotEmpty(lock_count):
+            raise ApiError(
+                409,
+                "Cluster is not empty",
+                locks=lock_count,
+                detail="Restore into a new cluster, before any client uses it",
+            )
+        case RestoreInProgress():
+            raise restore_in_progress_error()
         case Done():
             return {"status": "done"}
         case _:
             assert_never(reply)
+
+
+def restore_in_progress_error() -> ApiError:
+    """Build the 503 error for a request that arrived while a backup is only partly loaded."""
+    return ApiError(503, "Restore in progress", headers={"Retry-After": "1"}, definite=True)
 
 
 def _acquired_body(reply: Acquired) -> dict[str, object]:

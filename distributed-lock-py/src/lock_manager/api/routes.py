@@ -1,22 +1,15 @@
-"""The HTTP routes of the lock manager and their handlers."""
+"""The HTTP routes of the lock manager, with their descriptions for the OpenAPI document."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import Callable, Coroutine, Iterator
-from functools import partial, wraps
-from time import monotonic
-from typing import Any, Protocol, TypeVar
-
-import msgspec
-
-from lock_manager.api import listing
-from lock_manager.api.admin import AdminOperations
-from lock_manager.api.errors import NotLeaderError, redirect_to_leader
-from lock_manager.api.overview import Overview, encode_overview
-from lock_manager.api.pending import PendingRequest
-from lock_manager.api.responses import response_body
+from lock_manager.api.backup import (
+    Backup,
+    RestoreBody,
+    RestoreResult,
+)
+from lock_manager.api.handlers import Handlers, LockService
+from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
+from lock_manager.api.overview import Overview
 from lock_manager.api.schemas import (
     AcquireBody,
     ConsistencyQuery,
@@ -32,386 +25,20 @@ from lock_manager.api.schemas import (
     TransferBody,
     ValidateQuery,
     WaitGraphQuery,
-    acquire_command,
-    check_name,
-    keepalive_command,
-    release_command,
+    WatchQuery,
 )
-from lock_manager.core.locks.commands import Command, ForceRelease, ReleaseAll
-from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.replies import Acquired, Reply
-from lock_manager.core.locks.views import LockView
-from lock_manager.vendor.nodekit.config.addresses import parse_address
-from lock_manager.vendor.nodekit.config.settings import node_name
-from lock_manager.vendor.nodekit.http import json_body
-from lock_manager.vendor.nodekit.http.chunking import join_chunks
-from lock_manager.vendor.nodekit.http.errors import ApiError
-from lock_manager.vendor.nodekit.http.request import Request
-from lock_manager.vendor.nodekit.http.routes import Handler, Route
-from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
+from lock_manager.core.locks.views import HoldersView
+from lock_manager.vendor.nodekit.http.routes import Route
+from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
-
-log = logging.getLogger(__name__)
-
-_acquire_decoder = msgspec.json.Decoder(AcquireBody)
-_release_decoder = msgspec.json.Decoder(ReleaseBody)
-_release_all_decoder = msgspec.json.Decoder(ReleaseAllBody)
-_keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
-_force_release_decoder = msgspec.json.Decoder(ForceReleaseBody)
-_transfer_decoder = msgspec.json.Decoder(TransferBody)
-_members_decoder = msgspec.json.Decoder(MembersBody)
-_recover_decoder = msgspec.json.Decoder(RecoverBody)
-_encode = msgspec.json.Encoder().encode
-
-Q = TypeVar("Q", bound=msgspec.Struct)
-T = TypeVar("T")
-
-
-class LockService(Protocol):
-    """The interface of the node that the HTTP handlers use."""
-
-    admin: AdminOperations
-
-    def submit(self, command: Command, listener: CommandResponder) -> PendingRequest:
-        """Start committing and applying a command.
-
-        `listener` later receives the reply or an error, but never during this call. For an acquire
-        that has to wait, the reply arrives when the wait ends.
-
-        Raises:
-            NotLeaderError: This node is not the leader.
-            ApiError: The node cannot accept the command now.
-        """
-
-    def abandon(self, pending: PendingRequest) -> None:
-        """Cancel a request whose client has disconnected."""
-
-    def confirm_read(self) -> asyncio.Future[None]:
-        """Return a future that completes once the state reflects all acknowledged writes.
-
-        The future may fail with `NotLeaderError` or `ApiError`.
-
-        Raises:
-            NotLeaderError: This node is not the leader.
-        """
-
-    def state_and_time(self) -> tuple[LockMachine, int]:
-        """Return the state machine, which must not be modified, and the cluster time."""
-
-    def lock_view(self, lock_name: str) -> LockView:
-        """Return a view of one lock."""
-
-    def is_large_lock(self, lock_name: str) -> bool:
-        """Return whether a lock has so many clients that it must be encoded in steps."""
-
-    def validate(self, lock_name: str, fencing_token: int) -> bool:
-        """Return whether a current holder of the lock was granted this fencing token."""
-
-
-class CommandResponder:
-    """A listener that sends the HTTP response for one command.
-
-    Unlike a future, it responds in the same event loop iteration in which the reply is known.
-    """
-
-    __slots__ = ("_pending", "_request", "_service", "_waiter_limit")
-
-    def __init__(
-        self, service: LockService, request: Request, waiter_limit: WaiterLimit | None
-    ) -> None:
-        self._service = service
-        self._request = request
-        self._waiter_limit = waiter_limit  # Set only if this request may wait for a lock.
-        self._pending: PendingRequest | None = None
-
-    def submit(self, command: Command) -> None:
-        """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
-        self._pending = self._service.submit(command, self)
-        self._request.on_disconnect = self._on_disconnect
-        if self._waiter_limit is not None:
-            self._waiter_limit.waiting += 1
-
-    def _on_disconnect(self) -> None:
-        self._release_waiter_slot()
-        self._abandon()
-
-    def _abandon(self) -> None:
-        if self._pending is not None:
-            self._service.abandon(self._pending)
-
-    def done(self) -> bool:
-        """Return whether the response was sent or the client has disconnected."""
-        return not self._request.is_open
-
-    def set_result(self, reply: Reply, /) -> None:
-        """Send the response for a reply."""
-        request, pending = self._request, self._pending
-        self._release_waiter_slot()
-        try:
-            body = _encode(response_body(reply))
-        except ApiError as error:
-            request.reject(error)
-            return
-        if pending is not None and pending.ticket and isinstance(reply, Acquired):
-            # A request with a ticket has waited for the lock. The client's host may have died in
-            # the meantime, so check that the grant is delivered. A client that did not wait was
-            # alive a moment ago, and needs no check.
-            request.on_undelivered = self._abandon
-        request.respond(body)
-
-    def set_exception(self, error: Exception, /) -> None:
-        """Send the response for an error."""
-        self._release_waiter_slot()
-        respond_with_error(self._request, error)
-
-    def _release_waiter_slot(self) -> None:
-        if self._waiter_limit is not None:
-            self._waiter_limit.waiting -= 1
-            self._waiter_limit = None
-
-
-class WaiterLimit:
-    """A limit on the number of requests that may wait for locks.
-
-    Waiters must not use up all connections, because holders need one to release their locks.
-    """
-
-    __slots__ = ("limit", "waiting")
-
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
-        self.waiting = 0
-
-
-def respond_with_error(request: Request, error: BaseException) -> None:
-    """Send the response for a `NotLeaderError` or `ApiError`, and re-raise any other error."""
-    if isinstance(error, NotLeaderError):
-        request.reject(redirect_to_leader(request.target, error))
-    elif isinstance(error, ApiError):
-        request.reject(error)
-    else:
-        raise error
-
-
-class Handlers:
-    """The request handlers. At most `max_waiting` requests may wait for locks at a time."""
-
-    def __init__(
-        self, service: LockService, max_waiting: int, peer_proxy: PeerProxy | None
-    ) -> None:
-        self._service = service
-        self._peer_proxy = peer_proxy
-        self._waiter_limit = WaiterLimit(max_waiting)
-        self._rate_limiter = RateLimitedLogger()
-
-    # Writes
-
-    def _submit(
-        self, request: Request, command: Command, waiter_limit: WaiterLimit | None = None
-    ) -> None:
-        """Submit a command and respond with its reply."""
-        try:
-            CommandResponder(self._service, request, waiter_limit).submit(command)
-        except NotLeaderError as error:
-            respond_with_error(request, error)
-
-    def acquire(self, request: Request) -> None:
-        """Handle `POST /acquire`."""
-        command = acquire_command(json_body.decode(request.body, _acquire_decoder))
-        waiter_limit = self._waiter_limit if command.wait_ms else None
-        if waiter_limit is not None and waiter_limit.waiting >= waiter_limit.limit:
-            message = (
-                f"rejecting clients: {waiter_limit.limit} are already waiting,"
-                " which is the most that the file descriptor limit allows"
-            )
-            if (text := self._rate_limiter.filter(message, monotonic())) is not None:
-                log.warning("%s", text)
-            raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
-        self._submit(request, command, waiter_limit)
-
-    def release(self, request: Request) -> None:
-        """Handle `POST /release`."""
-        self._submit(request, release_command(json_body.decode(request.body, _release_decoder)))
-
-    def release_all(self, request: Request) -> None:
-        """Handle `POST /release_all`."""
-        body = json_body.decode(request.body, _release_all_decoder)
-        self._submit(request, ReleaseAll(check_name(body.client_id, "client_id")))
-
-    def keepalive(self, request: Request) -> None:
-        """Handle `POST /keepalive`."""
-        self._submit(request, keepalive_command(json_body.decode(request.body, _keepalive_decoder)))
-
-    def force_release(self, request: Request) -> Any:
-        """Handle `POST /admin/force_release`. Return a coroutine if the request is forwarded."""
-        body = json_body.decode(request.body, _force_release_decoder)
-        name = check_name(body.lock_name, "lock_name")
-        try:
-            CommandResponder(self._service, request, None).submit(
-                ForceRelease(name, body.reason, body.client_id or "")
-            )
-        except NotLeaderError as error:
-            if error.leader and self._peer_proxy and _parse_query(request, ForwardQuery).forward:
-                return self._peer_proxy.forward(
-                    request, error.leader + request.target.partition("?")[0]
-                )
-            respond_with_error(request, error)
-        return None
-
-    # Reads
-
-    def _respond_to_read(
-        self, request: Request, consistency: str, build_body: Callable[[], object]
-    ) -> None:
-        """Respond with the result of `build_body` once the requested consistency is reached."""
-        if consistency == "stale":
-            request.respond(_encode(build_body()))
-            return
-        try:
-            confirmation = self._service.confirm_read()
-        except NotLeaderError as error:
-            respond_with_error(request, error)
-            return
-
-        def on_confirmed(future: asyncio.Future[None]) -> None:
-            if future.cancelled():
-                return
-            error = future.exception()
-            if error is None:
-                request.respond(_encode(build_body()))
-            else:
-                respond_with_error(request, error)
-
-        request.on_disconnect = confirmation.cancel
-        confirmation.add_done_callback(on_confirmed)
-
-    async def _respond_with_list(
-        self,
-        request: Request,
-        consistency: str,
-        encode_chunks: Callable[[LockMachine, int], Iterator[bytes]],
-    ) -> None:
-        """Serve a read whose response may be long enough to need incremental encoding."""
-        try:
-            if consistency == "linearizable":
-                await self._service.confirm_read()
-        except NotLeaderError as error:
-            respond_with_error(request, error)
-            return
-        request.respond(await join_chunks(encode_chunks(*self._service.state_and_time())))
-
-    def validate(self, request: Request) -> None:
-        """Handle `GET /validate`."""
-        query = _parse_query(request, ValidateQuery)
-        is_valid = partial(self._service.validate, query.lock_name, query.fencing_token)
-        self._respond_to_read(request, "linearizable", lambda: {"valid": is_valid()})
-
-    async def locks(self, request: Request) -> None:
-        """Handle `GET /locks`."""
-        query = _parse_query(request, LocksQuery)
-        await self._respond_with_list(
-            request,
-            query.consistency,
-            lambda machine, now_ms: listing.encode_locks(machine, now_ms, query.most, query.after),
-        )
-
-    def lock(self, request: Request) -> Any:
-        """Handle `GET /locks/{lock_name}`. Return a coroutine if the lock is large."""
-        query = _parse_query(request, ConsistencyQuery) if "?" in request.target else _LINEARIZABLE
-        name = check_name(request.path_params["lock_name"], "lock_name")
-        if self._service.is_large_lock(name):
-            return self._respond_with_list(
-                request, query.consistency, partial(listing.encode_lock, lock_name=name)
-            )
-        self._respond_to_read(request, query.consistency, partial(self._service.lock_view, name))
-        return None
-
-    async def wait_graph(self, request: Request) -> None:
-        """Handle `GET /wait-graph`."""
-        query = _parse_query(request, WaitGraphQuery)
-        await self._respond_with_list(
-            request,
-            query.consistency,
-            lambda machine, _: listing.encode_wait_graph(machine, query.most),
-        )
-
-    async def overview(self, request: Request) -> None:
-        """Handle `GET /overview`."""
-        query = _parse_query(request, OverviewQuery)
-        await self._respond_with_list(
-            request,
-            "stale",
-            lambda machine, now_ms: encode_overview(machine, now_ms, query.most, query.search),
-        )
-
-    # Administration
-
-    async def transfer(self, request: Request) -> None:
-        """Handle `POST /admin/transfer`."""
-        body = json_body.decode(request.body, _transfer_decoder)
-        leader_id = await self._service.admin.transfer(body.target)
-        request.respond(_encode({"status": "transferred", "leader_id": leader_id}))
-
-    async def members(self, request: Request) -> None:
-        """Handle `POST /admin/members`."""
-        body = json_body.decode(request.body, _members_decoder)
-        admin = self._service.admin
-        if body.action == "remove":
-            status, position = "removed", await admin.remove(body.id)
-        else:
-            name = _parse_field("id", node_name, body.id)
-            raft_addr = _parse_field("raft_addr", parse_address, body.raft_addr)
-            http_addr = _parse_field("http_addr", parse_address, body.http_addr)
-            status, position = "added", await admin.add(name, str(raft_addr), str(http_addr))
-        request.respond(_encode({"status": status, "id": body.id, "position": position}))
-
-    async def recover(self, request: Request) -> None:
-        """Handle `POST /admin/recover`."""
-        remaining = await self._service.admin.recover(
-            json_body.decode(request.body, _recover_decoder).lost
-        )
-        request.respond(_encode({"status": "recovered", "members": remaining}))
-
-
-_LINEARIZABLE = ConsistencyQuery()
-
-
-def _parse_query(request: Request, struct: type[Q]) -> Q:
-    """Parse the query string into `struct`. Raise `ApiError` (400) if it is invalid."""
-    try:
-        return msgspec.convert(request.query(), struct, strict=False)
-    except msgspec.ValidationError as error:
-        raise json_body.field_error(error, struct) from None
-
-
-def _parse_field(field: str, parse: Callable[[str], T], value: str | None) -> T:
-    """Parse a field of the body. Raise `ApiError` (400) if it is missing or invalid."""
-    if value is None:
-        raise ApiError(400, "Missing field", field=field)
-    try:
-        return parse(value)
-    except ValueError as error:
-        raise ApiError(400, "Invalid field", field=field, detail=str(error)) from None
-
-
-def _with_redirect(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> Handler:
-    """Wrap an async handler so that `NotLeaderError` results in a redirect."""
-
-    @wraps(handler)
-    async def handle(request: Request) -> None:
-        try:
-            await handler(request)
-        except NotLeaderError as error:
-            respond_with_error(request, error)
-
-    return handle
 
 
 def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
     """Add the responses that most routes share to a route's OpenAPI description."""
     return {
         200: "Success",
-        307: "This node is not the leader. The Location header points to the leader.",
+        307: "This node is not the leader. The Location header points to the leader. "
+        "With the request header `X-Forward: true`, the node forwards the request instead.",
         400: "Invalid request",
         **extra,
         503: "There is no leader, or leadership was lost. If `definite` is false, the request "
@@ -420,10 +47,18 @@ def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
 
 
 def routes(
-    service: LockService, max_waiting: int, peer_proxy: PeerProxy | None = None
+    service: LockService,
+    max_waiting: int,
+    peer_proxy: PeerProxy | None = None,
+    forwarder: Forwarder | None = None,
 ) -> tuple[Route, ...]:
-    """Return the lock manager's routes. The server adds the routes common to all services."""
-    handlers = Handlers(service, max_waiting, peer_proxy)
+    """Return the lock manager's routes. The server adds the routes common to all services.
+
+    At most `max_waiting` connections may be used by waiting acquires and watches.
+    """
+    waiter_limit = WaiterLimit(max_waiting)
+    router = LeaderRouter(forwarder, waiter_limit)
+    handlers = Handlers(service, router, waiter_limit, peer_proxy)
     return (
         Route(
             "POST",
@@ -435,7 +70,7 @@ def routes(
             responses=_with_common_responses(
                 {
                     409: "The lock is held or in use as another kind, the wait timed out or "
-                    "would deadlock, or the lease was lost",
+                    "would deadlock, the lease was lost, or not all nodes support the request",
                     422: "The request ID was already used with a different body",
                 }
             ),
@@ -482,7 +117,7 @@ def routes(
         Route(
             "GET",
             "/locks",
-            handlers.locks,
+            router.wrap(handlers.locks),
             "List the locks in use, with pagination",
             query=LocksQuery,
             responses=_with_common_responses({}),
@@ -497,8 +132,17 @@ def routes(
         ),
         Route(
             "GET",
+            "/watch",
+            router.wrap(handlers.watch),
+            "Get the holders of a lock, optionally waiting until they change",
+            query=WatchQuery,
+            response_types=(HoldersView,),
+            responses=_with_common_responses({}),
+        ),
+        Route(
+            "GET",
             "/wait-graph",
-            handlers.wait_graph,
+            router.wrap(handlers.wait_graph),
             "Get the wait-for graph",
             query=WaitGraphQuery,
             responses=_with_common_responses({}),
@@ -525,7 +169,7 @@ def routes(
         Route(
             "POST",
             "/admin/transfer",
-            _with_redirect(handlers.transfer),
+            router.wrap(handlers.transfer),
             "Transfer leadership",
             "admin",
             body=TransferBody,
@@ -534,7 +178,7 @@ def routes(
         Route(
             "POST",
             "/admin/members",
-            _with_redirect(handlers.members),
+            router.wrap(handlers.members),
             "Add or remove a node",
             "admin",
             body=MembersBody,
@@ -543,15 +187,40 @@ def routes(
         Route(
             "POST",
             "/admin/recover",
-            _with_redirect(handlers.recover),
+            router.wrap(handlers.recover),
             "Recover from the permanent loss of a majority",
             "admin",
             body=RecoverBody,
             responses={
                 200: "This node is the leader of the remaining members",
                 400: "Invalid request",
-                409: "The cluster has a leader, or one of the named nodes is reachable",
+                409: "The cluster has a leader, one of the named nodes is reachable, the clock is "
+                "wrong, or a remaining node runs an earlier release",
                 503: "This node was not elected. Try another remaining node.",
             },
+        ),
+        Route(
+            "GET",
+            "/admin/backup",
+            router.wrap(handlers.backup),
+            "Get a consistent backup of all holds",
+            "admin",
+            response_types=(Backup,),
+            responses=_with_common_responses({}),
+        ),
+        Route(
+            "POST",
+            "/admin/restore",
+            handlers.restore,
+            "Load a backup into a new cluster and raise the fencing tokens",
+            "admin",
+            body=RestoreBody,
+            response_types=(RestoreResult,),
+            responses=_with_common_responses(
+                {
+                    409: "Locks are in use, the clock is wrong, or a node runs an earlier release",
+                    422: "The request ID was already used with a different backup",
+                }
+            ),
         ),
     )

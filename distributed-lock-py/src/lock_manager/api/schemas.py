@@ -5,29 +5,37 @@ Commands represent an omitted optional field as 0 or as an empty string.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
 
 from lock_manager.core.locks.commands import (
     Acquire,
+    AcquireWithOptions,
+    HoldOptions,
     Keepalive,
     LockRequest,
     LockType,
     Release,
     fingerprint,
 )
+from lock_manager.vendor.nodekit.http import json_body
 from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.request import Request
 
 MAX_LOCKS_PER_REQUEST = 64
 MAX_NAME_BYTES = 256
+MAX_VALUE_BYTES = 1024
 MAX_WAIT_MS = 86_400_000
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
 Permits = Annotated[int, Meta(ge=1, le=1 << 31)]
 Token = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 Ttl = Annotated[int, Meta(ge=1, le=1 << 40)]
 Tokens = Annotated[dict[Name, Token], Meta(min_length=1, max_length=1000)]
+MinToken = Annotated[int, Meta(ge=1, le=1 << 62)]  # The limit leaves room for later tokens.
+Value = Annotated[str, Meta(min_length=1, max_length=MAX_VALUE_BYTES)]
+Q = TypeVar("Q", bound=msgspec.Struct)
 
 
 class LockItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -42,7 +50,9 @@ class LockItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /acquire`.
 
-    Set `lock_name` to acquire one lock, or `locks` to acquire several atomically.
+    Set `lock_name` to acquire one lock, or `locks` to acquire several atomically. Other clients can
+    read `value` while the lock is held. The lock stays unavailable for `min_hold_ms` after the
+    grant, even if it is released or its lease expires.
     """
 
     client_id: Name
@@ -56,6 +66,8 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 10_000
     ttl_ms: Ttl | None = None
     request_id: Name | None = None
+    value: Value | None = None
+    min_hold_ms: Ttl | None = None
 
 
 class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -108,9 +120,14 @@ class MembersBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/recover`. `lost` names the permanently lost nodes."""
+    """The body of `POST /admin/recover`. `lost` names the permanently lost nodes.
+
+    Later fencing tokens start at the current time in microseconds, or at `min_fencing_token` if
+    that is higher.
+    """
 
     lost: Annotated[list[Name], Meta(min_length=1, max_length=MAX_LOCKS_PER_REQUEST)]
+    min_fencing_token: MinToken | None = None
 
 
 class ConsistencyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -155,6 +172,25 @@ class ValidateQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fencing_token: Token
 
 
+class WatchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `GET /watch`.
+
+    If `version` is the lock's current version, the request waits up to `wait_ms` for a change.
+    """
+
+    lock_name: Name
+    version: Annotated[str, Meta(max_length=64)] = ""
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 30_000
+
+
+def parse_query(request: Request, struct: type[Q]) -> Q:
+    """Parse the query string into `struct`. Raise `ApiError` (400) if it is invalid."""
+    try:
+        return msgspec.convert(request.query(), struct, strict=False)
+    except msgspec.ValidationError as error:
+        raise json_body.field_error(error, struct) from None
+
+
 def acquire_command(body: AcquireBody) -> Acquire:
     """Build an `Acquire` command. Raise `ApiError` (400) if the body is invalid."""
     check_name(body.client_id, "client_id")
@@ -197,6 +233,9 @@ def acquire_command(body: AcquireBody) -> Acquire:
             )
     request_id = check_name(body.request_id or "", "request_id")
     command = Acquire(body.client_id, lock_requests, body.wait_ms, body.ttl_ms or 0, request_id)
+    if body.value or body.min_hold_ms:
+        options = HoldOptions(check_value(body.value or "", "value"), body.min_hold_ms or 0)
+        command = AcquireWithOptions(**msgspec.structs.asdict(command), options=options)
     if not request_id:
         return command
     return msgspec.structs.replace(command, fingerprint=fingerprint(command))
@@ -243,6 +282,14 @@ def keepalive_command(body: KeepaliveBody) -> Keepalive:
     for lock_name in tokens:
         check_name(lock_name, "fencing_tokens")
     return Keepalive(check_name(body.client_id, "client_id"), body.ttl_ms or 0, tokens)
+
+
+def check_value(value: str, field: str) -> str:
+    """Return the value of a hold, or raise `ApiError` (400) if it has too many bytes."""
+    if len(value.encode()) > MAX_VALUE_BYTES:
+        detail = f"Expected at most {MAX_VALUE_BYTES} bytes"
+        raise ApiError(400, "Invalid field", field=field, detail=detail)
+    return value
 
 
 def check_name(value: str, field: str) -> str:

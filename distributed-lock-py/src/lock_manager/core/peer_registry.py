@@ -13,6 +13,10 @@ been removed and added again. It then catches up as a learner before it votes.
 
 A node that has moved announces its new addresses in its handshake, and the leader records them in
 the configuration too.
+
+The handshake also names the newest rules version that the node's state machine supports. Once the
+cluster has used a command of that version, outdated nodes are rejected, because they cannot read
+the log.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
+from lock_manager.core.locks.commands import BASE_RULES_VERSION, RULES_VERSION
 from lock_manager.core.raft import Configuration, Member
 
 PROTOCOL_VERSION = 1
@@ -45,6 +50,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     # The sender's addresses. They are set only if it has moved or has --advertise_* flags.
     raft_addr: str = ""
     http_addr: str = ""
+    rules: int = BASE_RULES_VERSION  # Earlier releases neither send nor read this field.
 
 
 class PeerRegistry:
@@ -54,6 +60,9 @@ class PeerRegistry:
         me: This node's own handshake.
         bindings: The bindings loaded from the store, by position.
         bind: A callback that stores a binding durably, in order with Raft's writes.
+
+    Attributes:
+        required_rules: The rules version that a peer must support to be accepted.
     """
 
     def __init__(
@@ -68,6 +77,8 @@ class PeerRegistry:
         self._configuration = Configuration()
         # The latest handshake of each peer since its recorded address last changed.
         self._handshakes: dict[int, Hello] = {}
+        self._peer_rules: dict[int, int] = {}  # From each peer's latest handshake.
+        self.required_rules = BASE_RULES_VERSION
 
     def update_configuration(self, configuration: Configuration) -> None:
         """Switch to a new configuration.
@@ -94,6 +105,8 @@ class PeerRegistry:
             previous_member = previous_configuration.get(position)
             if previous_member is None and position in self._bindings:
                 self._store_binding(PeerIdentity(position, "", ""))
+            if previous_member is None:
+                self._peer_rules.pop(position, None)
             if previous_member is None or _addresses(previous_member) != _addresses(member):
                 self._handshakes.pop(position, None)
 
@@ -108,6 +121,11 @@ class PeerRegistry:
             return (
                 f"the peer uses protocol version {hello.protocol}, but this node uses "
                 f"{PROTOCOL_VERSION}"
+            )
+        if hello.rules < self.required_rules:
+            return (
+                f"node {hello.node_id!r} runs a release that cannot read this cluster's log: "
+                "upgrade the node"
             )
         if position == self._me.position:
             return (
@@ -134,6 +152,7 @@ class PeerRegistry:
                 "remove the node and add it again"
             )
         self._handshakes[position] = hello
+        self._peer_rules[position] = hello.rules
         identity = PeerIdentity(position, hello.node_id, hello.store_id)
         if "" in (expected.node_id, expected.store_id):
             self._store_binding(identity)
@@ -150,7 +169,20 @@ class PeerRegistry:
                 f"{self._me.node_id!r} lists {self._me.initial_size}"
             )
         self._handshakes[hello.position] = hello
+        self._peer_rules[hello.position] = hello.rules
         return None
+
+    def outdated_members(self, assumed_rules: int) -> list[int]:
+        """Return the positions of the members that do not support the newest rules version.
+
+        A member that has not connected since this node started is taken to have `assumed_rules`.
+        """
+        return [
+            member.node_id
+            for member in self._configuration.members
+            if member.node_id != self._me.position
+            and self._peer_rules.get(member.node_id, assumed_rules) < RULES_VERSION
+        ]
 
     def expected_identity(self, position: int) -> PeerIdentity | None:
         """Return the identity of the member at `position`, or `None` if there is no member.

@@ -30,18 +30,24 @@ from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.api.pending import Listener, PendingRequest, Proposals, ProposedBatch
 from lock_manager.api.reads import PendingReads
 from lock_manager.api.reporting import Reporter
+from lock_manager.api.responses import restore_in_progress_error
 from lock_manager.api.status import no_leader_reason, peer_status, raft_status
 from lock_manager.api.timer_trace import TRACE_INTERVAL_S, TimerTrace
+from lock_manager.api.upgrade_gate import UpgradeGate
+from lock_manager.api.watches import Watches
 from lock_manager.config import Config
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
+    VERSION_2_COMMANDS,
     Acquire,
     Batch,
     Command,
     ForceRelease,
     LeaderStarted,
+    RaiseTokens,
+    Restore,
     decode_batch,
     encode_batch,
 )
@@ -54,6 +60,7 @@ from lock_manager.core.raft import (
     ConfigurationChanged,
     ConfigurationCommitted,
     EntryKind,
+    LeaderChanged,
     LogEntry,
     Member,
     Message,
@@ -66,7 +73,7 @@ from lock_manager.core.raft import (
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
 from lock_manager.storage import Store, StoreFailedError
-from lock_manager.storage.snapshots import SnapshotManager
+from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManager
 from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
@@ -127,6 +134,7 @@ class LockNode:
             self._loop, lambda: self._proposals.unproposed_count, self._wake
         )
         self._reads = PendingReads()
+        self._watches = Watches()
         self._started_term = 0  # The last term in which this node was the leader.
         self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
         self._snapshots = SnapshotManager(self._loop, self._on_snapshot_encoded)
@@ -139,6 +147,7 @@ class LockNode:
         self._transfer_task: asyncio.Task[None] | None = None
         self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
+        self._upgrade_gate = UpgradeGate(self.registry, lambda: self._machine)
         self._reporter = Reporter(config, metrics, events, self._directory)
         self.admin = AdminOperations(
             self._core,
@@ -147,6 +156,8 @@ class LockNode:
             self._wake,
             self._no_leader_reason,
             lambda: self.links.connected if self.links is not None else frozenset(),
+            upgrade_gate=self._upgrade_gate,
+            last_token=lambda: self._machine.table.last_token,
         )
         self._rate_limiter = RateLimitedLogger()
         self.links: PeerTransport | None = None
@@ -183,7 +194,7 @@ class LockNode:
         If the peer announces a new address, the connections are updated.
         """
         previous_addresses = self.registry.announced_addresses(hello.position)
-        rejection = self.registry.validate(hello)
+        rejection = self._upgrade_gate.validate(hello)
         if (
             rejection is None
             and self.registry.announced_addresses(hello.position) != previous_addresses
@@ -363,13 +374,16 @@ class LockNode:
     def _start_term(self) -> None:
         """Resume cluster time and put `LeaderStarted` ahead of the waiting requests.
 
-        That command must be the first of the term, even if requests arrived in the same event loop
-        iteration as the election.
+        That command must precede them even if they arrived in the same event loop iteration as the
+        election. After a recovery, `RaiseTokens` comes before it. The batch is then written to the
+        log together with the new configuration.
         """
         self._started_term = self._core.term
         self._clock.start_leading(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
         self._last_stamp_ms = self._clock.now_ms
         self._proposals.put_back([PendingRequest(LeaderStarted(), None)])
+        if self.admin.token_floor > self._machine.table.last_token:
+            self._proposals.put_back([PendingRequest(RaiseTokens(self.admin.token_floor), None)])
 
     def _empty_batch_due_ms(self) -> int | None:
         """Return the cluster time at which an empty batch is needed to advance time.
@@ -384,7 +398,9 @@ class LockNode:
     def _propose_batch(self, requests: list[PendingRequest], cluster_ms: int) -> bool:
         """Propose the requests as one log entry, and return whether the core accepted it."""
         commands = [request.command for request in requests]
-        batch = Batch(cluster_ms, commands, self._config.lock_delay_ms, RULES_VERSION)
+        batch = Batch(
+            cluster_ms, commands, self._config.lock_delay_ms, self._upgrade_gate.common_rules()
+        )
         result = self._core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self._last_stamp_ms = cluster_ms
@@ -420,6 +436,8 @@ class LockNode:
         if self._is_leader:
             for command in follow_up:
                 self._proposals.submit(command, None)
+        if self._watches.changed_locks:
+            self._watches.publish(self._machine)
         self._reporter.on_applied(batch, outcomes)
 
     # Snapshots
@@ -477,6 +495,8 @@ class LockNode:
                 if not self._is_leader:
                     self._clock.stop_leading()
                 self._fail_leader_requests()
+            case LeaderChanged(_, leader_id) if leader_id not in (None, self._config.position):
+                self.admin.token_floor = 0  # Another leader exists, so any recovery here is over.
             case ConfigurationChanged(_, configuration):
                 self._apply_configuration(configuration)
             case ConfigurationCommitted(index, _, included):
@@ -489,6 +509,7 @@ class LockNode:
     def _fail_leader_requests(self) -> None:
         self._proposals.on_leadership_lost()
         self._reads.reject_all(self.admin.not_leader_error())
+        self._watches.fail_all(self.admin.not_leader_error())
         self.admin.on_leadership_lost()
 
     def _apply_configuration(self, configuration: Configuration) -> None:
@@ -533,8 +554,11 @@ class LockNode:
         """Start committing a command. See `LockService.submit`."""
         if self._stopping or not self._is_leader:
             raise self.admin.not_leader_error()
-        if self._disk_full and isinstance(command, Acquire):
+        if self._disk_full and isinstance(command, Acquire | Restore):
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
+        if type(command) in VERSION_2_COMMANDS:
+            self._upgrade_gate.check_members()
+            self._upgrade_gate.exclude_outdated_peers()
         if isinstance(command, ForceRelease):
             log.warning(
                 "an operator is force-releasing lock %r (client %r): %s",
@@ -558,6 +582,29 @@ class LockNode:
             raise self.admin.not_leader_error()
         self._wake()
         return self._reads.add(self._loop)
+
+    async def wait_for_holders(self, lock_name: str, version: str) -> views.HoldersView:
+        """Wait until a lock's holders differ from `version`. See `LockService`."""
+        view = views.holders_view(self._machine, lock_name, self._cluster_ms())
+        if view.version != version:
+            return view
+        if self._stopping or not self._is_leader:
+            raise self.admin.not_leader_error()
+        future: asyncio.Future[views.HoldersView] = self._loop.create_future()
+        self._watches.add(self._machine, lock_name, version, future)
+        try:
+            return await future
+        finally:
+            self._watches.discard(lock_name, future)
+
+    async def capture_snapshot(self) -> bytes:
+        """Return a snapshot that includes all applied entries. See `LockService`."""
+        if self._machine.partial_backup_id:
+            raise restore_in_progress_error()
+        try:
+            return await self._snapshots.capture(self._machine)
+        except SnapshotAbandonedError:
+            raise self.admin.not_leader_error() from None
 
     def lock_view(self, lock_name: str) -> views.LockView:
         """Return a view of one lock."""
@@ -634,6 +681,8 @@ class LockNode:
             return "The node is reading a snapshot"
         if self._disk_full and self._is_leader:
             return "Disk full"
+        if self._machine.partial_backup_id:
+            return "A backup is only partly restored"
         if self._core.leader_id is not None:
             return None
         reason = self._no_leader_reason()
@@ -679,6 +728,7 @@ def build_hello(config: Config, store: Store) -> Hello:
         initial_size=0 if config.join else len(config.peers),
         raft_addr=str(raft_addr or ""),
         http_addr=str(http_addr or ""),
+        rules=RULES_VERSION,
     )
 
 

@@ -14,6 +14,10 @@ from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter, dis
 STEP_PAUSE_S = 0.002  # The pause between steps, which gives requests priority.
 
 
+class SnapshotAbandonedError(Exception):
+    """A snapshot was not completed, because the node halted or is replacing its state."""
+
+
 class SnapshotManager:
     """A scheduler that runs at most one snapshot writer and one snapshot reader.
 
@@ -28,6 +32,10 @@ class SnapshotManager:
         self._on_encoded = on_encoded
         self._writer: SnapshotWriter | None = None
         self._reader: SnapshotReader | None = None
+        # The callers of `capture` that wait for the current writer, and for the next one.
+        self._captures: list[asyncio.Future[bytes]] = []
+        self._next_captures: list[asyncio.Future[bytes]] = []
+        self._machine: LockMachine | None = None  # The machine of the current writer.
         self._index = 0  # The index of the snapshot that is being read.
 
     @property
@@ -42,15 +50,33 @@ class SnapshotManager:
 
     def start_writing(self, machine: LockMachine) -> None:
         """Start encoding a snapshot of the machine's current state."""
-        self.stop_writing()
-        self._writer = SnapshotWriter(machine)
+        if self._writer is not None:
+            self._writer.close()
+        self._captures += self._next_captures
+        self._next_captures = []
+        self._machine, self._writer = machine, SnapshotWriter(machine)
         self._loop.call_soon(self._write_step, self._writer)
+
+    def capture(self, machine: LockMachine) -> asyncio.Future[bytes]:
+        """Return a future for a snapshot that includes all entries that have been applied so far.
+
+        The future fails with `SnapshotAbandonedError` if `stop_writing` is called first.
+        """
+        future: asyncio.Future[bytes] = self._loop.create_future()
+        self._next_captures.append(future)
+        if self._writer is None:
+            self.start_writing(machine)
+        return future
 
     def stop_writing(self) -> None:
         """Abandon the snapshot that is being encoded, if any."""
         if self._writer is not None:
             self._writer.close()
-            self._writer = None
+        self._machine = self._writer = None
+        for future in (*self._captures, *self._next_captures):
+            if not future.done():
+                future.set_exception(SnapshotAbandonedError())
+        self._captures, self._next_captures = [], []
 
     def _write_step(self, writer: SnapshotWriter) -> None:
         if self._writer is not writer:
@@ -63,9 +89,16 @@ class SnapshotManager:
         join_future.add_done_callback(lambda future: self._finish_writing(writer, future.result()))
 
     def _finish_writing(self, writer: SnapshotWriter, data: bytes) -> None:
-        if self._writer is writer:
-            self._writer = None
-            self._on_encoded(writer.index, data)
+        if self._writer is not writer:
+            return
+        machine, captures = self._machine, self._captures
+        self._machine, self._writer, self._captures = None, None, []
+        for future in captures:
+            if not future.done():
+                future.set_result(data)
+        if self._next_captures and machine is not None:
+            self.start_writing(machine)
+        self._on_encoded(writer.index, data)
 
     def start_reading(self, index: int, data: bytes) -> None:
         """Start decoding the snapshot taken at `index`.

@@ -17,19 +17,23 @@ from hypothesis.stateful import (
 )
 from msgspec.structs import replace
 
-from lock_manager.core.locks import invariants, machine, snapshot
+from lock_manager.core.locks import invariants, machine, snapshot, views
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
+    AcquireWithOptions,
     Batch,
     Cancel,
     ForceRelease,
+    HoldOptions,
     Keepalive,
     LeaderStarted,
     LockRequest,
     LockType,
+    RaiseTokens,
     Release,
     ReleaseAll,
+    Restore,
     Undelivered,
     decode_batch,
     encode_batch,
@@ -49,9 +53,10 @@ from lock_manager.core.locks.replies import (
     ReleasedMany,
     Renewed,
     RequestReused,
+    Restored,
     TimedOut,
 )
-from lock_support.reference_model import LockSpec, ReferenceModel
+from lock_support.reference_model import LockSpec, Options, ReferenceModel
 
 pytestmark = pytest.mark.full
 
@@ -80,6 +85,9 @@ specs = st.one_of(
 request_ids = st.sampled_from(["", "", "", "r1", "r2"])
 wait_times = st.sampled_from([0, 300, 5_000, 30_000, 30_000])
 ttls = st.sampled_from([0, 0, 200, 2_000])
+hold_options = st.sampled_from(
+    [Options(), Options(), Options(), Options("x"), Options("y", 300), Options("", 3_000)]
+)
 release_token_kinds = st.sampled_from(["none", "none", "current", "stale"])
 keepalive_token_kinds = st.sampled_from(["first", "current", "current", "stale"])
 
@@ -132,6 +140,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
         # Maps each of the model's grant IDs to the hold's `origin`, which is its first fencing
         # token.
         self.origins: dict[int, int] = {}
+        self.changed_locks: set[str] = set()  # As reported to watches.
+        self.versions = {name: views.holders_view(self.machine, name, 0).version for name in LOCKS}
 
     # Applying and comparing
 
@@ -147,6 +157,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.model.ended.clear()
         batch = Batch(self.at_ms, list(commands), delay, RULES_VERSION)
         previous_token = self.machine.table.last_token
+        self.machine.table.on_holders_change = self.changed_locks.add
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.max_expirations)
             outcomes = self.machine.apply(self.index, decode_batch(encode_batch(batch)))
@@ -158,7 +169,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     def catch_up(self, outcomes: Any, empty_batch: Batch) -> None:
         """Apply empty batches until all overdue holds have expired."""
-        while outcomes.expired and (due_ms := self.machine.next_due_ms()) is not None:
+        while (due_ms := self.machine.table.expirations.next_ms()) is not None:
             if due_ms > self.at_ms:
                 return
             self.index += 1
@@ -217,26 +228,39 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for _ in range(leaders):
             self.leader_started()
 
-    @rule(client=clients, specs=specs, wait=wait_times, ttl=ttls, request=request_ids)
-    def acquire_anything(self, client: str, specs: Any, wait: int, ttl: int, request: str) -> None:
-        self.acquire(client, specs, wait, ttl, request)
+    @rule(
+        client=clients,
+        specs=specs,
+        wait=wait_times,
+        ttl=ttls,
+        options=hold_options,
+        request=request_ids,
+    )
+    def acquire_anything(self, **arguments: Any) -> None:
+        self.acquire(**arguments)
 
-    def acquire(self, client: str, specs: Any, wait: int, ttl: int, request: str) -> None:
+    def acquire(
+        self, client: str, specs: Any, wait: int, ttl: int, options: Options, request: str
+    ) -> None:
         lock_requests = tuple(
             LockRequest(spec.lock, LockType(spec.type), spec.permits, spec.limit) for spec in specs
         )
         command = Acquire(client, lock_requests, wait, ttl, request)
+        if any(options):
+            command = AcquireWithOptions(
+                client, lock_requests, wait, ttl, request, options=HoldOptions(*options)
+            )
         command = replace(command, fingerprint=fingerprint(command))
         ticket = self.machine.next_ticket
         reply = self.apply(command)[0]
-        expected = self.model.acquire(client, specs, wait, ttl, request, ticket)
+        expected = self.model.acquire(client, specs, wait, ttl, options, request, ticket)
         self.compare(reply, expected)
         self.compare_side_effects()
         if isinstance(reply, Deadlock) and request:
             self.model.cached_replies[client, request].reply = ("deadlock", expected[1])
 
         if request:
-            self.sent = [*self.sent[-3:], (client, specs, wait, ttl, request)]
+            self.sent = [*self.sent[-3:], (client, specs, wait, ttl, options, request)]
 
     @rule(data=st.data())
     def retry(self, data: Any) -> None:
@@ -303,7 +327,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def undelivered(self, data: Any) -> None:
-        holds = self.holds()
+        holds = [hold for hold in self.holds() if not hold.is_reservation]
         if holds:
             hold = data.draw(st.sampled_from(holds))
             self.apply(Undelivered(hold.client_id, {hold.lock_name: hold.token}))
@@ -355,7 +379,43 @@ class MachineAgainstModel(RuleBasedStateMachine):
         assert snapshot.encode(restored) == data
         self.machine = restored
 
+    @rule(distance=st.sampled_from([1, 1_000]))
+    def recover(self, distance: int) -> None:
+        """Raise the tokens. Waiters that the same batch serves must get raised tokens too."""
+        token_floor = self.machine.table.last_token + distance
+        self.apply(RaiseTokens(token_floor))
+        self.previous_token = token_floor
+        self.compare_side_effects()
+
+    @precondition(lambda self: len(self.tokens) > 3)
+    @rule()
+    def restore_backup_into_new_cluster(self) -> None:
+        self.apply_empty_batch(0)
+        last_token, groups = snapshot.export_holds(snapshot.encode(self.machine))
+        holds = tuple(hold for group in groups for hold in group)
+        self.machine, self.model = LockMachine(), self.model.restored_copy()
+        self.writer, self.origins = None, {}
+        replies = self.apply(
+            Restore("backup", last_token, holds[:1], is_last=False),
+            Restore("backup", last_token, holds[1:]),
+        )
+        assert replies == [Restored(last_token + 1)] * 2
+        self.changed_locks.update(LOCKS)
+
     # Invariants
+
+    @invariant()
+    def watches_learn_of_every_change(self) -> None:
+        for name in LOCKS:
+            view = views.holders_view(self.machine, name, self.machine.now_ms)
+            assert {(holder.client_id, holder.value) for holder in view.holders} == {
+                (hold.client, hold.value)
+                for hold in self.model.holdings
+                if hold.lock == name and not hold.reserved_by
+            }
+            assert view.version == self.versions[name] or name in self.changed_locks
+            self.versions[name] = view.version
+        self.changed_locks.clear()
 
     @invariant()
     def machine_is_consistent(self) -> None:
@@ -363,21 +423,31 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def tables_are_equal(self) -> None:
-        actual = {
+        actual = sorted(
             (
                 hold.lock_name,
-                hold.client_id,
+                hold.owner,
+                hold.is_reservation,
+                hold.value,
                 str(lock.type_of(hold.weight)),
                 hold.ttl_ms,
                 hold.expires_ms,
             )
             for lock in self.machine.table.locks.values()
             for hold in lock.iter_holds()
-        }
-        expected = {
-            (hold.lock, hold.client, hold.type, hold.ttl, hold.expires)
+        )
+        expected = sorted(
+            (
+                hold.lock,
+                hold.reserved_by or hold.client,
+                bool(hold.reserved_by),
+                hold.value,
+                hold.type,
+                hold.ttl,
+                hold.expires,
+            )
             for hold in self.model.holdings
-        }
+        )
         assert actual == expected
         for name in LOCKS:
             lock = self.machine.table.locks.get(name)

@@ -53,6 +53,33 @@ class Acquire(msgspec.Struct, frozen=True, array_like=True, tag=1):
     fingerprint: bytes = b""
 
 
+class HoldOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The optional properties of the holds that an acquire creates.
+
+    Attributes:
+        value: A text that other clients can read, such as the holder's address. If it is empty, an
+            existing hold keeps its value.
+        min_hold_ms: How long after the grant the locks stay unavailable, even if the client
+            releases them or its lease expires.
+    """
+
+    value: str = ""
+    min_hold_ms: int = 0
+
+
+NO_OPTIONS = HoldOptions()
+
+
+class AcquireWithOptions(Acquire, frozen=True, tag=9):
+    """An `Acquire` with a value or a minimum hold time.
+
+    This is a separate command for two reasons. An earlier release would silently ignore a new field
+    of `Acquire` and diverge. A new field would also change the fingerprints of existing requests.
+    """
+
+    options: HoldOptions = NO_OPTIONS
+
+
 class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """A command to release a lock. A nonzero `fencing_token` must match the holder's token.
 
@@ -117,20 +144,74 @@ class ForceRelease(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class LeaderStarted(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """The first command of each term. It marks all existing waiters as disconnected."""
+    """A command in the first batch of each term. It marks all existing waiters as disconnected."""
+
+
+class RaiseTokens(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    """A command that makes all later fencing tokens higher than `token_floor`.
+
+    If it is the first command of its batch, it also applies to the waiters that are granted a lock
+    when the batch advances cluster time.
+    """
+
+    token_floor: int
+
+
+class RestoredHold(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One hold in a `Restore` command. Its lease and its minimum hold time start again."""
+
+    client_id: str
+    request: LockRequest
+    fencing_token: int
+    ttl_ms: int = 0
+    options: HoldOptions = NO_OPTIONS
+    is_released: bool = False  # Whether only the minimum hold time keeps the lock unavailable.
+
+
+class Restore(msgspec.Struct, frozen=True, array_like=True, tag=11):
+    """A command to load one part of a backup.
+
+    Attributes:
+        backup_id: Identifies the backup, so that the parts of different backups are never mixed.
+        token_floor: All later fencing tokens are higher than this number.
+        holds: The holds in this part.
+        is_last: Whether this part completes the backup. Until then, clients are rejected.
+        request_id: The idempotency key. If it is empty, retries are not deduplicated.
+    """
+
+    backup_id: str
+    token_floor: int
+    holds: tuple[RestoredHold, ...]
+    is_last: bool = True
+    request_id: str = ""
 
 
 Command = (
-    Acquire | Release | ReleaseAll | Keepalive | Cancel | Undelivered | ForceRelease | LeaderStarted
+    Acquire
+    | AcquireWithOptions
+    | Release
+    | ReleaseAll
+    | Keepalive
+    | Cancel
+    | Undelivered
+    | ForceRelease
+    | LeaderStarted
+    | RaiseTokens
+    | Restore
 )
 
 
-RULES_VERSION = 1
-"""The version of the state machine's behavior, which the leader records in each batch.
+RULES_VERSION = 2
+"""The newest version of the state machine's behavior.
 
-Any change in behavior must be conditional on this number, so that replaying an old log still
-produces the same state.
+The leader records in each batch the newest version that all members support. Any change in the
+behavior of an existing command must be conditional on that number, so that replaying an old log
+still produces the same state.
+
+Version 2 added the commands in `VERSION_2_COMMANDS`.
 """
+BASE_RULES_VERSION = 1  # The version that every node supports.
+VERSION_2_COMMANDS = frozenset({AcquireWithOptions, RaiseTokens, Restore})
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):

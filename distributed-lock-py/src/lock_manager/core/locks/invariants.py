@@ -91,6 +91,9 @@ def _check_holds(machine: LockMachine, *, allow_overdue: bool) -> None:
             f"{hold.lock_name}: a hold outlived its lease"
         )
         assert bool(hold.ttl_ms) == bool(hold.expires_ms)
+        if hold.is_reservation:
+            assert hold.expires_ms, f"{hold.lock_name}: a reservation never ends"
+            assert not table.clients[hold.client_id].waits, "a placeholder client is waiting"
         assert bool(hold.reap_ms) == (hold.deliveries == 0), (
             "exactly the undelivered grants must be scheduled for reaping"
         )

@@ -21,16 +21,23 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable
 from typing import assert_never
 
+from lock_manager.core.locks import restore
 from lock_manager.core.locks.commands import (
+    BASE_RULES_VERSION,
+    RULES_VERSION,
     Acquire,
+    AcquireWithOptions,
     Batch,
     Cancel,
     Command,
     ForceRelease,
+    HoldOptions,
     Keepalive,
     LeaderStarted,
+    RaiseTokens,
     Release,
     ReleaseAll,
+    Restore,
     Undelivered,
     validation_error,
 )
@@ -47,6 +54,7 @@ from lock_manager.core.locks.replies import (
     LeaseLost,
     LockBusy,
     Malformed,
+    NotEmpty,
     NotHeld,
     Outcomes,
     Queued,
@@ -56,6 +64,8 @@ from lock_manager.core.locks.replies import (
     Reply,
     RequestReused,
     Resolution,
+    Restored,
+    RestoreInProgress,
     TimedOut,
     TooManyRequests,
 )
@@ -67,6 +77,7 @@ from lock_manager.core.locks.timers import NO_LIMIT, TimerHeap
 # to later entries, so that a mass expiry does not block the event loop.
 MAX_EXPIRATIONS_PER_BATCH = 1_000
 MAX_EVICTIONS_PER_BATCH = 20_000
+_CLIENT_COMMANDS = (Acquire, Release, ReleaseAll, Keepalive, ForceRelease)
 
 
 class LockMachine:
@@ -85,6 +96,11 @@ class LockMachine:
         self.sweeps: deque[tuple[int, int]] = deque()
         # (expiry time, client, lock) for each lost hold that keepalives report, oldest first.
         self.lost_holds: deque[tuple[int, str, str]] = deque()
+        self.partial_backup_id = ""  # The backup that is partly loaded, if any.
+        # The newest rules version that all members have supported at some time.
+        self.supported_rules = BASE_RULES_VERSION
+        # The rules version that a node needs to read the log and the snapshots.
+        self.required_rules = BASE_RULES_VERSION
         self._outcomes = Outcomes([], [], [])
         # These two values come from the batch that is being applied.
         self._lock_delay_ms = 0
@@ -116,6 +132,10 @@ class LockMachine:
         self._outcomes = outcomes = Outcomes([], [], [])
         self._lock_delay_ms = batch.lock_delay_ms
         self._rules_version = batch.rules
+        self.supported_rules = max(self.supported_rules, batch.rules)
+        if batch.commands and type(batch.commands[0]) is RaiseTokens:
+            # Advancing the time may grant locks to waiters, whose tokens must be raised too.
+            self.table.raise_tokens(batch.commands[0].token_floor)
         self._advance_time(batch.at_ms)
         for command in batch.commands:
             if self._has_overdue_holds:
@@ -127,6 +147,8 @@ class LockMachine:
         return outcomes
 
     def _dispatch(self, command: Command) -> Reply | Queued:
+        if self.partial_backup_id and isinstance(command, _CLIENT_COMMANDS):
+            return RestoreInProgress()
         match command:
             case Acquire():
                 return self._acquire(command)
@@ -144,6 +166,10 @@ class LockMachine:
                 return self._force_release(command)
             case LeaderStarted():
                 return self._on_leader_started()
+            case RaiseTokens():
+                return self._raise_tokens(command)
+            case Restore():
+                return self._restore(command)
             case _:
                 assert_never(command)
 
@@ -182,12 +208,16 @@ class LockMachine:
         self._grant_to_waiters()
 
     def _expire(self, hold: Hold) -> None:
-        """End a hold whose lease expired or whose undelivered grant was never claimed."""
+        """End a reservation, an expired lease, or an undelivered grant that was never claimed."""
+        if hold.is_reservation:
+            self.table.drop(hold)
+            return
         reaped = not 0 < hold.expires_ms <= self.now_ms
         self._outcomes.expired.append(Expired(hold.lock_name, hold.client_id, hold.token, reaped))
         if reaped:
-            self._drop_hold(hold)
+            self._drop_hold(hold)  # The client never started its work, so nothing is reserved.
         else:
+            self._reserve_if_early(hold)
             self._revoke(hold, self._lock_delay_ms)
 
     def _expire_holds_for_command(self, command: Command) -> None:
@@ -201,7 +231,7 @@ class LockMachine:
                 self._expire_overdue((client_id,))
             case ForceRelease(lock_name=lock_name):
                 self._expire_overdue((), (lock_name,))
-            case Cancel() | Undelivered() | LeaderStarted():
+            case Cancel() | Undelivered() | LeaderStarted() | RaiseTokens() | Restore():
                 pass
             case _:
                 assert_never(command)
@@ -238,6 +268,12 @@ class LockMachine:
         self.lost_holds.append((until_ms, hold.client_id, hold.lock_name))
         self._drop_hold(hold, delay_ms)
 
+    def _reserve_if_early(self, hold: Hold) -> None:
+        """Enforce the minimum hold time of a hold that is about to end (guarantee 11)."""
+        table = self.table
+        if hold.keep_until_ms > table.now_ms:
+            table.reserve(hold, table.locks[hold.lock_name].limit)
+
     def _evict_lost_records(self, now_ms: int, limit: int) -> None:
         while self.lost_holds and self.lost_holds[0][0] <= now_ms and limit:
             until_ms, client_id, lock_name = self.lost_holds.popleft()
@@ -254,6 +290,10 @@ class LockMachine:
     # Acquiring
 
     def _acquire(self, command: Acquire) -> Reply | Queued:
+        options = None
+        if type(command) is AcquireWithOptions:
+            options = command.options
+            self.required_rules = RULES_VERSION
         cache_key = request_key(command.client_id, command.request_id)
         if cache_key:
             cached = self.reply_cache.get(cache_key)
@@ -269,7 +309,7 @@ class LockMachine:
             # Keepalives report only the losses since the client's last acquire.
             client.lost = None
             self.table.remove_client_if_idle(command.client_id)
-        result = self._grant_or_wait(command, cache_key)
+        result = self._grant_or_wait(command, options, cache_key)
         if cache_key:
             if isinstance(result, Queued):
                 self.reply_cache.add_waiting(cache_key, command.fingerprint, result.ticket)
@@ -277,10 +317,16 @@ class LockMachine:
                 self.reply_cache.add_reply(cache_key, command.fingerprint, result, self.now_ms)
         return result
 
-    def _grant_or_wait(self, command: Acquire, cache_key: str) -> Reply | Queued:
+    def _grant_or_wait(
+        self, command: Acquire, options: HoldOptions | None, cache_key: str
+    ) -> Reply | Queued:
         table, client_id, lock_requests = self.table, command.client_id, command.lock_requests
         # The common case: one free lock.
-        if len(lock_requests) == 1 and lock_requests[0].lock_name not in table.locks:
+        if (
+            len(lock_requests) == 1
+            and lock_requests[0].lock_name not in table.locks
+            and options is None
+        ):
             grant = table.grant_unused(client_id, lock_requests[0], command.ttl_ms)
             token = grant.fencing_token
             return Acquired(client_id, (grant,), token, command.ttl_ms or None)
@@ -297,12 +343,14 @@ class LockMachine:
             for request in lock_requests:
                 waiter = table.waiter_of(client_id, request.lock_name)
                 if waiter is not None:
-                    return self._join_waiter(command, cache_key, waiter, request.lock_name)
+                    return self._join_waiter(command, options, cache_key, waiter, request.lock_name)
             if not all(table.fits_now(client_id, request) for request in lock_requests):
-                return self._wait(command, cache_key)
+                return self._wait(command, options, cache_key)
         # The locks are free or already held by this client. In the latter case, the client gets the
         # same tokens again and its lease is renewed.
-        granted = table.grant(client_id, lock_requests, command.ttl_ms, deliveries=1)
+        granted = table.grant(
+            client_id, lock_requests, command.ttl_ms, deliveries=1, options=options
+        )
         return self._acquired_reply(client_id, granted)
 
     def _acquired_reply(self, client_id: str, granted: tuple[Granted, ...]) -> Acquired:
@@ -316,7 +364,9 @@ class LockMachine:
             client_id, granted, token, min(remaining_lease_ms) if remaining_lease_ms else None
         )
 
-    def _wait(self, command: Acquire, cache_key: str) -> Reply | Queued:
+    def _wait(
+        self, command: Acquire, options: HoldOptions | None, cache_key: str
+    ) -> Reply | Queued:
         """Queue a request that cannot be granted now, unless it must not wait or would deadlock."""
         table = self.table
         if not command.wait_ms:
@@ -328,6 +378,7 @@ class LockMachine:
             self.now_ms,
             command.ttl_ms,
             {},
+            options,
         )
         table.enqueue(waiter)
         # A cycle may depend on overdue holds. If so, expire them and search again.
@@ -338,12 +389,17 @@ class LockMachine:
         return self._issue_ticket(waiter, cache_key, command.wait_ms)
 
     def _join_waiter(
-        self, command: Acquire, cache_key: str, waiter: Waiter, lock_name: str
+        self,
+        command: Acquire,
+        options: HoldOptions | None,
+        cache_key: str,
+        waiter: Waiter,
+        lock_name: str,
     ) -> Reply | Queued:
         """Attach a request to the client's existing waiter for the same locks (guarantee 6)."""
         if not command.wait_ms:
             return self._busy_reply(command)
-        if waiter.lock_requests != command.lock_requests:
+        if waiter.lock_requests != command.lock_requests or waiter.options != options:
             return AlreadyWaiting(lock_name)
         return self._issue_ticket(waiter, cache_key, command.wait_ms)
 
@@ -413,6 +469,7 @@ class LockMachine:
                 waiter.lock_requests,
                 waiter.ttl_ms,
                 deliveries=1 if is_connected else 0,
+                options=waiter.options,
             )
             self._resolve(tickets, self._acquired_reply(waiter.client_id, granted))
 
@@ -472,6 +529,7 @@ class LockMachine:
         if hold is None or command.fencing_token not in (0, hold.token):
             reply = NotHeld(command.lock_name, command.client_id)
         else:
+            self._reserve_if_early(hold)
             self._drop_hold(hold)
             reply = Released(command.lock_name, command.client_id)
         if cache_key:
@@ -483,6 +541,7 @@ class LockMachine:
         # Sort the holds, because snapshots do not preserve the order of the client's index.
         holds = sorted(client.iter_holds(), key=lambda hold: hold.order) if client else []
         for hold in holds:
+            self._reserve_if_early(hold)
             self._drop_hold(hold)
         return ReleasedMany(len(holds))
 
@@ -534,9 +593,12 @@ class LockMachine:
         lock = self.table.locks.get(command.lock_name)
         holds = list(lock.iter_holds()) if lock is not None else []
         # An empty client ID selects all holders.
-        revoked_holds = [hold for hold in holds if command.client_id in ("", hold.client_id)]
+        revoked_holds = [hold for hold in holds if command.client_id in ("", hold.owner)]
         for hold in revoked_holds:
-            self._revoke(hold)
+            if hold.is_reservation:
+                self.table.drop(hold)
+            else:
+                self._revoke(hold)
         return ReleasedMany(len(revoked_holds))
 
     def _on_leader_started(self) -> Reply:
@@ -545,3 +607,36 @@ class LockMachine:
         if self.tickets:
             self.sweeps.append((self.now_ms + GRACE_MS, self.epoch))
         return Done()
+
+    # Restore and recovery
+
+    def _raise_tokens(self, command: RaiseTokens) -> Reply:
+        self.required_rules = RULES_VERSION
+        if command.token_floor > self.table.token_floor:
+            self.table.raise_tokens(command.token_floor)
+        return Done()
+
+    def _restore(self, command: Restore) -> Reply:
+        """Load one part of a backup into a cluster whose locks are not in use."""
+        self.required_rules = RULES_VERSION
+        table = self.table
+        # No client has an empty ID, so these keys cannot collide with those of clients.
+        cache_key = request_key("", command.request_id)
+        backup_id = command.backup_id.encode()
+        if cache_key and (cached := self.reply_cache.get(cache_key)) is not None:
+            if cached.fingerprint != backup_id or cached.reply is None:
+                return RequestReused(command.request_id)
+            return cached.reply
+        if cache_key and self.reply_cache.is_full:
+            return TooManyRequests()
+        if command.backup_id != self.partial_backup_id and (table.locks or self.partial_backup_id):
+            return NotEmpty(len(table.locks))
+        problem = restore.load_holds(table, command)
+        if problem:
+            return Malformed(problem)
+        table.raise_tokens(command.token_floor)
+        self.partial_backup_id = "" if command.is_last else command.backup_id
+        reply = Restored(table.last_token + 1)
+        if cache_key:
+            self.reply_cache.add_reply(cache_key, backup_id, reply, self.now_ms)
+        return reply

@@ -14,13 +14,19 @@ from lock_manager.core.locks.commands import LockType
 
 
 class HolderView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A holder as shown to clients. `expires_in_ms` is `None` if the hold has no lease."""
+    """A holder as shown to clients. `expires_in_ms` is `None` if the hold has no lease.
+
+    If `released` is true, the client no longer holds the lock, but its minimum hold time keeps the
+    lock unavailable for another `expires_in_ms`.
+    """
 
     client_id: str
     lock_type: LockType
     fencing_token: int
     expires_in_ms: int | None
     permits: int = 0
+    value: str = ""
+    released: bool = False
 
 
 class Granted(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -145,6 +151,22 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
     """The reply to a command that the leader proposes on its own behalf."""
 
 
+class Restored(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
+    """One part of a backup was loaded. No later fencing token is below `min_fencing_token`."""
+
+    min_fencing_token: int
+
+
+class NotEmpty(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
+    """The backup was rejected, because locks are in use or another backup is partly loaded."""
+
+    lock_count: int
+
+
+class RestoreInProgress(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
+    """The command had no effect, because a backup is only partly loaded."""
+
+
 Reply = (
     Acquired
     | LockBusy
@@ -161,6 +183,9 @@ Reply = (
     | Malformed
     | TooManyRequests
     | Done
+    | Restored
+    | NotEmpty
+    | RestoreInProgress
 )
 
 

@@ -10,6 +10,10 @@ changes. A `SnapshotReader` builds a new machine alongside the current one.
 Rows refer to each other by name or ID. Derived data, such as client indexes, total weights and
 timers, is not stored. The order of rows is significant: holders are in grant order, waiters in
 queue order and tickets in epoch order.
+
+A snapshot's format number is the rules version that is needed to read it. Format 2 uses optional
+fields at the end of some rows, which an earlier release would ignore. A cluster that has never used
+a command of version 2 still writes format 1, so nodes of the earlier release can receive it.
 """
 
 from __future__ import annotations
@@ -19,19 +23,31 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from lock_manager.core.locks.commands import LockRequest
+from lock_manager.core.locks.commands import (
+    BASE_RULES_VERSION,
+    RULES_VERSION,
+    HoldOptions,
+    LockRequest,
+    RestoredHold,
+)
 from lock_manager.core.locks.dedup import CacheRow
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.state import Hold, Lock, Ticket, Waiter, WaitQueueEntry, weight_of
-
-FORMAT_VERSION = 1
+from lock_manager.core.locks.state import (
+    Hold,
+    Lock,
+    Ticket,
+    Waiter,
+    WaitQueueEntry,
+    original_id,
+    weight_of,
+)
 
 
 class SnapshotError(ValueError):
     """The data is not a lock machine snapshot, or its format version is unknown."""
 
 
-class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     client_id: str
     weight: int
     token: int
@@ -40,6 +56,9 @@ class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_ms: int
     deliveries: int
     reap_ms: int
+    value: str = ""
+    keep_until_ms: int = 0
+    is_reservation: bool = False
 
 
 class _LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -58,6 +77,7 @@ class _WaiterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since_ms: int
     ttl_ms: int
     tickets: list[int]
+    options: HoldOptions | None = None
 
 
 class _TicketRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -81,6 +101,9 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     requests: list[memoryview]  # Each chunk is an encoded list of CacheRow.
     sweeps: list[tuple[int, int]]  # (time, epoch), as in LockMachine.sweeps.
     lost: list[tuple[int, str, str]]  # (expiry time, client, lock), as in LockMachine.lost_holds.
+    supported_rules: int = BASE_RULES_VERSION
+    token_floor: int = 0
+    partial_backup_id: str = ""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -115,7 +138,7 @@ class SnapshotWriter:
         ]
         self._request_chunks = [_encoder.encode(machine.reply_cache.waiting_rows(waiting_keys))]
         self._header = _Snapshot(
-            FORMAT_VERSION,
+            machine.required_rules,
             machine.applied_index,
             table.now_ms,
             table.last_token,
@@ -130,6 +153,7 @@ class SnapshotWriter:
                     waiter.since_ms,
                     waiter.ttl_ms,
                     list(waiter.tickets),
+                    waiter.options,
                 )
                 for waiter in table.waiters.values()
             ],
@@ -146,6 +170,9 @@ class SnapshotWriter:
             [],  # Filled in from _request_chunks.
             list(machine.sweeps),
             [row for row in machine.lost_holds if _is_current_loss(machine, row)],
+            machine.supported_rules,
+            table.token_floor,
+            machine.partial_backup_id,
         )
         self._offset = 0
         # The `(ttl_ms, expires_ms)` of holds before their first renewal. Leases are preserved
@@ -252,14 +279,17 @@ class SnapshotReader:
 
     def _rebuild(self, data: bytes) -> Iterator[bool]:
         snapshot = _decoder.decode(data)
-        if snapshot.format != FORMAT_VERSION:
+        if not BASE_RULES_VERSION <= snapshot.format <= RULES_VERSION:
             raise SnapshotError(
-                f"the snapshot has format {snapshot.format}, expected {FORMAT_VERSION}"
+                f"the snapshot has format {snapshot.format}, expected at most {RULES_VERSION}"
             )
         machine, table = self.machine, self.machine.table
         machine.applied_index = snapshot.applied_index
         machine.next_ticket, machine.epoch = snapshot.next_ticket, snapshot.epoch
         table.now_ms, table.last_token = snapshot.now_ms, snapshot.token
+        machine.required_rules, machine.supported_rules = snapshot.format, snapshot.supported_rules
+        table.token_floor = snapshot.token_floor
+        machine.partial_backup_id = snapshot.partial_backup_id
         for waiter_row in snapshot.waiters:
             table.waiters[waiter_row.waiter_id] = Waiter(
                 waiter_row.waiter_id,
@@ -268,6 +298,7 @@ class SnapshotReader:
                 waiter_row.since_ms,
                 waiter_row.ttl_ms,
                 dict.fromkeys(waiter_row.tickets),
+                waiter_row.options,
             )
         for chunk in snapshot.locks:
             locks = [_rebuild_lock(machine, row) for row in _lock_rows_decoder.decode(chunk)]
@@ -316,6 +347,35 @@ def restore(data: bytes) -> LockMachine:
     return reader.machine
 
 
+def export_holds(data: bytes) -> tuple[int, Iterator[list[RestoredHold]]]:
+    """Return a snapshot's last fencing token, and its holds in small groups.
+
+    Holds that are overdue or whose grant never reached the client are left out.
+    """
+    snapshot = _decoder.decode(data)
+    return snapshot.token, (
+        [
+            _export_hold(lock_row, hold_row, snapshot.now_ms)
+            for lock_row in _lock_rows_decoder.decode(chunk)
+            for hold_row in lock_row.holds
+            if hold_row.deliveries and not 0 < hold_row.expires_ms <= snapshot.now_ms
+        ]
+        for chunk in snapshot.locks
+    )
+
+
+def _export_hold(lock_row: _LockRow, row: _HoldRow, now_ms: int) -> RestoredHold:
+    name, limit = lock_row.name, lock_row.limit
+    lock_type = Lock(name, limit).type_of(row.weight)
+    request = LockRequest(name, lock_type, row.weight if limit else 0, limit)
+    if row.is_reservation:
+        options = HoldOptions(row.value, row.expires_ms - now_ms)
+        client_id = original_id(row.client_id)
+        return RestoredHold(client_id, request, row.token, options=options, is_released=True)
+    options = HoldOptions(row.value, max(0, row.keep_until_ms - now_ms))
+    return RestoredHold(row.client_id, request, row.token, row.ttl_ms, options)
+
+
 def dispose(machine: LockMachine) -> Iterator[None]:
     """Free a discarded machine incrementally, yielding between steps.
 
@@ -343,6 +403,9 @@ def _build_lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _Lock
             *(leases.get(hold) or (hold.ttl_ms, hold.expires_ms)),
             hold.deliveries,
             hold.reap_ms,
+            hold.value,
+            hold.keep_until_ms,
+            hold.is_reservation,
         )
         for hold in lock.iter_holds()
     ]
@@ -373,6 +436,9 @@ def _rebuild_lock(machine: LockMachine, row: _LockRow) -> Lock:
             hold_row.expires_ms,
             hold_row.deliveries,
             hold_row.reap_ms,
+            hold_row.value,
+            hold_row.keep_until_ms,
+            hold_row.is_reservation,
         )
         lock.add(hold)
         if hold.expires_ms or hold.reap_ms:

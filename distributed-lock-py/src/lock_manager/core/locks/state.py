@@ -3,6 +3,10 @@
 A hold is one client's ownership of one lock. A lock delay is a period after a lease expires during
 which the lock is not granted again.
 
+A hold that ends before its minimum hold time is replaced by a reservation. This is a hold with the
+same weight whose lease ends with the minimum hold time. It belongs to a placeholder client, so no
+real client can renew, convert or release it, and it never takes part in a deadlock.
+
 All lock types use one model. A lock has a capacity, and each hold or request has a weight:
 
 * A plain lock has the capacity `FULL_WEIGHT`. An exclusive request weighs `FULL_WEIGHT`, and a
@@ -27,10 +31,21 @@ from itertools import chain
 
 import msgspec
 
-from lock_manager.core.locks.commands import LockRequest, LockType
+from lock_manager.core.locks.commands import HoldOptions, LockRequest, LockType
 from lock_manager.core.locks.replies import HolderView
 
 FULL_WEIGHT = 1 << 40
+_PLACEHOLDER_SEPARATOR = "\0"  # The API rejects client IDs that contain this character.
+
+
+def placeholder_id(client_id: str, token: int) -> str:
+    """Return the client ID of the reservation that replaces a client's hold."""
+    return f"{client_id}{_PLACEHOLDER_SEPARATOR}{token}"
+
+
+def original_id(placeholder: str) -> str:
+    """Return the client ID from which a placeholder ID was built."""
+    return placeholder.rpartition(_PLACEHOLDER_SEPARATOR)[0]
 
 
 class Hold(msgspec.Struct, gc=False, eq=False):
@@ -50,8 +65,16 @@ class Hold(msgspec.Struct, gc=False, eq=False):
     # the hold is removed ("reaped") at `reap_ms`, unless a retry claims it first.
     deliveries: int = 1
     reap_ms: int = 0
+    value: str = ""
+    keep_until_ms: int = 0  # When the minimum hold time ends, or 0 if there is none.
+    is_reservation: bool = False
     due_ms: int = 0
     timer_ms: int = 0  # Maintained by TimerHeap.
+
+    @property
+    def owner(self) -> str:
+        """The client that acquired the lock, even if this is a reservation."""
+        return original_id(self.client_id) if self.is_reservation else self.client_id
 
     @property
     def order(self) -> tuple[int, str]:
@@ -71,6 +94,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     since_ms: int
     ttl_ms: int
     tickets: dict[int, None]  # The IDs of its tickets, as an ordered set.
+    options: HoldOptions | None = None
 
 
 class Ticket(msgspec.Struct, gc=False, eq=False):
@@ -247,11 +271,13 @@ def holder_views(lock: Lock, holds: Iterable[Hold], now_ms: int) -> Iterator[Hol
     """Yield the client-facing view of each of the given holds on `lock`."""
     for hold in holds:
         yield HolderView(
-            hold.client_id,
+            hold.owner,
             lock.type_of(hold.weight),
             hold.token,
             max(0, hold.expires_ms - now_ms) if hold.ttl_ms else None,
             hold.weight if lock.limit else 0,
+            hold.value,
+            hold.is_reservation,
         )
 
 

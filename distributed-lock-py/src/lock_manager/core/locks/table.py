@@ -13,9 +13,17 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 
-from lock_manager.core.locks.commands import LockRequest
+from lock_manager.core.locks.commands import HoldOptions, LockRequest
 from lock_manager.core.locks.replies import Granted
-from lock_manager.core.locks.state import Client, Hold, Lock, Waiter, WaitQueueEntry, weight_of
+from lock_manager.core.locks.state import (
+    Client,
+    Hold,
+    Lock,
+    Waiter,
+    WaitQueueEntry,
+    placeholder_id,
+    weight_of,
+)
 from lock_manager.core.locks.timers import TimerHeap
 
 # How long an undelivered grant, or a waiter queued under a previous leader, is kept so that its
@@ -29,6 +37,8 @@ class LockTable:
     def __init__(self) -> None:
         self.now_ms = 0  # Cluster time.
         self.last_token = 0  # The last fencing token that was issued.
+        # The tokens up to this number date from before the last restore or recovery.
+        self.token_floor = 0
         self.locks: dict[str, Lock] = {}
         self.clients: dict[str, Client] = {}
         self.waiters: dict[int, Waiter] = {}
@@ -38,6 +48,8 @@ class LockTable:
         self.before_change: Callable[[Lock], None] | None = None
         # Called instead of before_change if the only change is a lease renewal.
         self.before_renewal: Callable[[Hold], None] | None = None
+        # Called with the name of a lock whose holders may have changed. Watches use this hook.
+        self.on_holders_change: Callable[[str], None] | None = None
         self._dirty: deque[str] = deque()
 
     # Lookups
@@ -169,11 +181,12 @@ class LockTable:
         ttl_ms: int,
         *,
         deliveries: int,
+        options: HoldOptions | None,
     ) -> tuple[Granted, ...]:
         """Grant all the requested locks to a client.
 
         New holds and upgrades share one new fencing token. Unchanged and downgraded holds keep
-        their tokens.
+        their tokens, unless they date from before a restore or a recovery.
 
         `deliveries` is the number of responses that will carry the grant. With 0, a new hold is
         removed after `GRACE_MS`, unless a retry claims it first.
@@ -182,12 +195,29 @@ class LockTable:
         needs_new_token = False
         for request in lock_requests:
             hold = self.hold_of(request.lock_name, client_id)
-            needs_new_token = needs_new_token or hold is None or hold.weight < weight_of(request)
+            needs_new_token = (
+                needs_new_token or hold is None or self._needs_new_token(hold, weight_of(request))
+            )
         if needs_new_token:
             self.last_token += 1
         return tuple(
-            [self._grant_one(client, request, ttl_ms, deliveries) for request in lock_requests]
+            [
+                self._grant_one(client, request, ttl_ms, deliveries, options)
+                for request in lock_requests
+            ]
         )
+
+    def _needs_new_token(self, hold: Hold, weight: int) -> bool:
+        """Return whether an existing hold gets a new token if it is granted again with `weight`.
+
+        A hold that survived a restore or a recovery may have ended in the part of the history that
+        was lost. Resources may then have seen higher tokens for this lock.
+        """
+        return weight > hold.weight or hold.token <= self.token_floor
+
+    def raise_tokens(self, token_floor: int) -> None:
+        """Make all later tokens higher than `token_floor` and than all existing tokens."""
+        self.token_floor = self.last_token = max(self.last_token, token_floor)
 
     def grant_unused(self, client_id: str, request: LockRequest, ttl_ms: int) -> Granted:
         """Grant a single lock that is not in the table. This is a fast path for `grant`."""
@@ -200,10 +230,17 @@ class LockTable:
             hold.ttl_ms = ttl_ms
             hold.expires_ms = self.now_ms + ttl_ms
             self.schedule(hold)
+        if self.on_holders_change is not None:
+            self.on_holders_change(name)
         return Granted(name, request.lock_type, token, token, request.permits, request.limit)
 
     def _grant_one(
-        self, client: Client, request: LockRequest, ttl_ms: int, deliveries: int
+        self,
+        client: Client,
+        request: LockRequest,
+        ttl_ms: int,
+        deliveries: int,
+        options: HoldOptions | None,
     ) -> Granted:
         lock = self._get_or_create_lock(request)
         self._notify_before_change(lock)
@@ -226,7 +263,7 @@ class LockTable:
             lock.load += weight - hold.weight
             if weight < hold.weight:
                 self._dirty.append(lock.name)
-            elif weight > hold.weight:
+            if self._needs_new_token(hold, weight):
                 hold.token = self.last_token
             hold.weight = weight
             self.claim(hold, deliveries)
@@ -235,9 +272,40 @@ class LockTable:
             hold.expires_ms = self.now_ms + ttl_ms
         if hold.ttl_ms or hold.reap_ms:
             self.schedule(hold)
+        if options is not None:
+            hold.value = options.value or hold.value
+            if options.min_hold_ms:
+                hold.keep_until_ms = max(hold.keep_until_ms, self.now_ms + options.min_hold_ms)
+        if self.on_holders_change is not None:
+            self.on_holders_change(lock.name)
         return Granted(
             lock.name, request.lock_type, hold.token, hold.origin, request.permits, request.limit
         )
+
+    def insert(self, hold: Hold, limit: int) -> None:
+        """Add a hold that already has a token. The caller must ensure that it fits."""
+        lock = self._get_or_create_lock(LockRequest(hold.lock_name, limit=limit))
+        self._notify_before_change(lock)
+        lock.add(hold)
+        self.get_or_create_client(hold.client_id).add(hold)
+        self.schedule(hold)
+        if self.on_holders_change is not None:
+            self.on_holders_change(lock.name)
+
+    def reserve(self, hold: Hold, limit: int) -> None:
+        """Add the reservation that replaces `hold` until its minimum hold time ends."""
+        reservation = Hold(
+            hold.lock_name,
+            placeholder_id(hold.client_id, hold.token),
+            hold.weight,
+            hold.token,
+            hold.origin,
+            ttl_ms=hold.keep_until_ms - self.now_ms,
+            expires_ms=hold.keep_until_ms,
+            value=hold.value,
+            is_reservation=True,
+        )
+        self.insert(reservation, limit)
 
     def claim(self, hold: Hold, count: int = 1) -> None:
         """Record `count` more responses that deliver this hold, and cancel its pending removal."""
@@ -297,6 +365,8 @@ class LockTable:
         lock = self.locks[hold.lock_name]
         self._notify_before_change(lock)
         lock.remove(hold)
+        if self.on_holders_change is not None:
+            self.on_holders_change(lock.name)
         client = self.clients[hold.client_id]
         client.remove(hold)
         if client.is_idle:

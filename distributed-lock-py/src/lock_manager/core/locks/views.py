@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Iterator
+from itertools import islice
 
 import msgspec
 
@@ -10,6 +12,8 @@ from lock_manager.core.locks.commands import LockType
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import HolderView
 from lock_manager.core.locks.state import Lock, WaitQueueEntry, holder_views
+
+MAX_WATCHED_HOLDERS = 500
 
 
 class WaiterView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -29,6 +33,18 @@ class LockView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     holders: list[HolderView]
     waiters: list[WaiterView]
     limit: int = 0  # Set only for a semaphore.
+
+
+class HoldersView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The current holders of a lock, in grant order. Only the first 500 are listed.
+
+    `version` changes whenever the list does, except when a lease is renewed.
+    """
+
+    lock_name: str
+    version: str
+    holders: list[HolderView]
+    truncated: bool = False
 
 
 class Edge(msgspec.Struct, frozen=True, gc=False):
@@ -53,12 +69,32 @@ def lock_view(machine: LockMachine, lock_name: str, now_ms: int) -> LockView:
     )
 
 
+def holders_view(machine: LockMachine, lock_name: str, now_ms: int) -> HoldersView:
+    """Return the clients that hold a lock at cluster time `now_ms`, without any reservations.
+
+    The version is a hash of the result, so it needs no replicated state. It has the same meaning on
+    every node, and also for a lock that is not in the table (guarantee 12).
+    """
+    table = machine.table
+    lock = table.locks.get(lock_name) or Lock(lock_name, 0)
+    active_holds = (
+        hold for hold in lock.iter_holds() if not (hold.is_reservation or table.is_overdue(hold))
+    )
+    holds = list(islice(active_holds, MAX_WATCHED_HOLDERS))
+    is_truncated = next(active_holds, None) is not None
+    state = [(hold.client_id, hold.token, hold.weight, hold.value) for hold in holds]
+    digest = hashlib.blake2b(msgspec.msgpack.encode((state, is_truncated)), digest_size=12)
+    holders = list(holder_views(lock, holds, now_ms))
+    return HoldersView(lock_name, digest.hexdigest(), holders, is_truncated)
+
+
 def validate(machine: LockMachine, lock_name: str, fencing_token: int) -> bool:
     """Return whether a current holder of the lock has this fencing token."""
     table = machine.table
     lock = table.locks.get(lock_name)
     return lock is not None and any(
-        hold.token == fencing_token and not table.is_overdue(hold) for hold in lock.iter_holds()
+        hold.token == fencing_token and not (hold.is_reservation or table.is_overdue(hold))
+        for hold in lock.iter_holds()
     )
 
 

@@ -1,0 +1,183 @@
+"""The backup format, and its conversion from snapshots and to `Restore` commands.
+
+A backup is one JSON document with the holds and the last fencing token at one log index. It does
+not contain the cluster's members, so it can be restored into a cluster of any size. It does not
+contain waiters either, because their connections end with the old cluster.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from lock_manager.api.schemas import MinToken, Name, Token, check_name, check_value
+from lock_manager.core.locks.commands import (
+    HoldOptions,
+    LockRequest,
+    LockType,
+    Restore,
+    RestoredHold,
+)
+from lock_manager.core.locks.snapshot import export_holds
+from lock_manager.vendor.nodekit.http.errors import ApiError
+
+# A restore is rejected if this node's clock is further behind the backup's creation time.
+MAX_CLOCK_SKEW_S = 5.0
+_MAX_LAST_TOKEN = 3 << 61  # Later tokens must still fit into a signed 64-bit integer.
+_Count = Annotated[int, Meta(ge=0, le=1 << 40)]
+_encode = msgspec.json.Encoder().encode
+
+
+class BackupHold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """One hold in a backup.
+
+    `min_hold_ms` is what remained of the minimum hold time. If `released` is true, the client no
+    longer held the lock, and only that time kept the lock unavailable.
+    """
+
+    lock_name: Name
+    client_id: Name
+    lock_type: LockType
+    fencing_token: Token
+    permits: _Count = 0
+    limit: _Count = 0
+    ttl_ms: _Count = 0
+    value: str = ""
+    min_hold_ms: _Count = 0
+    released: bool = False
+
+
+class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The response of `GET /admin/backup`. `checksum` covers the last token and the holds."""
+
+    format: Literal[1]
+    created_at: Annotated[datetime, Meta(tz=True)]
+    last_fencing_token: Annotated[int, Meta(ge=0, le=_MAX_LAST_TOKEN)]
+    holds: list[BackupHold]
+    checksum: Name
+
+
+class RestoreBody(Backup, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /admin/restore`, which is a backup or one part of it.
+
+    To restore a backup that exceeds the body size limit, divide `holds` among several requests and
+    set `part` to `more` in all but the final one, which has `last`. Later fencing tokens start at
+    the current time in microseconds, or at `min_fencing_token` if that is higher.
+    """
+
+    part: Literal["whole", "more", "last"] = "whole"
+    min_fencing_token: MinToken | None = None
+    request_id: Name | None = None
+
+
+class RestoreResult(msgspec.Struct):
+    """The response of `POST /admin/restore`. No later token is below `min_fencing_token`."""
+
+    status: Literal["restored"]
+    min_fencing_token: int
+
+
+def is_intact(backup: Backup) -> bool:
+    """Return whether a backup matches its checksum, which does not depend on JSON formatting."""
+    digest = hashlib.sha256(b"%d" % backup.last_fencing_token)
+    for hold in backup.holds:
+        digest.update(_encode(hold))
+    return digest.hexdigest() == backup.checksum
+
+
+def encode_backup(snapshot: bytes) -> Iterator[bytes]:
+    """Convert a snapshot of the state machine to a `Backup`, in small chunks of JSON."""
+    last_token, groups = export_holds(snapshot)
+    digest = hashlib.sha256(b"%d" % last_token)
+    yield b'{"format":1,"created_at":%s,' % _encode(datetime.now(UTC))
+    yield b'"last_fencing_token":%d,"holds":[' % last_token
+    separator = b"\n"
+    for group in filter(None, groups):
+        rows = [_encode(_to_backup_hold(hold)) for hold in group]
+        digest.update(b"".join(rows))
+        yield separator + b",\n".join(rows)
+        separator = b",\n"
+    yield b'\n],"checksum":"%s"}\n' % digest.hexdigest().encode()
+
+
+def _to_backup_hold(hold: RestoredHold) -> BackupHold:
+    request, options = hold.request, hold.options
+    return BackupHold(
+        request.lock_name,
+        hold.client_id,
+        request.lock_type,
+        hold.fencing_token,
+        request.permits,
+        request.limit,
+        hold.ttl_ms,
+        options.value,
+        options.min_hold_ms,
+        hold.is_released,
+    )
+
+
+def restore_command(body: RestoreBody) -> Restore:
+    """Build a `Restore` command.
+
+    Raises:
+        ApiError: The body is invalid (400), or this node's clock is wrong (409).
+    """
+    if body.part == "whole" and not is_intact(body):
+        detail = "Does not match the contents, so the backup is corrupt"
+        raise ApiError(400, "Invalid field", field="checksum", detail=detail)
+    if body.min_fencing_token is None and (
+        time.time() + MAX_CLOCK_SKEW_S < body.created_at.timestamp()
+    ):
+        raise _clock_error(f"the backup was created at {body.created_at.isoformat()}")
+    holds = tuple(
+        RestoredHold(
+            check_name(hold.client_id, f"holds[{index}].client_id"),
+            LockRequest(
+                check_name(hold.lock_name, f"holds[{index}].lock_name"),
+                hold.lock_type,
+                hold.permits,
+                hold.limit,
+            ),
+            hold.fencing_token,
+            hold.ttl_ms,
+            HoldOptions(check_value(hold.value, f"holds[{index}].value"), hold.min_hold_ms),
+            hold.released,
+        )
+        for index, hold in enumerate(body.holds)
+    )
+    token_floor = choose_token_floor(body.last_fencing_token, body.min_fencing_token)
+    return Restore(body.checksum, token_floor, holds, body.part != "more", body.request_id or "")
+
+
+def choose_token_floor(last_known_token: int, min_fencing_token: int | None) -> int:
+    """Return a number that is higher than every token of a lost cluster (guarantee 13).
+
+    The lost cluster may have issued any number of tokens after `last_known_token`. The result is
+    therefore the Unix time in microseconds. No cluster issues a million tokens per second, so its
+    counter never overtakes that time, even if it started from an earlier result of this function.
+
+    Raises:
+        ApiError: Status 409, if the clock is behind the known token and the operator has not given
+            `min_fencing_token`.
+    """
+    now_us = time.time_ns() // 1000
+    if min_fencing_token is not None:
+        return max(now_us, last_known_token + 1, min_fencing_token - 1)
+    if now_us <= last_known_token:
+        raise _clock_error(f"token {last_known_token} is higher than the time in microseconds")
+    return now_us
+
+
+def _clock_error(evidence: str) -> ApiError:
+    return ApiError(
+        409,
+        "Clock is behind",
+        detail=f"This node's clock shows {datetime.now(UTC).isoformat()}, but {evidence}. "
+        "Correct the clock, or set min_fencing_token above every token that was ever issued.",
+    )

@@ -1,0 +1,411 @@
+"""The handlers of the lock manager's HTTP routes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from lock_manager.api import listing
+from lock_manager.api.admin import AdminOperations
+from lock_manager.api.backup import (
+    RestoreBody,
+    encode_backup,
+    restore_command,
+)
+from lock_manager.api.errors import NotLeaderError
+from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
+from lock_manager.api.overview import encode_overview
+from lock_manager.api.pending import PendingRequest
+from lock_manager.api.responses import response_body
+from lock_manager.api.schemas import (
+    AcquireBody,
+    ConsistencyQuery,
+    ForceReleaseBody,
+    ForwardQuery,
+    KeepaliveBody,
+    LocksQuery,
+    MembersBody,
+    OverviewQuery,
+    RecoverBody,
+    ReleaseAllBody,
+    ReleaseBody,
+    TransferBody,
+    ValidateQuery,
+    WaitGraphQuery,
+    WatchQuery,
+    acquire_command,
+    check_name,
+    keepalive_command,
+    parse_query,
+    release_command,
+)
+from lock_manager.core.locks.commands import Command, ForceRelease, ReleaseAll
+from lock_manager.core.locks.machine import LockMachine
+from lock_manager.core.locks.replies import Acquired, Reply
+from lock_manager.core.locks.views import HoldersView, LockView, holders_view
+from lock_manager.vendor.nodekit.config.addresses import parse_address
+from lock_manager.vendor.nodekit.config.settings import node_name
+from lock_manager.vendor.nodekit.http import json_body
+from lock_manager.vendor.nodekit.http.chunking import join_chunks
+from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.request import Request
+from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
+
+_acquire_decoder = msgspec.json.Decoder(AcquireBody)
+_release_decoder = msgspec.json.Decoder(ReleaseBody)
+_release_all_decoder = msgspec.json.Decoder(ReleaseAllBody)
+_keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
+_force_release_decoder = msgspec.json.Decoder(ForceReleaseBody)
+_transfer_decoder = msgspec.json.Decoder(TransferBody)
+_members_decoder = msgspec.json.Decoder(MembersBody)
+_recover_decoder = msgspec.json.Decoder(RecoverBody)
+_restore_decoder = msgspec.json.Decoder(RestoreBody)
+_encode = msgspec.json.Encoder().encode
+
+T = TypeVar("T")
+
+
+class LockService(Protocol):
+    """The interface of the node that the HTTP handlers use."""
+
+    admin: AdminOperations
+
+    def submit(self, command: Command, listener: CommandResponder) -> PendingRequest:
+        """Start committing and applying a command.
+
+        `listener` later receives the reply or an error, but never during this call. For an acquire
+        that has to wait, the reply arrives when the wait ends.
+
+        Raises:
+            NotLeaderError: This node is not the leader.
+            ApiError: The node cannot accept the command now.
+        """
+
+    def abandon(self, pending: PendingRequest) -> None:
+        """Cancel a request whose client has disconnected."""
+
+    def confirm_read(self) -> asyncio.Future[None]:
+        """Return a future that completes once the state reflects all acknowledged writes.
+
+        The future may fail with `NotLeaderError` or `ApiError`.
+
+        Raises:
+            NotLeaderError: This node is not the leader.
+        """
+
+    async def wait_for_holders(self, lock_name: str, version: str) -> HoldersView:
+        """Return the holders of a lock as soon as their version differs from `version`.
+
+        Raises:
+            NotLeaderError: This node is not the leader, or stepped down during the wait.
+        """
+
+    async def capture_snapshot(self) -> bytes:
+        """Return a snapshot of the state machine that includes all applied entries.
+
+        Raises:
+            NotLeaderError: This node can no longer complete the snapshot.
+            ApiError: A backup is only partly restored.
+        """
+
+    def state_and_time(self) -> tuple[LockMachine, int]:
+        """Return the state machine, which must not be modified, and the cluster time."""
+
+    def lock_view(self, lock_name: str) -> LockView:
+        """Return a view of one lock."""
+
+    def is_large_lock(self, lock_name: str) -> bool:
+        """Return whether a lock has so many clients that it must be encoded in steps."""
+
+    def validate(self, lock_name: str, fencing_token: int) -> bool:
+        """Return whether a current holder of the lock was granted this fencing token."""
+
+
+class CommandResponder:
+    """A listener that sends the HTTP response for one command.
+
+    Unlike a future, it responds in the same event loop iteration in which the reply is known.
+    """
+
+    __slots__ = ("_pending", "_request", "_router", "_service", "_waiter_limit")
+
+    def __init__(
+        self,
+        service: LockService,
+        router: LeaderRouter,
+        request: Request,
+        waiter_limit: WaiterLimit | None,
+    ) -> None:
+        self._router = router
+        self._service = service
+        self._request = request
+        self._waiter_limit = waiter_limit  # Set only if this request may wait for a lock.
+        self._pending: PendingRequest | None = None
+
+    def submit(self, command: Command) -> None:
+        """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
+        self._pending = self._service.submit(command, self)
+        self._request.on_disconnect = self._on_disconnect
+        if self._waiter_limit is not None:
+            self._waiter_limit.waiting += 1
+
+    def _on_disconnect(self) -> None:
+        self._release_waiter_slot()
+        self._abandon()
+
+    def _abandon(self) -> None:
+        if self._pending is not None:
+            self._service.abandon(self._pending)
+
+    def done(self) -> bool:
+        """Return whether the response was sent or the client has disconnected."""
+        return not self._request.is_open
+
+    def set_result(self, reply: Reply, /) -> None:
+        """Send the response for a reply."""
+        request, pending = self._request, self._pending
+        self._release_waiter_slot()
+        try:
+            body = _encode(response_body(reply))
+        except ApiError as error:
+            request.reject(error)
+            return
+        if pending is not None and pending.ticket and isinstance(reply, Acquired):
+            # A request with a ticket has waited for the lock. The client's host may have died in
+            # the meantime, so check that the grant is delivered. A client that did not wait was
+            # alive a moment ago, and needs no check.
+            request.on_undelivered = self._abandon
+        request.respond(body)
+
+    def set_exception(self, error: Exception, /) -> None:
+        """Send the response for an error."""
+        self._release_waiter_slot()
+        self._router.respond_with_error(self._request, error)
+
+    def _release_waiter_slot(self) -> None:
+        if self._waiter_limit is not None:
+            self._waiter_limit.waiting -= 1
+            self._waiter_limit = None
+
+
+class Handlers:
+    """The request handlers. Async handlers must be wrapped with `LeaderRouter.wrap`."""
+
+    def __init__(
+        self,
+        service: LockService,
+        router: LeaderRouter,
+        waiter_limit: WaiterLimit,
+        peer_proxy: PeerProxy | None,
+    ) -> None:
+        self._router = router
+        self._service = service
+        self._peer_proxy = peer_proxy
+        self._waiter_limit = waiter_limit
+
+    # Writes
+
+    def _submit(
+        self, request: Request, command: Command, waiter_limit: WaiterLimit | None = None
+    ) -> None:
+        """Submit a command and respond with its reply."""
+        try:
+            CommandResponder(self._service, self._router, request, waiter_limit).submit(command)
+        except NotLeaderError as error:
+            self._router.respond_with_error(request, error)
+
+    def acquire(self, request: Request) -> None:
+        """Handle `POST /acquire`."""
+        command = acquire_command(json_body.decode(request.body, _acquire_decoder))
+        waiter_limit = self._waiter_limit if command.wait_ms else None
+        if waiter_limit is not None:
+            waiter_limit.check()
+        self._submit(request, command, waiter_limit)
+
+    def release(self, request: Request) -> None:
+        """Handle `POST /release`."""
+        self._submit(request, release_command(json_body.decode(request.body, _release_decoder)))
+
+    def release_all(self, request: Request) -> None:
+        """Handle `POST /release_all`."""
+        body = json_body.decode(request.body, _release_all_decoder)
+        self._submit(request, ReleaseAll(check_name(body.client_id, "client_id")))
+
+    def keepalive(self, request: Request) -> None:
+        """Handle `POST /keepalive`."""
+        self._submit(request, keepalive_command(json_body.decode(request.body, _keepalive_decoder)))
+
+    def force_release(self, request: Request) -> Any:
+        """Handle `POST /admin/force_release`. Return a coroutine if the request is forwarded."""
+        body = json_body.decode(request.body, _force_release_decoder)
+        name = check_name(body.lock_name, "lock_name")
+        try:
+            CommandResponder(self._service, self._router, request, None).submit(
+                ForceRelease(name, body.reason, body.client_id or "")
+            )
+        except NotLeaderError as error:
+            if error.leader and self._peer_proxy and parse_query(request, ForwardQuery).forward:
+                return self._peer_proxy.forward(
+                    request, error.leader + request.target.partition("?")[0]
+                )
+            self._router.respond_with_error(request, error)
+        return None
+
+    # Reads
+
+    def _respond_to_read(
+        self, request: Request, consistency: str, build_body: Callable[[], object]
+    ) -> None:
+        """Respond with the result of `build_body` once the requested consistency is reached."""
+        if consistency == "stale":
+            request.respond(_encode(build_body()))
+            return
+        try:
+            confirmation = self._service.confirm_read()
+        except NotLeaderError as error:
+            self._router.respond_with_error(request, error)
+            return
+
+        def on_confirmed(future: asyncio.Future[None]) -> None:
+            if future.cancelled():
+                return
+            error = future.exception()
+            if error is None:
+                request.respond(_encode(build_body()))
+            else:
+                self._router.respond_with_error(request, error)
+
+        request.on_disconnect = confirmation.cancel
+        confirmation.add_done_callback(on_confirmed)
+
+    async def _respond_with_list(
+        self,
+        request: Request,
+        consistency: str,
+        encode_chunks: Callable[[LockMachine, int], Iterator[bytes]],
+    ) -> None:
+        """Serve a read whose response may be long enough to need incremental encoding."""
+        if consistency == "linearizable":
+            await self._service.confirm_read()
+        request.respond(await join_chunks(encode_chunks(*self._service.state_and_time())))
+
+    def validate(self, request: Request) -> None:
+        """Handle `GET /validate`."""
+        query = parse_query(request, ValidateQuery)
+        is_valid = partial(self._service.validate, query.lock_name, query.fencing_token)
+        self._respond_to_read(request, "linearizable", lambda: {"valid": is_valid()})
+
+    async def locks(self, request: Request) -> None:
+        """Handle `GET /locks`."""
+        query = parse_query(request, LocksQuery)
+        await self._respond_with_list(
+            request,
+            query.consistency,
+            lambda machine, now_ms: listing.encode_locks(machine, now_ms, query.most, query.after),
+        )
+
+    def lock(self, request: Request) -> Any:
+        """Handle `GET /locks/{lock_name}`. Return a coroutine if the lock is large."""
+        query = parse_query(request, ConsistencyQuery) if "?" in request.target else _LINEARIZABLE
+        name = check_name(request.path_params["lock_name"], "lock_name")
+        if self._service.is_large_lock(name):
+            respond = partial(
+                self._respond_with_list,
+                consistency=query.consistency,
+                encode_chunks=partial(listing.encode_lock, lock_name=name),
+            )
+            return self._router.wrap(respond)(request)
+        self._respond_to_read(request, query.consistency, partial(self._service.lock_view, name))
+        return None
+
+    async def watch(self, request: Request) -> None:
+        """Handle `GET /watch`."""
+        query = parse_query(request, WatchQuery)
+        name, service = check_name(query.lock_name, "lock_name"), self._service
+        if query.version and query.wait_ms:
+            self._waiter_limit.check()
+        self._waiter_limit.waiting += 1
+        try:
+            await service.confirm_read()
+            async with asyncio.timeout(query.wait_ms / 1000):
+                view = await service.wait_for_holders(name, query.version)
+        except TimeoutError:
+            machine, now_ms = service.state_and_time()
+            view = holders_view(machine, name, now_ms)
+        finally:
+            self._waiter_limit.waiting -= 1
+        request.respond(_encode(view))
+
+    async def wait_graph(self, request: Request) -> None:
+        """Handle `GET /wait-graph`."""
+        query = parse_query(request, WaitGraphQuery)
+        await self._respond_with_list(
+            request,
+            query.consistency,
+            lambda machine, _: listing.encode_wait_graph(machine, query.most),
+        )
+
+    async def overview(self, request: Request) -> None:
+        """Handle `GET /overview`."""
+        query = parse_query(request, OverviewQuery)
+        await self._respond_with_list(
+            request,
+            "stale",
+            lambda machine, now_ms: encode_overview(machine, now_ms, query.most, query.search),
+        )
+
+    # Administration
+
+    async def transfer(self, request: Request) -> None:
+        """Handle `POST /admin/transfer`."""
+        body = json_body.decode(request.body, _transfer_decoder)
+        leader_id = await self._service.admin.transfer(body.target)
+        request.respond(_encode({"status": "transferred", "leader_id": leader_id}))
+
+    async def members(self, request: Request) -> None:
+        """Handle `POST /admin/members`."""
+        body = json_body.decode(request.body, _members_decoder)
+        admin = self._service.admin
+        if body.action == "remove":
+            status, position = "removed", await admin.remove(body.id)
+        else:
+            name = _parse_field("id", node_name, body.id)
+            raft_addr = _parse_field("raft_addr", parse_address, body.raft_addr)
+            http_addr = _parse_field("http_addr", parse_address, body.http_addr)
+            status, position = "added", await admin.add(name, str(raft_addr), str(http_addr))
+        request.respond(_encode({"status": status, "id": body.id, "position": position}))
+
+    async def recover(self, request: Request) -> None:
+        """Handle `POST /admin/recover`."""
+        body = json_body.decode(request.body, _recover_decoder)
+        remaining, min_token = await self._service.admin.recover(body.lost, body.min_fencing_token)
+        request.respond(
+            _encode({"status": "recovered", "members": remaining, "min_fencing_token": min_token})
+        )
+
+    async def backup(self, request: Request) -> None:
+        """Handle `GET /admin/backup`."""
+        await self._service.confirm_read()
+        snapshot = await self._service.capture_snapshot()
+        request.respond(await join_chunks(encode_backup(snapshot)))
+
+    def restore(self, request: Request) -> None:
+        """Handle `POST /admin/restore`."""
+        self._submit(request, restore_command(json_body.decode(request.body, _restore_decoder)))
+
+
+_LINEARIZABLE = ConsistencyQuery()
+
+
+def _parse_field(field: str, parse: Callable[[str], T], value: str | None) -> T:
+    """Parse a field of the body. Raise `ApiError` (400) if it is missing or invalid."""
+    if value is None:
+        raise ApiError(400, "Missing field", field=field)
+    try:
+        return parse(value)
+    except ValueError as error:
+        raise ApiError(400, "Invalid field", field=field, detail=str(error)) from None

@@ -1,0 +1,93 @@
+"""Redirection and forwarding of the requests that only the leader can handle."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Coroutine
+from functools import partial, wraps
+from time import monotonic
+from typing import Any
+
+from lock_manager.api.errors import NotLeaderError, redirect_to_leader
+from lock_manager.vendor.nodekit.http.application import run_handler
+from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.request import Request
+from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
+from lock_manager.vendor.nodekit.peers.forwarding import Forwarder, wants_forwarding
+
+log = logging.getLogger(__name__)
+
+AsyncHandler = Callable[[Request], Coroutine[Any, Any, None]]
+_WAITING_PATHS = ("/acquire", "/watch")
+_CONNECTIONS_PER_FORWARD = 2  # One from the client and one to the leader.
+
+
+class WaiterLimit:
+    """A limit on the connections that are used by waiting acquires and watches.
+
+    Waiters must not use up all connections, because holders need one to release their locks.
+    """
+
+    __slots__ = ("_rate_limiter", "limit", "waiting")
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.waiting = 0
+        self._rate_limiter = RateLimitedLogger()
+
+    def check(self) -> None:
+        """Raise `ApiError` (503) if no further request may wait."""
+        if self.waiting >= self.limit:
+            message = (
+                f"rejecting clients: {self.limit} are already waiting,"
+                " which is the most that the file descriptor limit allows"
+            )
+            if (text := self._rate_limiter.filter(message, monotonic())) is not None:
+                log.warning("%s", text)
+            raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
+
+
+class LeaderRouter:
+    """A handler for `NotLeaderError`, which redirects the request or forwards it to the leader."""
+
+    def __init__(self, forwarder: Forwarder | None, waiter_limit: WaiterLimit) -> None:
+        self._forwarder = forwarder
+        self._waiter_limit = waiter_limit
+
+    def respond_with_error(self, request: Request, error: BaseException) -> None:
+        """Respond to a request that failed with `NotLeaderError` or `ApiError`.
+
+        Any other error is raised again. An async handler must use `wrap` instead of this method.
+        """
+        if isinstance(error, NotLeaderError):
+            if wants_forwarding(request):
+                run_handler(partial(self._route, error=error), request)
+            else:
+                request.reject(redirect_to_leader(request.target, error))
+        elif isinstance(error, ApiError):
+            request.reject(error)
+        else:
+            raise error
+
+    def wrap(self, handler: AsyncHandler) -> AsyncHandler:
+        """Wrap an async handler, so that its `NotLeaderError` leads to a redirect or a forward."""
+
+        @wraps(handler)
+        async def handle(request: Request) -> None:
+            try:
+                await handler(request)
+            except NotLeaderError as error:
+                await self._route(request, error)
+
+        return handle
+
+    async def _route(self, request: Request, error: NotLeaderError) -> None:
+        """Forward the request if its client has requested that, or else redirect it."""
+        if self._forwarder is None or error.leader is None or not wants_forwarding(request):
+            raise redirect_to_leader(request.target, error)
+        connections = _CONNECTIONS_PER_FORWARD if request.target.startswith(_WAITING_PATHS) else 0
+        self._waiter_limit.waiting += connections
+        try:
+            await self._forwarder.forward(request, error.leader)
+        finally:
+            self._waiter_limit.waiting -= connections

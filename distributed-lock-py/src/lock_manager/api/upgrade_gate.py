@@ -1,0 +1,67 @@
+"""The check that keeps new commands away from nodes of an earlier release.
+
+The rules version is defined in `core.locks.commands`. A cluster can be rolled back to the earlier
+release until it has used a command of the new version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from lock_manager.core.locks.commands import BASE_RULES_VERSION, RULES_VERSION
+from lock_manager.core.locks.machine import LockMachine
+from lock_manager.core.peer_registry import Hello, PeerRegistry
+from lock_manager.vendor.nodekit.http.errors import ApiError
+
+
+class UpgradeGate:
+    """A guard that decides which rules version the cluster may use.
+
+    Args:
+        registry: The registry that knows each peer's version.
+        machine: Returns the node's current state machine.
+    """
+
+    def __init__(self, registry: PeerRegistry, machine: Callable[[], LockMachine]) -> None:
+        self._registry = registry
+        self._machine = machine
+
+    def common_rules(self) -> int:
+        """Return the newest rules version that all members support."""
+        return BASE_RULES_VERSION if self._outdated_members() else RULES_VERSION
+
+    def check_members(self) -> None:
+        """Raise `ApiError` (409) unless all members support the newest rules version."""
+        self._reject_if_any(self._outdated_members())
+
+    def check_survivors(self, lost: Collection[int]) -> None:
+        """Like `check_members`, for a recovery that drops the members in `lost`.
+
+        A node without a majority may not have applied its log, so only handshakes count here.
+        """
+        outdated = self._registry.outdated_members(RULES_VERSION)
+        self._reject_if_any([position for position in outdated if position not in lost])
+
+    def exclude_outdated_peers(self) -> None:
+        """Reject outdated peers from now on. Call this before a new command enters the log."""
+        self._registry.required_rules = RULES_VERSION
+
+    def validate(self, hello: Hello) -> str | None:
+        """Check a peer's handshake. Return the reason for rejecting the peer, or `None`."""
+        if self._machine().required_rules == RULES_VERSION:
+            self.exclude_outdated_peers()
+        return self._registry.validate(hello)
+
+    def _outdated_members(self) -> list[int]:
+        return self._registry.outdated_members(self._machine().supported_rules)
+
+    def _reject_if_any(self, outdated: list[int]) -> None:
+        if outdated:
+            raise ApiError(
+                409,
+                "Cluster upgrade incomplete",
+                status="upgrade",
+                nodes=[self._registry.name(position) for position in outdated],
+                detail="This request needs the current release on all nodes. Upgrade, start or "
+                "remove the listed nodes.",
+            )
