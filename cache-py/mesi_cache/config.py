@@ -124,6 +124,12 @@ class Config(settings.NodeConfig):
         default="",
         default_text="SQLite in --data_dir",
     )
+    store_moved: bool = setting(
+        yes_or_no,
+        "Confirm that --store is a new address of the Redis server or HTTP origin that this node "
+        "used before, with the same data.",
+        default=False,
+    )
     lease_ms: int = setting(
         bounded_int(100, 600_000),
         "How long a copy stays valid without renewal. This is also the longest time that a "

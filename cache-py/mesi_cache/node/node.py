@@ -19,7 +19,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from mesi_cache import metrics
-from mesi_cache.api.service import Listener
+from mesi_cache.api.service import KeyPage, Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.cache.table import MESI_LETTER
@@ -46,6 +46,7 @@ from mesi_cache.node.commit_queue import (
     take_failures,
 )
 from mesi_cache.node.inspection import Inspection
+from mesi_cache.node.key_listing import KeyListing
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.main_memory import MainMemory
@@ -55,6 +56,8 @@ from mesi_cache.transport.wire import (
     Activity,
     EntryRequest,
     EntryResponse,
+    KeysRequest,
+    KeysResponse,
     LinesRequest,
     LinesResponse,
     MembershipRequest,
@@ -151,6 +154,7 @@ class NodeDriver:
             lambda member, message: self._require_peers().send(member, message),
         )
         self.membership = MembershipChanges(config, self.machine, memory, self)
+        self._key_listing = KeyListing(self, memory, self._require_peers)
         self._cluster_view = ClusterView(
             config.node_id, self.machine, node_metrics, events, self.membership.describe
         )
@@ -329,6 +333,17 @@ class NodeDriver:
             return ""
         return reason if self.machine.placement.home(key) == self._me else ""
 
+    async def list_keys(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
+        """Return a page of the cluster's keys that start with `prefix`."""
+        if reason := self._rejection_reason(0):
+            return Unavailable(True, reason)
+        return await self._key_listing.page(prefix, cursor)
+
+    def listing_scope(self) -> tuple[object, Sequence[str]] | None:
+        """Return an ID of the assignment of keys and the members, or None while keys move."""
+        members = self.machine.membership.members
+        return None if members.previous else (members.version, members.names)
+
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
         return await self._inspection.lines(limit, after)
@@ -433,6 +448,10 @@ class NodeDriver:
                     self._cluster_view.on_request(hello.name, message)
                 case LinesResponse():
                     self._cluster_view.on_response(message)
+                case KeysRequest():
+                    self._key_listing.on_request(hello.name, message)
+                case KeysResponse():
+                    self._key_listing.on_response(message)
                 case GetS() | GetM() | Recalled() if may_reveal_disk_loss:
                     pass  # Drop the message, because this peer may yet reveal a lost disk.
                 case MemberList(members):
@@ -703,6 +722,7 @@ class NodeDriver:
             if timer is not None:
                 timer.cancel()
         self._timer_at_ms = float("-inf")  # Keeps `_schedule_tick` from starting another timer.
+        await self._key_listing.stop()
         await self.membership.stop()
 
     def _node_id(self, member: str) -> str:

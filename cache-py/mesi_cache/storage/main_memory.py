@@ -44,6 +44,7 @@ from mesi_cache.storage.store import (
     SaveBatch,
     Store,
     StoreUnavailableError,
+    first_keys,
 )
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
@@ -444,6 +445,17 @@ class MainMemory:
         """Return the record of `key` without going through `on_loaded`."""
         return self._pending.get(key) or (await self._store.load((key,)))[0]
 
+    @property
+    def store(self) -> Store:
+        """The backing store."""
+        return self._store
+
+    async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """Return keys as `Store.list_keys` does, including those that are not saved yet."""
+        # Take the unsaved keys first, because a save moves keys from there to the store.
+        unsaved = await first_keys(self._pending, prefix, after, limit)
+        return sorted({*unsaved, *await self._store.list_keys(prefix, after, limit)})[:limit]
+
     async def _load_loop(self) -> None:
         while True:
             await self._load_now.wait()
@@ -597,7 +609,7 @@ def _open_store(
     name = config.store.rpartition("@")[2]  # Strip any password.
     return OriginStore(
         origin,
-        SqliteFile(path, me, name),
+        SqliteFile(path, me, name, store_moved=config.store_moved),
         reader,
         writer,
         owner=me,

@@ -27,6 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -34,8 +35,10 @@ import msgspec
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Outcome, Record
+from mesi_cache.storage.origin_address import is_same_origin
 from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
+    LAST_RESERVED_KEY,
     MAX_TOMBSTONES,
     PAGE_SIZE,
     RESERVED_PREFIX,
@@ -151,13 +154,14 @@ _sent_decoder = msgspec.msgpack.Decoder(tuple[SentWrite, ...])
 class SqliteFile:
     """The database of one node."""
 
-    def __init__(self, path: Path, owner: str, store: str) -> None:
+    def __init__(self, path: Path, owner: str, store: str, *, store_moved: bool = False) -> None:
         """Open or create the database.
 
         Args:
             path: The database file.
             owner: The name of the member that owns the file.
             store: "sqlite", or the URL of the origin that holds the values.
+            store_moved: Whether `store` is a new address of the origin that the file was made for.
 
         Raises:
             ConfigError: The file is unusable, or was created for another owner or store.
@@ -189,11 +193,17 @@ class SqliteFile:
         if metadata["owner"] != owner:
             self.close()
             raise ConfigError(f"--store: {path} belongs to {metadata['owner']}, not to {owner}")
-        if metadata["store"] != store:
-            self.close()
-            raise ConfigError(
-                f"--store: {path} was created for {metadata['store']}, not for {store}"
-            )
+        if not is_same_origin(metadata["store"], store):
+            can_move = "sqlite" not in (metadata["store"], store)
+            if not (can_move and store_moved):
+                self.close()
+                hint = ": if that is the same store at a new address, add --store_moved"
+                raise ConfigError(
+                    f"--store: {path} was created for {metadata['store']}, not for {store}"
+                    f"{hint if can_move else ''}"
+                )
+            with self._transaction():
+                self._writer.execute("REPLACE INTO about VALUES ('store', ?)", (store,))
 
     # --- Reading ---
 
@@ -253,6 +263,18 @@ class SqliteFile:
         return {
             key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
         }
+
+    def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """Return the first `limit` keys above `after` that start with `prefix`, from the index."""
+        after = max(after, LAST_RESERVED_KEY)
+        operator, start = (">", after) if after >= prefix else (">=", prefix)
+        query = (
+            f"SELECT key FROM main_memory WHERE key {operator} ?1 AND value IS NOT NULL UNION "  # noqa: S608 - constants
+            f"SELECT key FROM known WHERE key {operator} ?1 AND digest IS NOT NULL ORDER BY key"
+        )
+        with closing(self._reader.execute(query, (start,))) as cursor:
+            keys = (row[0] for row in cursor)
+            return list(islice(takewhile(lambda key: key.startswith(prefix), keys), limit))
 
     def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
@@ -632,6 +654,17 @@ class FileStore:
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
         return await self._read(self._file.has, key)
+
+    def check_listable(self) -> None:
+        """Do nothing, because the file can list its keys."""
+
+    async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
+        return await self._read(self._file.list_keys, prefix, after, limit)
+
+    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return no keys. A store with an origin overrides this."""
+        return [], None
 
     async def export_page(
         self, after: str, should_include: Callable[[str], bool]

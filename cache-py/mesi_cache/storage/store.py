@@ -11,6 +11,7 @@ their new *home*, the node that stores them after a membership change.
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -33,6 +34,8 @@ EXPIRY_GRACE_MS = 60_000  # Values that expired this long ago are removed in the
 PAGE_SIZE = 1_000  # Maximum number of keys in a handover page.
 PAGE_BYTES = 1 << 20  # A page ends at this size, because oversized peer messages are dropped.
 RESERVED_PREFIX = "\x00"  # Prefix of internal keys. Clients cannot use this character.
+LAST_RESERVED_KEY = RESERVED_PREFIX + "\U0010ffff"  # Sorts between internal keys and client keys.
+SCAN_CHUNK_SIZE = 5_000  # Number of keys that a listing examines in one event loop iteration.
 
 
 # A page of `MemoryStore` holds the floor of all keys, the floor of each bucket, and the records.
@@ -54,6 +57,23 @@ def take_page(rows: Iterable[T], value_of: Callable[[T], object]) -> tuple[list[
         if len(page) >= PAGE_SIZE or size >= PAGE_BYTES:
             return page, True
     return page, False
+
+
+async def first_keys(records: dict[str, Record], prefix: str, after: str, limit: int) -> list[str]:
+    """Select keys as `Store.list_keys` does, and let the event loop serve clients meanwhile."""
+    keys, values = list(records), list(records.values())
+    after = max(after, LAST_RESERVED_KEY)
+    selected: list[str] = []
+    for start in range(0, len(keys), SCAN_CHUNK_SIZE):
+        end = start + SCAN_CHUNK_SIZE
+        selected += [
+            key
+            for key, record in zip(keys[start:end], values[start:end], strict=True)
+            if key.startswith(prefix) and key > after and record.value is not None
+        ]
+        selected = sorted(selected)[:limit]
+        await asyncio.sleep(0)
+    return selected
 
 
 class StoreUnavailableError(Exception):
@@ -123,6 +143,18 @@ class Store(Protocol):
 
     async def has(self, key: str) -> bool:
         """Return whether the store has a record or a tombstone for `key`."""
+
+    def check_listable(self) -> None:
+        """Raise `ListingUnsupportedError` if the store cannot list all of its keys."""
+
+    async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """Return the first `limit` local keys above `after` that start with `prefix`, sorted.
+
+        Deleted and reserved keys are omitted.
+        """
+
+    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return some of the origin's keys with `prefix`, and the next cursor (None at the end)."""
 
     async def export_page(
         self, after: str, should_include: Callable[[str], bool]
@@ -205,6 +237,17 @@ class MemoryStore:
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
         return key in self._records
+
+    def check_listable(self) -> None:
+        """Do nothing, because the store can list its keys."""
+
+    async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
+        return await first_keys(self._records, prefix, after, limit)
+
+    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return no keys, because there is no origin."""
+        return [], None
 
     async def export_page(
         self, after: str, should_include: Callable[[str], bool]

@@ -24,7 +24,7 @@ REJECT_DUPLICATE = "is another process, at"
 REJECT_CLOCK_BEHIND = (
     "has a new data directory and a clock that is behind: set the clock, and restart it"
 )
-PROTOCOL_VERSIONS = (1, 2)  # Versions of the peer protocol that this node supports.
+PROTOCOL_VERSIONS = (1, 3)  # Versions of the peer protocol that this node supports.
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
 
 PeerLink = Link[str, "PeerHello", WireMessage]

@@ -120,6 +120,21 @@ class LinesResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellLines
     home_key_count: int
 
 
+class KeysRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A request for the receiver's first stored keys above `after` that start with `prefix`."""
+
+    prefix: str
+    after: str
+    request_id: int
+
+
+class KeysResponse(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The sender's matching keys, or None while keys are moving between members."""
+
+    request_id: int
+    keys: list[str] | None
+
+
 WireMessage = (
     Message
     | EntryRequest
@@ -131,4 +146,6 @@ WireMessage = (
     | Activity
     | LinesRequest
     | LinesResponse
+    | KeysRequest
+    | KeysResponse
 )
