@@ -241,14 +241,18 @@ def parse_value(text: str, as_json: bool) -> Any:
 def argument_or_stdin(argument: str | None, name: str) -> str:
     """Return the argument, or read standard input if the argument is omitted or is `-`.
 
-    The input may be in any Unicode encoding. One final line break is removed.
+    The input must be UTF-8, or have a byte order mark. One final line break is removed.
     """
     if argument is not None and argument != "-":
         return argument
     if argument is None and sys.stdin.isatty():
         raise click.UsageError(f"Missing argument '{name}'.")
+    data = sys.stdin.buffer.read()
+    # Such input could be UTF-16 or binary data, and a wrong guess would change the value.
+    if b"\0" in data[:2]:
+        fail("standard input is not UTF-8 text: convert it, or encode binary data as base64", 2)
     try:
-        text = encoding.decode(sys.stdin.buffer.read())
+        text = encoding.decode(data)
     except encoding.TextError as exc:
         fail(f"standard input is {exc}", 2)
     return text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")

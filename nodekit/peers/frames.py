@@ -118,7 +118,7 @@ class FrameStream(asyncio.Protocol):
 
     def send_heartbeat(self) -> None:
         """Write an empty frame."""
-        if self.transport is not None:
+        if self.transport is not None and not self.transport.is_closing():
             self.transport.write(_HEARTBEAT)
 
     def close(self) -> None:

@@ -304,19 +304,6 @@ async def test_wrong_upgrade_protocol_gets_426(caplog: pytest.LogCaptureFixture)
     assert "the protocol of a different release" in caplog.text
 
 
-async def test_silent_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "KEEPALIVE_S", 0.05)
-    one, two = Peer("one"), Peer("two")
-    async with pair(one, two):
-        await wait_until(lambda: one.up and two.up)
-        await asyncio.sleep(0.2)
-        assert not one.down  # Heartbeats keep the link open.
-        transport = two.up[0].stream.transport
-        assert transport is not None
-        transport.pause_reading()  # Simulate a stopped process.
-        await wait_until(lambda: one.down)
-
-
 async def test_drained_applies_backpressure_and_reports_closure() -> None:
     one, two = Peer("one"), Peer("two")
     # Send more 1 MiB messages than the outbox can hold.

@@ -32,6 +32,9 @@ async def nodes_are_healthy_and_ready(target: Target) -> None:
             assert isinstance(reply, Reply), reply
             assert reply.status == 200, f"node {index} {path}: {reply}"
             assert isinstance(reply.json, dict), reply
+            for method in ("HEAD", "OPTIONS"):  # Load balancers use these methods too.
+                reply = await target.request(method, path)
+                assert reply.status == 200, f"{method} {path}: {reply}"
 
 
 async def nodes_report_status(target: Target) -> None:
@@ -87,6 +90,7 @@ async def events_use_server_sent_events(target: Target) -> None:
     async with target.stream("/events") as (status, headers):
         assert status == 200
         assert "text/event-stream" in headers.get("content-type", ""), headers
+        assert headers.get("x-accel-buffering") == "no", headers
 
 
 async def documented_paths_exist(target: Target) -> None:
