@@ -1,4 +1,4 @@
-"""Start a secure store node, or run an admin command.
+"""Start a secure store node or a witness, or run an admin command.
 
 `python main.py --help` lists the node's flags. `python main.py token --help` shows the help of one
 admin command.
@@ -21,8 +21,8 @@ def exit_immediately(*_: object) -> None:
 
 
 if __name__ == "__main__":
-    # Only a node needs these handlers. Admin commands keep the default signal behavior.
-    if not sys.argv[1:] or sys.argv[1].startswith("-"):
+    # Only a server needs these handlers. Admin commands keep the default signal behavior.
+    if not sys.argv[1:] or sys.argv[1].startswith("-") or sys.argv[1] == "witness":
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, exit_immediately)
         if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:

@@ -33,7 +33,7 @@ MAX_NAME_BYTES = 64
 DEFAULT_CERT = "server.crt"
 DEFAULT_KEY = "server.key"
 ABOUT = "Run one node of the secure key-value store. For the admin commands, see:\n"
-COMMANDS = "cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
+COMMANDS = "witness|cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
 
 
 def command_line(command: str) -> str:
@@ -81,6 +81,12 @@ class Config:
         "replica and never starts a cluster of its own.",
         default=None,
     )
+    witness: str | None = setting(
+        _parse_url,
+        "URL of the witness (https://host:port). If both nodes have this flag, the replica takes "
+        "over automatically when the primary fails.",
+        default=None,
+    )
     mode: Mode | None = setting(
         lambda text: Mode(one_of("available", "strict")(text)),
         "Behavior while the replica is unreachable: continue alone and mark responses as "
@@ -102,6 +108,13 @@ class Config:
         "Certificate that the peer may present. Repeat the flag to accept both the old and the "
         "new one during a renewal.",
         flag="peer_cert",
+        many=True,
+        default_text="this node's own certificate",
+    )
+    witness_certs: tuple[Path, ...] = setting(
+        path,
+        "Certificate that the witness may present. It can be repeated like --peer_cert.",
+        flag="witness_cert",
         many=True,
         default_text="this node's own certificate",
     )
@@ -145,10 +158,10 @@ class Config:
     )
     url: str = setting(
         _parse_url,
-        "URL (https://host:port) at which the peer reaches this node.",
+        "URL (https://host:port) at which the peer and clients reach this node.",
         flag="advertise_url",
         default="",
-        default_text="https://<addr>",
+        default_text="https://<addr>, or a host from --cert",
     )
     max_body_bytes: int = setting(
         positive_int, "Maximum size of a request body, in bytes.", default=2 << 20
@@ -165,6 +178,15 @@ class Config:
             raise ConfigError("--replica and --primary cannot be used together")
         if self.replica in (own_url, self.url or own_url):
             raise ConfigError(f"--replica: {self.replica} is this node itself")
+        if self.witness is not None and self.witness in (
+            own_url,
+            self.url,
+            self.replica,
+            self.primary,
+        ):
+            raise ConfigError(f"--witness: {self.witness} is a node, not a witness")
+        if self.witness_certs and self.witness is None:
+            raise ConfigError("--witness_cert requires --witness")
         # Fill in the derived defaults through `vars`, because the dataclass is frozen.
         values = vars(self)
         values["url"] = self.url or own_url

@@ -14,6 +14,7 @@ import socket
 import sqlite3
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from secure_store.api import access
 from secure_store.api.app import SecureApi
@@ -46,7 +47,12 @@ from secure_store.storage.static_access import load_policies, load_tokens
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import PEER_PATH, ReplicationLinks
 from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener
-from secure_store.transport.tls import Tls, certificate_problems, ensure_certificate
+from secure_store.transport.tls import (
+    Tls,
+    certificate_problems,
+    ensure_certificate,
+    reload_certificates,
+)
 from secure_store.vault import routes as vault
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.observability import logs
@@ -56,7 +62,6 @@ log = logging.getLogger(__name__)
 
 SHUTDOWN_TIMEOUT_S = 4.5
 DRAIN_TIMEOUT_S = 2.0
-CERT_RELOAD_INTERVAL_S = 1.0
 
 
 def main(argv: Sequence[str]) -> int:
@@ -85,6 +90,7 @@ def run(config: Config) -> int:
             read_master_key(config.master_key_file)
         if config.cert.exists() and config.key.exists():
             Tls(config)  # Raises ConfigError if the files are unusable.
+            load_witness_tls(config)
         data_dir = open_data_dir(config.data_dir, Identity("secure_store", config.node_id))
         try:
             generated_cert = ensure_certificate(config)
@@ -102,6 +108,14 @@ def run(config: Config) -> int:
                 )
         finally:
             data_dir.close()
+
+
+def load_witness_tls(config: Config) -> Tls | None:
+    """Return the TLS contexts for the link to the witness, or None without a witness.
+
+    The witness has its own pins. If it were pinned as a peer, it could receive all secrets.
+    """
+    return Tls(replace(config, peer_certs=config.witness_certs)) if config.witness else None
 
 
 def load_keyring(config: Config) -> Keyring:
@@ -168,6 +182,7 @@ def load_state(
             fresh_cluster_id=secrets.token_hex(16),
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
             now_ms=monotonic_ms(),
+            has_witness=config.witness is not None,
         )
     # UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
     except (CorruptDataError, sqlite3.Error, UnicodeDecodeError) as e:
@@ -192,7 +207,7 @@ async def serve(
         faults.append(reason)
         stop.set()
 
-    tls = Tls(config)
+    tls, witness_tls = Tls(config), load_witness_tls(config)
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
     state, effects, recovered, clock = load_state(config, database, keyring)
@@ -201,6 +216,7 @@ async def serve(
         state,
         database,
         tls,
+        witness_tls=witness_tls,
         static_tokens=static_tokens,
         base_roles=base_roles,
         on_fatal=on_fatal,
@@ -246,7 +262,11 @@ async def serve(
         audit.check_files()
 
     install_sighup_handler(stop, reload_files)
-    reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")
+    reload_tasks = [
+        asyncio.create_task(reload_certificates(contexts), name="certificates")
+        for contexts in (tls, witness_tls)
+        if contexts is not None
+    ]
     try:
         audit.start()
         recovered_entries = recover_audit_entries(node, database, state.visible_seq)
@@ -271,7 +291,8 @@ async def serve(
     except TimeoutError:
         log.warning("shutdown timed out; abandoning the requests in flight")
     finally:
-        reload_task.cancel()
+        for task in reload_tasks:
+            task.cancel()
     for fault in faults:
         log.critical("halted: %s", fault)
     log.info("stopped")
@@ -299,7 +320,7 @@ def report_startup(
     """Log startup warnings, and record the start in the audit log."""
     if generated_cert:
         log.warning("generated the certificate %s and its key %s", config.cert, config.key)
-    for path in dict.fromkeys((config.cert, *config.peer_certs)):
+    for path in dict.fromkeys((config.cert, *config.peer_certs, *config.witness_certs)):
         for problem in certificate_problems(path):
             log.warning("%s", problem)
     if config.demo_tokens:
@@ -325,21 +346,6 @@ def report_startup(
     if audit.torn_bytes:  # "Torn audit tail" is released audit text for an incomplete last line.
         details += f"; torn audit tail {audit.torn_bytes}"
     node.report_event("started", details)
-
-
-async def reload_certificates(tls: Tls) -> None:
-    """Reload the certificate files whenever they change. New connections use the new ones."""
-    last_error = ""
-    while True:
-        await asyncio.sleep(CERT_RELOAD_INTERVAL_S)
-        try:
-            if tls.reload_if_changed():
-                log.warning("reloaded the changed certificate files")
-            last_error = ""
-        except ConfigError as e:
-            if str(e) != last_error:
-                last_error = str(e)
-                log.error("keeping the old certificate: %s", e)
 
 
 def install_sighup_handler(stop: asyncio.Event, reload: Callable[[], None]) -> None:

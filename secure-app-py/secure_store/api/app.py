@@ -3,9 +3,10 @@
 Each request goes through these steps:
 
 1. Check that the audit log is writable (503).
-2. Authenticate the client (401).
+2. Authenticate the client (401), and check that the node's data can be served (503).
 3. Run the handler, which validates (400), authorizes (403) and checks the node's role (421).
-4. Append the audit entry. For writes and denials, wait until it is durable.
+4. Instead of responding with 421, forward the request if `forwarding.py` calls for that.
+5. Append the audit entry. For writes and denials, wait until it is durable.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, cast
 
 from aiohttp import web
 
-from secure_store.api import access
+from secure_store.api import access, availability, forwarding
 from secure_store.api.error_mapping import to_api_error
 from secure_store.api.openapi import Route
 from secure_store.api.request import Handler, RequestContext, Response, Stream
@@ -64,7 +65,7 @@ class SecureApi(Api):
             return self._handle(route, request)
 
         async def stream(request: web.BaseRequest) -> web.StreamResponse:
-            return await self._stream(cast("Stream", route.handler), request)
+            return await self._stream(route, request)
 
         handler: Any = stream if route.streams else handle
         return routes.Route(
@@ -72,11 +73,13 @@ class SecureApi(Api):
         )
 
     def _admit(self, route: Route, context: RequestContext) -> None:
-        """Check the audit log and the token, or raise a 503, 400, 401 or 429."""
-        if not route.is_probe and self._service.audit.unavailable_reason() is not None:
+        """Check the audit log, the token and the node's data, or raise `ApiError`."""
+        if route.is_probe:
+            return
+        forwarding.restore_caller(context)
+        if self._service.audit.unavailable_reason() is not None:
             raise access.audit_unavailable_error()
-        if not route.is_public:
-            access.authenticate(context)
+        availability.admit(route, context)
 
     # The fast path, for ordinary requests
 
@@ -93,7 +96,7 @@ class SecureApi(Api):
             route.dialect,
         )
         context.path_params, context.body = request.path_params, request.body
-        result: Response | ApiError | Awaitable[Response]
+        result: Response | ApiError | Awaitable[Response | ApiError]
         try:
             self._admit(route, context)
             if context.principal.uses_left >= 0:  # -1 means that the token has no use limit.
@@ -102,6 +105,8 @@ class SecureApi(Api):
                 result = cast("Handler", route.handler)(context)
         except Exception as e:  # noqa: BLE001 - every exception becomes a response
             result = self._to_api_error(context, e)
+            if forwarding.should_forward(route, context, result):
+                result = self._forward(request, context)
         if not isinstance(result, Response | ApiError):
             return self._finish_async(route, request, context, result, started_ns)
         durable = None
@@ -117,20 +122,28 @@ class SecureApi(Api):
         route: Route,
         request: Request,
         context: RequestContext,
-        pending: Awaitable[Response],
+        pending: Awaitable[Response | ApiError],
         started_ns: int,
     ) -> None:
-        result: Response | ApiError
         try:
-            result = await pending
+            try:
+                result = await pending
+            except Exception as e:  # noqa: BLE001 - every exception becomes a response
+                result = self._to_api_error(context, e)
+                if forwarding.should_forward(route, context, result):
+                    result = await self._forward(request, context)
         except asyncio.CancelledError:
             # The client has disconnected. A write that it started continues.
             access.audit_disconnect(context)
             raise
-        except Exception as e:  # noqa: BLE001 - every exception becomes a response
-            result = self._to_api_error(context, e)
         durable = access.audit_request(context, result.status, is_write=route.is_write)
         await self._send_after_audit(request, context, result, durable, started_ns)
+
+    async def _forward(self, request: Request, context: RequestContext) -> Response | ApiError:
+        try:
+            return await forwarding.forward(context, request.method)
+        except Exception as e:  # noqa: BLE001 - every exception becomes a response
+            return self._to_api_error(context, e)
 
     async def _send_after_audit(
         self,
@@ -192,13 +205,11 @@ class SecureApi(Api):
             route.dialect,
         )
         try:
-            try:
-                access.reject_duplicate_authorization(request.headers.getall("Authorization", []))
-                self._admit(route, context)
-            except ApiError as e:
-                response: web.StreamResponse = self._error_response(request, context, e)
-            else:
+            error = self._check_before_body(route, request, context)
+            if error is None:
                 response = await super().handle_aiohttp_request(request)
+            else:
+                response = self._error_response(request, context, error)
         except (asyncio.CancelledError, ConnectionError):
             if routes.BUFFERED_REQUEST not in request:
                 access.audit_disconnect(context)
@@ -217,6 +228,19 @@ class SecureApi(Api):
             except ApiError as e:
                 return self._error_response(request, context, e)
         return response
+
+    def _check_before_body(
+        self, route: Route, request: web.BaseRequest, context: RequestContext
+    ) -> ApiError | None:
+        """Return the error with which to reject a request before its body is read, or None."""
+        try:
+            access.reject_duplicate_authorization(request.headers.getall("Authorization", []))
+            self._admit(route, context)
+        except ApiError as e:
+            # A request that will be forwarded needs its body.
+            if not forwarding.should_forward(route, context, e):
+                return self._to_api_error(context, e)
+        return None
 
     def _find_route(self, request: web.BaseRequest) -> Route:
         try:
@@ -240,15 +264,20 @@ class SecureApi(Api):
         result = context.dialect.format_error(context, error)
         return make_response(result.body, result.status, result.headers, result.content_type)
 
-    async def _stream(self, handler: Stream, request: web.BaseRequest) -> web.StreamResponse:
+    async def _stream(self, route: Route, request: web.BaseRequest) -> web.StreamResponse:
         context = request[CONTEXT_KEY]
         context.request_id = request[routes.REQUEST_ID]
         try:
             if context.principal.uses_left >= 0:
                 await access.consume_token_use(context)
-            return await handler(context, request)
-        except Exception as e:  # noqa: BLE001 - known errors are mapped, others re-raised
-            raise to_api_error(e, self._service) or e from None
+            return await cast("Stream", route.handler)(context, request)
+        except Exception as e:
+            error = to_api_error(e, self._service)
+            if error is None:
+                raise
+            if not forwarding.should_forward(route, context, error):
+                raise error from None
+        return await forwarding.forward_stream(context, request)
 
 
 async def _handle_limited_token(route: Route, context: RequestContext) -> Response:

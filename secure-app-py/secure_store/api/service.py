@@ -10,17 +10,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from enum import Enum
 from pathlib import Path
 from typing import Protocol
 
+import aiohttp
 import msgspec
 
 from secure_store.api.events import EventHub, Subscriber
+from secure_store.api.stored_state import StoredState
 from secure_store.api.watch import WatchHub
 from secure_store.core.changes import Change, PutToken
 from secure_store.core.effects import PromotionResult
 from secure_store.core.kv import KeyState
+from secure_store.core.lease import NO_LEASE
 from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.plan import Write, WriteResult
 from secure_store.core.policy import Rule, Verb
@@ -50,6 +54,16 @@ class VersionInfo(msgspec.Struct, frozen=True):
     readable: bool
 
 
+class Availability(Enum):
+    """Whether a node's data can be served. Each value is the reason that a 503 gives."""
+
+    SERVING = ""
+    EMPTY = "this node is new and has not joined a cluster"  # It may still start its own.
+    WAITING = "waiting for the primary to connect"
+    CATCHING_UP = "catching up with the primary"
+    NO_LEASE = NO_LEASE  # The replica may have taken over.
+
+
 class PromotionRejectedError(Exception):
     """A promotion was rejected because it could lose data or create two primaries."""
 
@@ -71,7 +85,9 @@ class Audit(Protocol):
     def count_rejection(self) -> None:
         """Count a request that was rejected because the log is unavailable."""
 
-    def append_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
+    def append_read(
+        self, action: str, addr: str, request_id: str, who: str, key: str, name: str, roles: str
+    ) -> None:
         """Append the entry of a successful read."""
 
     def append(
@@ -84,6 +100,8 @@ class Audit(Protocol):
         status: int,
         who: str,
         key: str = "",
+        name: str = "",
+        roles: str = "",
         detail: str = "",
         urgent: bool = False,
     ) -> asyncio.Future[None] | None:
@@ -109,6 +127,10 @@ class Service(Protocol):
     @property
     def audit(self) -> Audit:
         """The audit log."""
+
+    @property
+    def view(self) -> StoredState:
+        """The decided data, without permission checks."""
 
     def audit_key(self, key: str) -> str:
         """Return a key's name as the audit log records it."""
@@ -160,6 +182,17 @@ class Service(Protocol):
 
     def primary_url(self) -> str | None:
         """Return the URL to which a replica redirects writes."""
+
+    def availability(self) -> Availability:
+        """Return whether this node's data can be served."""
+
+    def forward(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """Send a request to the primary. The context raises a 503 if the primary is unreachable."""
+
+    def forwarding_mac(self, address: str) -> str | None:
+        """Return the MAC that vouches for a caller's address, or None without the cluster's key."""
 
     def has_unconfirmed_writes(self) -> bool:
         """Return whether writes from before a restart are still undecided."""

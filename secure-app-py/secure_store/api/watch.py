@@ -23,7 +23,10 @@ LOST_EVENT = b"event: lost\ndata: {}\n\n"
 
 
 class Watcher(Subscriber):
-    """An open watch stream. `may_read(key)` is called for every event."""
+    """An open watch stream. `may_read(key)` is called for every event.
+
+    If `needs_primary` is true, the stream ends when this node is no longer the primary.
+    """
 
     def __init__(
         self,
@@ -31,10 +34,13 @@ class Watcher(Subscriber):
         may_read: Callable[[str], bool],
         is_valid: Callable[[], bool],
         principal: Principal,
+        *,
+        needs_primary: bool = False,
     ) -> None:
         super().__init__(principal, is_valid)
         self.prefix = prefix
         self.may_read = may_read
+        self.needs_primary = needs_primary
 
     def format_events(self, changes: Iterable[Change], position: Position) -> bytes:
         """Encode the events of one record that this watcher may see."""
@@ -91,6 +97,13 @@ class WatchHub(Streams[Watcher]):
         for watcher in self.subscribers:
             if not watcher.ended and (lines := watcher.format_events(changes, position)):
                 watcher.put(lines)
+
+    def end_streams(self, *, only_if_primary_needed: bool) -> None:
+        """End streams that this node can no longer serve, so that their clients move on."""
+        for watcher in self.subscribers:
+            if watcher.needs_primary or not only_if_primary_needed:
+                watcher.ended = True
+                watcher.wake.set()
 
     def publish_lost(self) -> None:
         """Notify all watchers that they may have missed changes, as happens after a snapshot."""

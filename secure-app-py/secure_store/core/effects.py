@@ -4,8 +4,8 @@ The node must carry out effects in this order:
 
 1. `persist`: Submit the operations to the single writer, in order. Feed back `Persisted(number)`
    once an operation and all earlier ones are durable, and never before.
-2. `send` and `close`: Perform these immediately. The state machine itself withholds any message
-   that depends on a disk write until the matching `Persisted` event.
+2. `send`, `witness` and `close`: Perform these immediately. The state machine itself withholds any
+   message that depends on a disk write until the matching `Persisted` event.
 3. `visible`, `admit`, `done`, `unknown`, `reject` and `promotions`: Update reads and respond to
    clients.
 
@@ -22,10 +22,15 @@ import msgspec
 
 from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
+from secure_store.core.witness import Verdict, WitnessRequest
 
 
-class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The replication state that a node stores on disk. It is always written atomically."""
+class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The replication state that a node stores on disk. It is always written atomically.
+
+    Default values are not stored, so earlier releases can read the state of a pair without a
+    witness.
+    """
 
     role: Role = Role.UNJOINED
     cluster_id: str = ""
@@ -40,6 +45,17 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     visible_limit: int | None = msgspec.field(default=None, name="shown_limit")
     peer_url: str = ""
     peer_id: str = ""
+    # On a new replica: the record that completes its first copy of the data. 0 once it has that.
+    first_copy_seq: int = 0
+    # The witness that the pair has agreed on, or "". See `failover.py`.
+    witness_id: str = ""
+    # On the primary: the replica has not confirmed `witness_id` yet.
+    witness_pending: bool = False
+    # On the primary: the witness may list the replica as in step. See `lease.py`.
+    failover_armed: bool = False
+    # On the primary: the replica to report to the witness as in step, and the report's revision.
+    witness_replica: str = ""
+    witness_revision: int = 0
 
 
 # Persist operations
@@ -139,6 +155,14 @@ class Received:
 
 
 @dataclass(frozen=True, slots=True)
+class VerdictReceived:
+    """The witness has responded to a request from this run of the node."""
+
+    verdict: Verdict
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Tick:
     """A periodic timer has fired."""
 
@@ -198,6 +222,7 @@ Event = (
     | LinkUp
     | LinkDown
     | Received
+    | VerdictReceived
     | Tick
     | Fetched
     | LookedUp
@@ -280,6 +305,7 @@ class Effects:
     persist: list[PersistOp] = field(default_factory=list)
     send: list[tuple[int, Message]] = field(default_factory=list)  # (link, message)
     close: list[tuple[int, str]] = field(default_factory=list)  # (link, reason)
+    witness: list[WitnessRequest] = field(default_factory=list)  # These may be lost.
     fetch: list[Fetch] = field(default_factory=list)
     look_up: list[LookUp] = field(default_factory=list)
     snapshot: list[SendSnapshot] = field(default_factory=list)

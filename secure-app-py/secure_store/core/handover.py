@@ -9,7 +9,14 @@ from __future__ import annotations
 
 from secure_store.core.effects import Effects
 from secure_store.core.messages import HandoverReady, HandoverRejected
-from secure_store.core.pair import PairState, Phase, reject_held, send
+from secure_store.core.pair import (
+    HANDOVER_TIMEOUT_MS,
+    REPLICA_WAIT_MS,
+    PairState,
+    Phase,
+    reject_held,
+    send,
+)
 
 
 def on_handover_request(state: PairState, effects: Effects, now_ms: int) -> None:
@@ -23,6 +30,7 @@ def on_handover_request(state: PairState, effects: Effects, now_ms: int) -> None
 def begin_handover(state: PairState, effects: Effects, now_ms: int) -> None:
     """Stop admitting writes, and report the final position once all started writes are decided."""
     state.handing_over = True
+    state.failover.claim_after_ms = now_ms + HANDOVER_TIMEOUT_MS + REPLICA_WAIT_MS
     reject_held(state, effects, "The primary is handing over", not_primary=False)
     finish_handover(state, effects, now_ms)
 

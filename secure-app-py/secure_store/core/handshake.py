@@ -10,6 +10,7 @@ released wording. "Out of turn" means that a message arrived in the wrong phase.
 from __future__ import annotations
 
 from secure_store.core.effects import Effects, LookUp
+from secure_store.core.lease import request_replica_lease, withdraw_replica
 from secure_store.core.log_shipping import start_catchup, start_snapshot
 from secure_store.core.messages import Hello, Mode, TailRequest, Welcome
 from secure_store.core.pair import (
@@ -57,6 +58,13 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
     if message.cluster_id not in ("", state.desired.cluster_id):
         mark_incompatible(state, effects, "Replica belongs to another cluster")
         return
+    if state.desired.failover_armed and message.node_id != state.desired.peer_id:
+        # The previous replica could still take over, and would lack what only this one receives.
+        withdraw_replica(state, effects)
+        end_session(state, effects, "the witness has not withdrawn the previous replica yet")
+        return
+    # This request precedes all records, so the replica knows the witness before it stores any.
+    request_replica_lease(state, effects, now_ms)
     session.peer_last = message.last
     changes: dict[str, object] = {}
     if message.url and message.url != state.desired.peer_url:

@@ -30,6 +30,13 @@ def check_node(state: PairState) -> None:
         assert state.in_step, "the session is live without a durable in-step flag"
     if session is not None and session.phase is Phase.FOLLOWING:
         assert state.durable.role is Role.REPLICA, "a node that is not a replica is following"
+    for saved in (state.durable, state.desired):
+        assert saved.in_step or not saved.failover_armed, (
+            "the primary may acknowledge alone although the replica may take over"
+        )
+        assert saved.failover_armed or not saved.witness_replica, (
+            "the replica is reported to the witness although failover is not armed"
+        )
     if state.durable.role is Role.PRIMARY:
         assert state.durable.cluster_id, "a primary has no cluster ID"
         assert state.durable.epoch >= 1, "a primary has no epoch"

@@ -168,12 +168,16 @@ def update_in_step(state: PairState, effects: Effects, now_ms: int) -> None:
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
     is_near = state.last.seq - session.acked_seq <= MAX_IN_STEP_LAG
-    if not state.desired.in_step and not state.durable.in_step and is_near:
+    # An overdue write must be admitted first. Otherwise it would clear the flag again.
+    is_flag_clear = not (state.desired.in_step or state.durable.in_step)
+    if is_flag_clear and is_near and not state.has_overdue_held_write(now_ms):
         state.barrier_seq = state.last.seq
         save_state(state, effects, in_step=True)
-    # Writes that the primary acknowledged alone must be durable and visible on the replica before
-    # the session goes live.
-    is_caught_up = is_near and session.acked_visible_seq >= state.barrier_seq
+    # Every write that may have been acknowledged must be durable and visible on the replica before
+    # the session goes live. The replica lacks writes that the primary acknowledged alone, and all
+    # writes if it has lost its disk.
+    acknowledged_seq = max(state.barrier_seq, state.visible_seq, state.restart_seq)
+    is_caught_up = is_near and session.acked_visible_seq >= acknowledged_seq
     if state.in_step and session.phase is Phase.CATCHUP and is_caught_up:
         session.phase = Phase.LIVE
         effects.notes.append(("in_step", f"replica {state.desired.peer_id} is in step"))

@@ -147,6 +147,21 @@ class Promoted(msgspec.Struct, frozen=True, tag="promoted"):
     epoch: Seq
 
 
+class LeaseRequest(msgspec.Struct, frozen=True, tag="lease_request"):
+    """Primary to replica: requests a lease. Only a pair with a witness sends this message."""
+
+    sent_ms: int  # The primary's clock. The grant returns it unchanged.
+    witness_id: Name  # The witness that the replica must use, or "" for none.
+
+
+class LeaseGrant(msgspec.Struct, frozen=True, tag="lease_grant"):
+    """Replica to primary: the replica will not start a failover until the lease has expired."""
+
+    sent_ms: int
+    witness_id: Name  # From the request. The replica has stored it durably.
+    reachable_witness_id: Name  # The witness that currently responds to the replica, or "".
+
+
 class Ping(msgspec.Struct, frozen=True, tag="ping"):
     """Either direction: a heartbeat on an idle link."""
 
@@ -169,5 +184,7 @@ Message = (
     | HandoverRejected
     | HandoverAck
     | Promoted
+    | LeaseRequest
+    | LeaseGrant
     | Ping
 )

@@ -18,9 +18,9 @@ prevents the log from forking within an epoch.
 Each promotion starts a new *epoch*. A primary that sees a higher epoch becomes a replica, and
 quarantines any data beyond the common history.
 
-The entry point is `machine.step()`. `primary.py` and `replica.py` implement the two roles, and
-`invariants.py` lists the invariants. The state machine is deterministic, and it receives the
-monotonic time as `now_ms`.
+The entry point is `machine.step()`. `primary.py` and `replica.py` implement the two roles,
+`failover.py` adds automatic promotion with a witness, and `invariants.py` lists the invariants. The
+state machine is deterministic, and it receives the monotonic time as `now_ms`.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from secure_store.core.effects import (
 )
 from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
+from secure_store.core.witness import Verdict
 
 REPLICA_WAIT_MS = 1_000  # How long a write waits for the replica, counted from its arrival.
 HEARTBEAT_INTERVAL_MS = 250
@@ -95,6 +96,8 @@ class Session:
     fetching: bool = False  # Whether records for the replica are being read from disk.
     handover_sent: bool = False
     primary_durable_seq: int = 0  # On the replica: the last record that is durable on the primary.
+    # On a replica that has fallen behind: the end of the primary's log when the link opened.
+    catch_up_seq: int = 0
     rows_staged: int = 0
     staging: SnapshotBegin | None = None  # On the replica: the snapshot being received.
 
@@ -114,6 +117,32 @@ class PendingPromotion(NamedTuple):
     request: int
     force: bool
     deadline_ms: int
+
+
+@dataclass(slots=True)
+class FailoverState:
+    """The volatile state of leases and of the exchange with the witness. See `failover.py`."""
+
+    has_witness: bool = False  # True with --witness.
+    verdict: Verdict | None = None  # The latest response from the witness.
+    witness_requested_ms: int = 0
+    last_subject: object = None  # What the latest request to the witness was about.
+    # On the primary:
+    replica_lease_until_ms: int = 0
+    witness_lease_until_ms: int = 0
+    lease_requested_ms: int = 0
+    replica_witness_id: str = ""  # The witness that the replica reaches.
+    claim_after_ms: int = 0  # When to stop waiting for the replica after a restart or a handover.
+    # On the replica:
+    promised_until_ms: int = 0  # When the lease that this node has granted expires.
+    followed_ms: int = 0  # When a primary last connected.
+    handed_over: bool = False  # The primary has stopped for a promotion request.
+
+    def recent_verdict(self, now_ms: int) -> Verdict | None:
+        """Return the latest verdict, or None if the witness has stopped responding."""
+        if self.verdict is None or now_ms - self.verdict.sent_ms >= LINK_TIMEOUT_MS:
+            return None
+        return self.verdict
 
 
 @dataclass(slots=True)
@@ -138,7 +167,7 @@ class PairState:
     visible_seq: int
     # False from a restart with the in-step flag set until the replica is reached.
     confirmed: bool = True
-    restart_seq: int = 0  # The end of the log at a restart with the in-step flag set.
+    restart_seq: int = 0  # The end of the log at a restart, if it may not be decided.
     connect_deadline_ms: int = 0  # Until this time, writes wait for a link to be established.
     barrier_seq: int = 0  # The last record appended before the in-step flag was set.
     handing_over: bool = False  # Whether the primary has stopped admitting writes for a handover.
@@ -162,8 +191,15 @@ class PairState:
     admitted: dict[int, int] = field(default_factory=dict)
     pending: deque[PendingWrite] = field(default_factory=deque)
     promoting: PendingPromotion | None = None
-    # A promotion that waits for the disk, as (request, forced).
-    persisting_promotion: tuple[int, bool] | None = None
+    # A promotion that waits for the disk, as (request, forced). A failover has no request.
+    persisting_promotion: tuple[int | None, bool] | None = None
+    failover: FailoverState = field(default_factory=FailoverState)
+
+    @property
+    def uses_witness(self) -> bool:
+        """Whether a witness is configured, or the pair still relies on one from an earlier run."""
+        desired = self.desired
+        return self.failover.has_witness or bool(desired.witness_id) or desired.witness_pending
 
     @property
     def is_primary(self) -> bool:
@@ -189,12 +225,21 @@ class PairState:
         return arrived_ms + REPLICA_WAIT_MS <= now_ms
 
     def has_unconfirmed_tail(self) -> bool:
-        """Return whether the primary restarted with the in-step flag set and has undecided records.
+        """Return whether the node has records from before a restart that may not be decided.
 
+        This happens on a primary that had set the in-step flag, and on a replica with a witness.
         These records may have been visible before the restart. Reads of the keys that they touch
         must wait, because they could otherwise return older data.
         """
-        return self.desired.role is Role.PRIMARY and self.visible_seq < self.restart_seq
+        return self.visible_seq < self.restart_seq
+
+    def is_catching_up(self) -> bool:
+        """Return whether this is a replica that knows that it lacks acknowledged writes."""
+        desired, session = self.desired, self.session
+        if desired.role is not Role.REPLICA:
+            return False
+        catch_up_seq = session.catch_up_seq if session is not None else 0
+        return self.visible_seq < max(1, desired.first_copy_seq, catch_up_seq)
 
 
 def persist(state: PairState, effects: Effects, op: PersistOp) -> int:
@@ -305,7 +350,13 @@ def demote(state: PairState, effects: Effects, epoch: int) -> None:
         confirmed_in_step=False,
         handover_position=None,
         visible_limit=state.visible_seq,
+        witness_id="",
+        witness_pending=False,
+        failover_armed=False,
+        witness_replica="",
+        witness_revision=0,
     )
+    state.restart_seq = 0
     state.handing_over = False
     state.confirmed = True
     state.conflict_reason = ""

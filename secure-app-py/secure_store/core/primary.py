@@ -11,6 +11,7 @@ from itertools import takewhile
 from secure_store.core.admission import drain_held
 from secure_store.core.commit import advance_commit
 from secure_store.core.effects import Effects
+from secure_store.core.lease import WITNESS_WAIT_MS, continue_alone
 from secure_store.core.log_shipping import send_records, update_in_step
 from secure_store.core.messages import Mode, PrimaryDurable, Role
 from secure_store.core.pair import (
@@ -90,12 +91,12 @@ def tick(state: PairState, effects: Effects, now_ms: int) -> None:
         return
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
         end_session(state, effects, "the replica does not answer")
+    wait_ms = REPLICA_WAIT_MS
     if state.durable.mode is Mode.AVAILABLE and state.confirmed and not state.handing_over:
-        # Continue without the replica. The pending writes are acknowledged once the cleared in-step
-        # flag is durable.
-        save_state(state, effects, in_step=False)
-        return
-    overdue = list(takewhile(lambda w: w.arrived_ms + REPLICA_WAIT_MS <= now_ms, state.pending))
+        if continue_alone(state, effects):
+            return  # The pending writes are acknowledged once the cleared in-step flag is durable.
+        wait_ms += WITNESS_WAIT_MS
+    overdue = list(takewhile(lambda w: w.arrived_ms + wait_ms <= now_ms, state.pending))
     for write in overdue:
         state.pending.popleft()
         effects.unknown.append((write.request, "Replica did not confirm in time"))

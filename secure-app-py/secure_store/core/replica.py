@@ -34,6 +34,7 @@ from secure_store.core.pair import (
     PendingPromotion,
     Phase,
     Session,
+    abandon_pending,
     append_records,
     demote,
     end_session,
@@ -89,10 +90,9 @@ def follow(state: PairState, effects: Effects, link: int, hello: Hello, now_ms: 
     if state.desired.role is Role.PRIMARY:
         demote(state, effects, hello.epoch)
     reject_held(state, effects, "Not the primary", not_primary=True)
-    still_in_step = (
-        state.desired.confirmed_in_step and hello.in_step and hello.epoch == state.desired.epoch
-    )
-    changes = {
+    desired = state.desired
+    still_in_step = desired.confirmed_in_step and hello.in_step and hello.epoch == desired.epoch
+    changes: dict[str, object] = {
         "role": Role.REPLICA,
         "cluster_id": hello.cluster_id,
         "epoch": hello.epoch,
@@ -102,10 +102,17 @@ def follow(state: PairState, effects: Effects, link: int, hello: Hello, now_ms: 
         "peer_url": hello.url,
         "peer_id": hello.node_id,
     }
+    if desired.first_copy_seq or (state.last.seq == 0 and hello.last.seq > 1):
+        changes["first_copy_seq"] = hello.last.seq
+    if desired.witness_id and hello.epoch != desired.epoch:
+        # The new epoch may not continue the undecided end of this log, or use the same witness.
+        changes |= {"visible_limit": state.visible_seq, "witness_id": ""}
     if any(getattr(state.desired, name) != value for name, value in changes.items()):
         save_state(state, effects, **changes)
     state.session = Session(link, False, now_ms, now_ms)
-    state.last_contact_ms = now_ms
+    state.session.catch_up_seq = 0 if still_in_step else hello.last.seq
+    state.last_contact_ms = state.failover.followed_ms = now_ms
+    state.failover.handed_over = False
     if state.in_flight:
         send_after(state, state.last_op_number, None)  # None stands for `Welcome`.
     else:
@@ -166,6 +173,8 @@ def advance_visible(state: PairState, effects: Effects) -> None:
         state.visible_seq = replicated_seq
         effects.visible = replicated_seq
         trim_recent(state, replicated_seq)
+    if 0 < state.desired.first_copy_seq <= state.visible_seq:
+        save_state(state, effects, first_copy_seq=0)
 
 
 def acknowledge(state: PairState, effects: Effects, now_ms: int) -> None:
@@ -228,7 +237,7 @@ def on_snapshot_end(state: PairState, effects: Effects, row_count: int) -> None:
     session.primary_durable_seq = begin.position.seq
     state.desired = replace(state.desired, visible_limit=None)
     state.last = begin.position
-    state.durable_seq = state.visible_seq = 0
+    state.durable_seq = state.visible_seq = state.restart_seq = 0
     state.recent.clear()
     state.recent_from = begin.position.seq + 1
     persist(state, effects, InstallSnapshot(next_op_number(state), begin, state.desired))
@@ -258,12 +267,14 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
     """Handle a promotion request.
 
     Without `force`, the promotion succeeds only if this node has every write that the old primary
-    may have acknowledged.
+    may have acknowledged. With `force`, a primary that has lost both its replica and its witness
+    stops waiting for them.
     """
     reason = None
+    is_stranded = force and state.desired.failover_armed and state.degraded
     if state.promoting is not None or state.persisting_promotion is not None:
         reason = "A promotion is already under way"
-    elif state.desired.role is Role.PRIMARY:
+    elif state.desired.role is Role.PRIMARY and not is_stranded:
         reason = "This node is the primary"
     elif state.desired.role is Role.UNJOINED:
         reason = "This node has never had a primary"
@@ -273,7 +284,9 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
         )
         return
     state.promoting = PendingPromotion(request, force, now_ms + HANDOVER_TIMEOUT_MS)
-    if state.session is not None and state.session.phase is Phase.FOLLOWING:
+    if is_stranded:
+        begin_promotion(state, effects, forced=True)
+    elif state.session is not None and state.session.phase is Phase.FOLLOWING:
         send(state, effects, HandoverRequest(), now_ms)
     else:
         promote_without_primary(state, effects, now_ms)
@@ -284,13 +297,16 @@ def promote_without_primary(state: PairState, effects: Effects, now_ms: int) -> 
 
     The promotion is safe if the primary shut down cleanly at this node's last position. It is also
     safe in `strict` mode if the primary has confirmed that this node is in step (has every
-    acknowledged write).
+    acknowledged write). In a pair with a witness, only the witness can approve the promotion.
     """
     if state.promoting is None:
         return
-    _, force, _ = state.promoting
+    _, force, deadline_ms = state.promoting
     desired = state.desired
-    if (desired.handover_position is not None and desired.handover_position == state.last) or (
+    if desired.witness_id:
+        if now_ms >= deadline_ms:  # Until then, `failover.py` may complete the promotion.
+            _promote_without_witness(state, effects, now_ms, force=force)
+    elif (desired.handover_position is not None and desired.handover_position == state.last) or (
         desired.mode is Mode.STRICT and desired.confirmed_in_step
     ):
         begin_promotion(state, effects, forced=False)
@@ -301,14 +317,36 @@ def promote_without_primary(state: PairState, effects: Effects, now_ms: int) -> 
         finish_promotion_request(state, effects, False, reason, now_ms)
 
 
-def begin_promotion(state: PairState, effects: Effects, *, forced: bool) -> None:
-    """Persist the primary role and the next epoch."""
-    if state.promoting is None:
+def _promote_without_witness(
+    state: PairState, effects: Effects, now_ms: int, *, force: bool
+) -> None:
+    """Force or reject a pending promotion that the witness has not approved in time."""
+    if force:
+        begin_promotion(state, effects, forced=True)
         return
-    request, _, _ = state.promoting
+    verdict = state.failover.recent_verdict(now_ms)
+    if verdict is None:
+        reason = "Witness is not reached"
+    else:
+        reason = (
+            verdict.reason or "The old primary may have acknowledged writes that this node lacks"
+        )
+    finish_promotion_request(state, effects, False, reason, now_ms)
+
+
+def begin_promotion(state: PairState, effects: Effects, *, forced: bool, revision: int = 0) -> None:
+    """Persist the primary role and the next epoch.
+
+    `revision` is that of the witness's record, if the witness has started the epoch.
+    """
+    request = state.promoting.request if state.promoting is not None else None
     state.promoting = None
     state.persisting_promotion = (request, forced)
-    epoch = state.desired.epoch + 1
+    if state.desired.role is Role.PRIMARY:
+        end_session(state, effects, "this node starts a new epoch")
+        abandon_pending(state, effects, "Replica did not confirm in time")
+    # A forced promotion skips an epoch, which the witness may have started for the other node.
+    epoch = state.desired.epoch + (2 if forced and state.uses_witness else 1)
     save_state(
         state,
         effects,
@@ -318,25 +356,34 @@ def begin_promotion(state: PairState, effects: Effects, *, forced: bool) -> None
         confirmed_in_step=False,
         handover_position=None,
         visible_limit=None,
+        first_copy_seq=0,
+        witness_id="" if forced else state.desired.witness_id,
+        witness_pending=False,
+        failover_armed=False,
+        witness_replica="",
+        witness_revision=revision,
     )
 
 
 def on_promotion_durable(state: PairState, effects: Effects, now_ms: int) -> None:
     """Complete a promotion after the new epoch has become durable."""
-    if state.persisting_promotion is None:
+    if state.persisting_promotion is None or state.durable.epoch != state.desired.epoch:
         return
     request, forced = state.persisting_promotion
     state.persisting_promotion = None
     state.wants_replica = bool(state.desired.peer_url)
     state.requested_mode = None
     state.confirmed = True
-    state.connect_deadline_ms = now_ms + REPLICA_WAIT_MS
+    state.handing_over = state.failover.handed_over = False
+    # After a failover, the other node is known to be unavailable, so writes do not wait for it.
+    state.connect_deadline_ms = now_ms + (0 if request is None else REPLICA_WAIT_MS)
     send(state, effects, Promoted(state.desired.epoch), now_ms)
     end_session(state, effects, "this node has been promoted")
     effects.notes.append(("promoted", f"epoch {state.desired.epoch}, forced={forced}"))
-    effects.promotions.append(
-        build_promotion_result(state, request, True, "Promoted", now_ms, forced=forced)
-    )
+    if request is not None:
+        effects.promotions.append(
+            build_promotion_result(state, request, True, "Promoted", now_ms, forced=forced)
+        )
 
 
 def finish_promotion_request(
@@ -370,6 +417,8 @@ def on_handover_ready(
     if message.last != state.last:
         # "Sealed" is the released term for a primary that has stopped for a handover.
         end_session(state, effects, "Sealed at a position that is not this node's")
+    elif state.promoting is not None and state.desired.witness_id:
+        state.failover.handed_over = True  # `failover.py` now claims the epoch from the witness.
     elif state.promoting is not None:
         begin_promotion(state, effects, forced=False)
     elif message.leaving:

@@ -38,6 +38,7 @@ from secure_store.core.effects import (
     Shutdown,
     SnapshotSent,
     Tick,
+    VerdictReceived,
     WritesArrived,
     WritesPlanned,
 )
@@ -51,6 +52,7 @@ from secure_store.core.messages import (
 )
 from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
+from secure_store.core.witness import Verdict
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.pending import PendingRequests
@@ -61,6 +63,7 @@ from secure_store.storage.view import StoreView
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, ReplicationLinks
 from secure_store.transport.link_monitor import LinkMonitor
+from secure_store.transport.witness_link import WitnessLink
 from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
 
@@ -95,6 +98,9 @@ class EngineOwner(Protocol):
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
 
+    def on_tick(self, now_ms: int) -> None:
+        """Handle a timer tick, after the state machine has."""
+
     def report_event(self, event: str, details: str) -> None:
         """Report a replication event."""
 
@@ -113,6 +119,7 @@ class Engine:
 
     writer: Writer
     links: ReplicationLinks
+    witness_link: WitnessLink | None = None  # Set it before `start` if the node has a witness.
 
     def __init__(
         self,
@@ -157,6 +164,8 @@ class Engine:
         self._head_seq = applied
         self._track_undecided(tuple(recovered))
         writer.start()
+        if self.witness_link is not None:
+            self.witness_link.start()
         # Until the primary connects, report it as unreachable, in the released wording.
         if self.state.desired.role is Role.REPLICA:
             self.link_monitor.set_reason(
@@ -208,6 +217,8 @@ class Engine:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self.witness_link is not None:
+            await self.witness_link.stop()
         await self.writer.stop()
 
     # Callbacks from the peer links and the writer
@@ -235,6 +246,10 @@ class Engine:
         """Handle a closed link."""
         self.feed(LinkDown(link, monotonic_ms()))
 
+    def on_verdict(self, verdict: Verdict) -> None:
+        """Handle a response from the witness."""
+        self.feed(VerdictReceived(verdict, monotonic_ms()))
+
     def on_durable(self, number: int, applied_seq: int) -> None:
         """Handle a commit. `number` is 0 if the commit only applied decided records."""
         self.view.on_applied(applied_seq)
@@ -251,6 +266,7 @@ class Engine:
             await asyncio.sleep(TICK_INTERVAL_S)
             self.feed(Tick(monotonic_ms()))
             self.pending.tick()
+            self._node.on_tick(monotonic_ms())
             self.writer.update_watermark(
                 self._node.outbox.durable_watermark(), self._node.outbox.snapshot_count
             )
@@ -287,6 +303,9 @@ class Engine:
             self._persist(effects)
         if effects.send:
             self._send(effects.send)
+        if self.witness_link is not None:
+            for witness_request in effects.witness:
+                self.witness_link.send(witness_request)
         for link, reason in effects.close:
             self.links.close(link, reason)
         for fetch in effects.fetch:

@@ -13,13 +13,16 @@ import hmac
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from pathlib import Path
+
+import aiohttp
 
 from secure_store import explain
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import (
+    Availability,
     Listing,
     PromotionRejectedError,
     RotationRejectedError,
@@ -51,6 +54,7 @@ from secure_store.node.cursor import decrypt_cursor, encrypt_cursor
 from secure_store.node.dashboard_feed import DashboardFeed
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.node.expiry import ExpirySweeper
+from secure_store.node.failover_monitor import FailoverMonitor
 from secure_store.storage.audit_files import read_entries, search_entries
 from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.database import Database
@@ -58,8 +62,11 @@ from secure_store.storage.disk_reserve import DiskReserve
 from secure_store.storage.keyring import replace_master
 from secure_store.storage.reencryption import ReencryptionJob
 from secure_store.storage.view import StoreView
+from secure_store.transport import public_url
+from secure_store.transport.forwarder import Forwarder
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.transport.tls import Tls
+from secure_store.transport.witness_link import WitnessLink
 from secure_store.vendor.nodekit.observability.explain import Explainer
 
 log = logging.getLogger(__name__)
@@ -74,7 +81,7 @@ MAX_SEARCHED_ENTRIES = 10_000  # Limit on the audit entries that one search exam
 # replica.
 WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
-)
+) | {"failover", "failover_unready"}
 
 
 class StoreNode:
@@ -87,6 +94,7 @@ class StoreNode:
         database: Database,
         tls: Tls,
         *,
+        witness_tls: Tls | None,
         static_tokens: dict[bytes, Principal],
         base_roles: dict[str, tuple[Rule, ...]] | None,
         on_fatal: Callable[[str], None],
@@ -94,6 +102,8 @@ class StoreNode:
         keyring = database.keyring
         open_reader = partial(Database, database.path, keyring)
         self._config = config
+        self._tls = tls
+        self._forwarder = Forwarder(tls, self._connected_primary_url)
         self.node_id = config.node_id
         self.metrics = Metrics()
         self.events = EventHub()
@@ -133,6 +143,11 @@ class StoreNode:
             replica_flag=config.replica,
             slow_motion=config.classroom,
         )
+        self._failover_monitor: FailoverMonitor | None = None
+        if config.witness is not None and witness_tls is not None:
+            link = WitnessLink(config.witness, witness_tls, self.engine.on_verdict)
+            self.engine.witness_link = link
+            self._failover_monitor = FailoverMonitor(state, link, self.report_event)
 
     def start_background_tasks(self, clock: ConservativeClock) -> None:
         """Start re-encryption and expiry. The engine must be running."""
@@ -210,15 +225,48 @@ class StoreNode:
         bounds = (principal.roles, *principal.ceilings)
         return any(exceeds_permissions(requested, policies.compiled(bound)) for bound in bounds)
 
+    # Roles and forwarding
+
     def accepts_writes(self) -> bool:
         """Return whether this node is the primary, or is new and may become one."""
-        return self.engine.state.desired.role is not Role.REPLICA
+        state = self.engine.state
+        role = state.desired.role
+        return role is Role.PRIMARY or (role is Role.UNJOINED and state.may_bootstrap)
+
+    def availability(self) -> Availability:
+        """Return whether this node's data can be served."""
+        return status.availability(self.engine.state, monotonic_ms())
 
     def primary_url(self) -> str | None:
         """Return the URL to which a replica redirects writes, if it is known."""
-        return self.engine.state.desired.peer_url or self._config.primary
+        url = self.engine.state.desired.peer_url
+        return public_url.peer_url(url, self._config, self._tls) if url else self._config.primary
+
+    def _connected_primary_url(self) -> str:
+        """Return the URL of the primary that this node follows, or "" if the link is down."""
+        state = self.engine.state
+        is_following = state.desired.role is Role.REPLICA and state.session is not None
+        return state.desired.peer_url if is_following else ""
+
+    def forward(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """Send a request to the primary. The context raises a 503 if the primary is unreachable."""
+        return self._forwarder.request(method, target, headers, body)
+
+    def forwarding_mac(self, address: str) -> str | None:
+        """Return the MAC that vouches for a caller's address, or None without the cluster's key."""
+        key = self._view.token_key
+        if key is None:
+            return None
+        return hmac.digest(key, b"forwarded\0" + address.encode(), "sha256").hex()
 
     # Reads
+
+    @property
+    def view(self) -> StoreView:
+        """The decided data, without permission checks."""
+        return self._view
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
         """Return a key's version and JSON text, or None. `version` defaults to the current one."""
@@ -549,6 +597,16 @@ class StoreNode:
 
     # Callbacks from the engine
 
+    def on_tick(self, now_ms: int) -> None:
+        """End the requests and streams that this node can no longer serve."""
+        self._forwarder.abort_if_disconnected()
+        if self.availability() is Availability.NO_LEASE:
+            self.watches.end_streams(only_if_primary_needed=False)
+        elif not self.accepts_writes():
+            self.watches.end_streams(only_if_primary_needed=True)
+        if self._failover_monitor is not None:
+            self._failover_monitor.tick(now_ms)
+
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
         self.outbox.on_snapshot(seq)
@@ -566,7 +624,8 @@ class StoreNode:
         audit_seq = self.outbox.on_decided(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
         self._dashboard.on_decided(changes)
-        if any(isinstance(change, RevokeToken) for change in changes):
+        # A renewal is a `PutToken`, and may shorten the lifetime of a cached token.
+        if any(isinstance(change, (RevokeToken, PutToken)) for change in changes):
             self._revalidate_tokens()
         return audit_seq
 
@@ -591,14 +650,17 @@ class StoreNode:
 
     def replication(self) -> dict[str, object]:
         """Return the body of `GET /replication`."""
-        return status.replication(self.engine.state, self._config, self.engine.link_monitor.reason)
+        body = status.replication(self.engine.state, self._config, self.engine.link_monitor.reason)
+        if self._failover_monitor is not None:
+            body["witness"] = self._failover_monitor.status(monotonic_ms())
+        return body
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
         anchor = self.checkpoints.last_anchor
         return {
             "id": self._config.node_id,
-            "url": self._config.url,
+            "url": public_url.own_url(self._config, self._tls),
             **self.replication(),
             "audit": {
                 "seq": self.audit.seq,
@@ -626,6 +688,10 @@ class StoreNode:
         gauges["audit_seq"] = self.audit.seq
         gauges["tokens"] = len(self._view.tokens.by_accessor)
         gauges["data_keys"] = len(self._keyring.key_ids)
+        if self._failover_monitor is not None:
+            gauges["failover_ready"] = int(
+                not self._failover_monitor.unready_reason(monotonic_ms())
+            )
         self.metrics.gauges = gauges
         self.metrics.audit_fsyncs = self.audit.fsyncs
         self.metrics.commits = self.engine.writer.commits
@@ -647,6 +713,7 @@ class StoreNode:
             await self._sweeper.stop()
         await self.checkpoints.stop()
         await self._peer_proxy.stop()
+        await self._forwarder.stop()
         await asyncio.to_thread(self.audit.stop)
 
 

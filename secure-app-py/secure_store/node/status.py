@@ -4,10 +4,24 @@ from __future__ import annotations
 
 import time
 
+from secure_store.api.service import Availability
 from secure_store.config import Config
 from secure_store.core.admission import rejection_reason
+from secure_store.core.lease import holds_lease
 from secure_store.core.messages import Role
 from secure_store.core.pair import PairState, Phase
+
+
+def availability(state: PairState, now_ms: int) -> Availability:
+    """Return whether the node's data can be served."""
+    role = state.desired.role
+    if role is Role.PRIMARY:
+        if state.durable.role is Role.REPLICA and state.visible_seq < state.last.seq:
+            return Availability.CATCHING_UP  # The promotion will make the whole log visible.
+        return Availability.SERVING if holds_lease(state, now_ms) else Availability.NO_LEASE
+    if role is Role.REPLICA:
+        return Availability.CATCHING_UP if state.is_catching_up() else Availability.SERVING
+    return Availability.EMPTY if state.may_bootstrap else Availability.WAITING
 
 
 def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
@@ -25,8 +39,12 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
                 return "connecting to the replica"
         case Role.REPLICA if state.visible_seq == 0:
             return "no data has been received from the primary yet"
+        case Role.REPLICA if state.is_catching_up():
+            return Availability.CATCHING_UP.value
+        case Role.UNJOINED if state.wants_replica and state.failover.verdict is None:
+            return "waiting for the witness, which must confirm that the cluster is new"
         case Role.UNJOINED if not state.may_bootstrap:
-            return "waiting for the primary to connect"
+            return Availability.WAITING.value
     return None
 
 

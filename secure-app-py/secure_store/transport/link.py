@@ -29,7 +29,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from secure_store.core.audit import Checkpoint
-from secure_store.core.messages import DISK_FULL, Hello, Message, Welcome
+from secure_store.core.messages import DISK_FULL, Hello, LeaseRequest, Message, Welcome
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address
@@ -39,6 +39,7 @@ from secure_store.vendor.nodekit.peers import connections
 log = logging.getLogger(__name__)
 
 PEER_PATH = "/peer/stream"
+LEASE_VERSION = 2  # The protocol version that added `LeaseRequest` and `LeaseGrant`.
 NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"  # "It" is the peer's certificate.
 SELF_CONNECTION = "This is the node itself"
 CONNECTION_BROKEN = "the connection breaks"  # The peer closed it without giving a reason.
@@ -125,6 +126,7 @@ class ReplicationLinks:
                 key_of=lambda incarnation: incarnation.name,
                 admit=self._admit,
                 client_ssl=lambda: tls.client,
+                versions=(1, LEASE_VERSION),
                 on_up=self._on_link_up,
                 on_down=self._on_link_down,
                 on_batch=self._on_batch,
@@ -150,7 +152,9 @@ class ReplicationLinks:
     def send(self, number: int, message: WireMessage) -> None:
         """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
         link = self._usable.get(number)
-        if link is not None and not link.send(message):
+        if link is None or (link.version < LEASE_VERSION and isinstance(message, LeaseRequest)):
+            return  # An earlier release grants no lease, so the pair never starts using a witness.
+        if not link.send(message):
             # The send queue is full. The reason keeps its released wording.
             self.close(number, "the link does not keep up")
 
@@ -189,7 +193,7 @@ class ReplicationLinks:
         host = request.remote or ""
         if not self._tls.is_peer(certificate):
             if certificate is not None:
-                self._record_certificate_error(host, NOT_PINNED)
+                self._record_certificate_error(host, NOT_PINNED, is_node=True)
             error = ApiError(403, "Peer certificate required")
             if host in self._certificate_errors:
                 error.details["detail"] = self._certificate_errors[host]
@@ -255,7 +259,7 @@ class ReplicationLinks:
         A node that rejects our certificate drops the connection without an explanation. We then
         reconnect without a certificate, as an ordinary client, to receive its error response.
         """
-        reason = _describe_error(error)
+        reason = describe_connection_error(error)
         if not reason:
             body = await self._probe(url + PEER_PATH)
             reason = f"{body.error}: {body.detail}" if body.detail else CONNECTION_BROKEN
@@ -280,24 +284,28 @@ class ReplicationLinks:
             log.debug("cannot get a reason from %s: %r", url, e)
             return _ErrorBody()
 
-    def on_handshake_failed(self, host: str, error: Exception) -> None:
+    def on_handshake_failed(self, host: str, error: Exception, is_node: bool) -> None:
         """Record a failed incoming TLS handshake if it points to a certificate problem.
 
         A connection that simply closes is ignored. Attempts that timed out during a partition
-        arrive like that when the network recovers.
+        arrive like that when the network recovers. Clients such as curl and browsers also reject
+        certificates, so only a node's failure counts as the reason for a disconnection.
         """
         alert = str(getattr(error, "reason", "")).partition("_ALERT_")[2]
         if isinstance(error, ssl.SSLCertVerificationError):
-            self._record_certificate_error(host, error.verify_message)
-        elif any(word in alert for word in _CERTIFICATE_ALERTS):
+            self._record_certificate_error(host, error.verify_message, is_node=is_node)
+        elif is_node and any(word in alert for word in _CERTIFICATE_ALERTS):
             self._monitor.set_reason(
                 f"a node from {host} breaks the connection off: it may not know this node's "
                 "certificate (--peer_cert there)"
             )
 
-    def _record_certificate_error(self, host: str, reason: str) -> None:
+    def _record_certificate_error(self, host: str, reason: str, *, is_node: bool) -> None:
         """Remember why a host's certificate was rejected, to report it in a later 403 response."""
-        self._monitor.set_reason(f"the certificate of the node from {host} is refused: {reason}")
+        if is_node:
+            self._monitor.set_reason(
+                f"the certificate of the node from {host} is refused: {reason}"
+            )
         if len(self._certificate_errors) >= MAX_REJECTED_HOSTS:
             self._certificate_errors.clear()
         self._certificate_errors[host] = reason
@@ -348,7 +356,7 @@ def _unmap_ipv4(host: str) -> str:
     return str(mapped or host)
 
 
-def _describe_error(e: Exception) -> str:
+def describe_connection_error(e: Exception) -> str:
     """Describe a connection error, or return "" if only the peer knows the cause.
 
     The result follows "cannot reach <URL>:" in the audit log, so it keeps its released wording.

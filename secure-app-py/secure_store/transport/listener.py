@@ -1,8 +1,9 @@
-"""The TCP listener, which inspects the first byte of a connection before starting TLS.
+"""The TCP listener, which inspects the first bytes of a connection before starting TLS.
 
 This lets the node send an error response to a client that uses plain HTTP, instead of silently
-dropping the connection. The byte is read with `MSG_PEEK`, so the TLS layer still receives it. On
-event loops without `add_reader`, such as Windows' proactor loop, a zero-length read waits for it.
+dropping the connection. The bytes also reveal whether the other side presents itself as a node.
+They are read with `MSG_PEEK`, so the TLS layer still receives them. On event loops without
+`add_reader`, such as Windows' proactor loop, a zero-length read waits for them.
 
 The TLS context is fetched for each connection, because it changes when the certificate is renewed.
 """
@@ -15,6 +16,7 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine
 
+from secure_store.transport.tls import NODE_PROTOCOL
 from secure_store.vendor.nodekit.http.server import ProtocolFactory
 
 log = logging.getLogger(__name__)
@@ -23,6 +25,7 @@ FIRST_BYTE_TIMEOUT_S = 10.0
 HANDSHAKE_TIMEOUT_S = 10.0
 MAX_PENDING_HANDSHAKES = 1_000
 ACCEPT_BATCH_SIZE = 64
+PEEK_BYTES = 2_048  # Enough for the ALPN extension of a ClientHello.
 _TLS_HANDSHAKE = 0x16  # The content type of the first TLS record (RFC 8446, section 5.1).
 _BODY = b'{"error":"Client sent an HTTP request to an HTTPS server"}'
 PLAIN_HTTP_RESPONSE = (
@@ -33,12 +36,16 @@ PLAIN_HTTP_RESPONSE = (
 
 
 class Listener:
-    """An acceptor of TLS connections that limits the number of unfinished handshakes."""
+    """An acceptor of TLS connections that limits the number of unfinished handshakes.
+
+    `on_handshake_failed` receives the remote host, the error, and whether the other side presented
+    itself as a node.
+    """
 
     def __init__(
         self,
         context: Callable[[], ssl.SSLContext],
-        on_handshake_failed: Callable[[str, Exception], None],
+        on_handshake_failed: Callable[[str, Exception, bool], None],
         max_pending: int = MAX_PENDING_HANDSHAKES,
     ) -> None:
         self._context = context
@@ -114,22 +121,22 @@ class Listener:
                 self._track_handshake(self._inspect_by_task(connection))
 
     async def _inspect_by_task(self, connection: socket.socket) -> None:
-        first_byte = b""
+        first_bytes = b""
         try:
             async with asyncio.timeout(FIRST_BYTE_TIMEOUT_S):
                 await self._loop.sock_recv(connection, 0)
-            first_byte = connection.recv(1, socket.MSG_PEEK)
+            first_bytes = connection.recv(PEEK_BYTES, socket.MSG_PEEK)
         except BlockingIOError:  # The zero-length read did not wait, so let TLS decide.
-            first_byte = bytes((_TLS_HANDSHAKE,))
+            first_bytes = bytes((_TLS_HANDSHAKE,))
         except OSError as e:
             log.debug("a client sent no data: %s", e)
         except asyncio.CancelledError:
             connection.close()
             raise
-        if first_byte and first_byte[0] == _TLS_HANDSHAKE:
-            await self._handshake(connection)
+        if first_bytes and first_bytes[0] == _TLS_HANDSHAKE:
+            await self._handshake(connection, first_bytes)
         else:
-            self._reject(connection, first_byte)
+            self._reject(connection, first_bytes)
 
     def _resume_accepting(self) -> None:
         self._loop.add_reader(self._listening_socket, self._accept)
@@ -137,7 +144,7 @@ class Listener:
     def _inspect(self, connection: socket.socket) -> None:
         """Start TLS or reject the connection, depending on its first byte, or wait for it."""
         try:
-            first_byte = connection.recv(1, socket.MSG_PEEK)
+            first_bytes = connection.recv(PEEK_BYTES, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
             if connection not in self._silent_connections:
                 timer = self._loop.call_later(FIRST_BYTE_TIMEOUT_S, self._drop, connection)
@@ -145,18 +152,18 @@ class Listener:
                 self._loop.add_reader(connection, self._inspect, connection)
             return
         except OSError:
-            first_byte = b""
+            first_bytes = b""
         self._stop_watching(connection)
-        if first_byte and first_byte[0] == _TLS_HANDSHAKE:
-            self._track_handshake(self._handshake(connection))
+        if first_bytes and first_bytes[0] == _TLS_HANDSHAKE:
+            self._track_handshake(self._handshake(connection, first_bytes))
         else:
-            self._reject(connection, first_byte)
+            self._reject(connection, first_bytes)
 
-    def _reject(self, connection: socket.socket, first_byte: bytes) -> None:
+    def _reject(self, connection: socket.socket, first_bytes: bytes) -> None:
         try:
-            if first_byte:
+            if first_bytes:
                 connection.recv(65_536)  # Closing with unread data would send a TCP reset.
-            if first_byte.isalpha():  # It looks like an HTTP method.
+            if first_bytes[:1].isalpha():  # It looks like an HTTP method.
                 connection.send(PLAIN_HTTP_RESPONSE)
         except OSError as e:
             log.debug("a non-TLS client disconnected: %s", e)
@@ -177,7 +184,7 @@ class Listener:
         self._handshakes[task] = None
         task.add_done_callback(self._handshakes.pop)
 
-    async def _handshake(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket, first_bytes: bytes) -> None:
         host = ""
         try:
             host = str(connection.getpeername()[0])
@@ -189,4 +196,4 @@ class Listener:
             )
         except (OSError, ssl.SSLError, TimeoutError) as e:
             log.debug("a TLS handshake with %s failed: %s", host, e)
-            self._on_handshake_failed(host, e)
+            self._on_handshake_failed(host, e, NODE_PROTOCOL.encode() in first_bytes)

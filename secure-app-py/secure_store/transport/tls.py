@@ -12,15 +12,17 @@ walkthrough's certificate contains no name.
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import ipaddress
+import logging
 import ssl
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -29,7 +31,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 from cryptography.x509.oid import NameOID
 
-from secure_store.config import Config, ConfigError, command_line
+from secure_store.config import Address, ConfigError, command_line
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
     load_certificate,
@@ -37,11 +39,49 @@ from secure_store.vendor.nodekit.config.tls import (
 )
 from secure_store.vendor.nodekit.system.files import FileLock, is_private, unlink, write_private
 
+log = logging.getLogger(__name__)
+
 VALID_DAYS = 825
+RELOAD_INTERVAL_S = 1.0
+# A node offers this ALPN protocol when it dials. The listener uses it only to tell a node's failed
+# handshake from a client's in log messages.
+NODE_PROTOCOL = "secure-store-node"
 # Forward-secret AEAD ciphers. TLS 1.3 has its own list.
 TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 # OpenSSL's reasons for a key that does not match the certificate, depending on the key types.
 _KEY_MISMATCH_REASONS = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
+
+
+class TlsSettings(Protocol):
+    """The certificate files of a node or a witness, and the minimum TLS version."""
+
+    @property
+    def cert(self) -> Path:
+        """The process's own certificate."""
+
+    @property
+    def key(self) -> Path:
+        """The private key for `cert`."""
+
+    @property
+    def peer_certs(self) -> tuple[Path, ...]:
+        """The certificates to pin. If there are none, `cert` is pinned."""
+
+    @property
+    def tls_min(self) -> str:
+        """Either "1.2" or "1.3"."""
+
+
+class ServerTlsSettings(TlsSettings, Protocol):
+    """The settings of a process that may generate its own certificate."""
+
+    @property
+    def addr(self) -> Address:
+        """The address to listen on."""
+
+    @property
+    def make_cert(self) -> bool:
+        """Whether the certificate may be generated."""
 
 
 class _Contexts(NamedTuple):
@@ -55,13 +95,15 @@ class _Contexts(NamedTuple):
     client: ssl.SSLContext
     anonymous: ssl.SSLContext
     pins: dict[bytes, bytes]
+    own_hosts: tuple[str, ...]
+    peer_hosts: tuple[str, ...]
     file_stamp: tuple[object, ...]
 
 
 class Tls:
     """The node's current TLS contexts and pinned certificates."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: TlsSettings) -> None:
         self._config = config
         self._contexts = _load(config)
 
@@ -79,6 +121,16 @@ class Tls:
     def anonymous(self) -> ssl.SSLContext:
         """A client context that verifies the peer but presents no certificate."""
         return self._contexts.anonymous
+
+    @property
+    def own_hosts(self) -> tuple[str, ...]:
+        """The host names and IP addresses in this node's certificate."""
+        return self._contexts.own_hosts
+
+    @property
+    def peer_hosts(self) -> tuple[str, ...]:
+        """The host names and IP addresses in the pinned certificates."""
+        return self._contexts.peer_hosts
 
     def is_peer(self, certificate: bytes | None) -> bool:
         """Return whether a DER certificate, already verified by OpenSSL, is pinned."""
@@ -100,7 +152,22 @@ class Tls:
         return True
 
 
-def _load(config: Config) -> _Contexts:
+async def reload_certificates(tls: Tls) -> None:
+    """Reload the certificate files whenever they change. New connections use the new ones."""
+    last_error = ""
+    while True:
+        await asyncio.sleep(RELOAD_INTERVAL_S)
+        try:
+            if tls.reload_if_changed():
+                log.warning("reloaded the changed certificate files")
+            last_error = ""
+        except ConfigError as e:
+            if str(e) != last_error:
+                last_error = str(e)
+                log.error("keeping the old certificate: %s", e)
+
+
+def _load(config: TlsSettings) -> _Contexts:
     """Build the contexts from the configured files, or raise `ConfigError`."""
     file_stamp = _file_stamp(config)
     pins = _load_pins(config)
@@ -110,6 +177,7 @@ def _load(config: Config) -> _Contexts:
     for context in (client, anonymous):
         context.check_hostname = False  # The certificate is pinned instead.
         context.verify_mode = ssl.CERT_REQUIRED
+        context.set_alpn_protocols([NODE_PROTOCOL, "http/1.1"])
     for context in (server, client, anonymous):
         context.minimum_version = (
             ssl.TLSVersion.TLSv1_2 if config.tls_min == "1.2" else ssl.TLSVersion.TLSv1_3
@@ -121,10 +189,29 @@ def _load(config: Config) -> _Contexts:
         ):
             raise ConfigError(f"--cert/--key: {config.cert} and {config.key}: {problem}")
         context.load_verify_locations(cadata=b"".join(pins.values()))
-    return _Contexts(server, client, anonymous, pins, file_stamp)
+    own_hosts = certificate_hosts(config.cert)
+    peer_hosts = _alternative_names(map(x509.load_der_x509_certificate, pins.values()))
+    return _Contexts(server, client, anonymous, pins, own_hosts, peer_hosts, file_stamp)
 
 
-def _file_stamp(config: Config) -> tuple[object, ...]:
+def certificate_hosts(path: Path) -> tuple[str, ...]:
+    """Return the host names and IP addresses in a certificate file, or raise `ConfigError`."""
+    return _alternative_names(_read_certificates(path)[:1])
+
+
+def _alternative_names(certificates: Iterable[x509.Certificate]) -> tuple[str, ...]:
+    """Return the certificates' host names, followed by their IP addresses."""
+    names: list[str] = []
+    addresses: list[str] = []
+    for certificate in certificates:
+        with suppress(x509.ExtensionNotFound):
+            extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+            names += map(str.lower, extension.value.get_values_for_type(x509.DNSName))
+            addresses += map(str, extension.value.get_values_for_type(x509.IPAddress))
+    return (*names, *addresses)
+
+
+def _file_stamp(config: TlsSettings) -> tuple[object, ...]:
     """Return a value that changes whenever a certificate file is modified or replaced."""
     stamps: list[object] = []
     for path in (config.cert, config.key, *config.peer_certs):
@@ -161,7 +248,17 @@ def _load_key_pair(context: ssl.SSLContext, cert: Path, key: Path) -> str:
     return ""
 
 
-def _load_pins(config: Config) -> dict[bytes, bytes]:
+def _read_certificates(path: Path) -> list[x509.Certificate]:
+    """Return all certificates in a PEM file, or raise `ConfigError`."""
+    try:
+        return x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))
+    except OSError as e:
+        raise ConfigError(f"certificate {path}: {e.strerror}") from None
+    except ValueError:
+        raise ConfigError(f"certificate {path}: not a PEM certificate") from None
+
+
+def _load_pins(config: TlsSettings) -> dict[bytes, bytes]:
     """Map the SHA-256 of each pinned certificate to its DER encoding.
 
     All certificates in the `--peer_cert` files are pinned, except CAs that issued another one in
@@ -169,12 +266,7 @@ def _load_pins(config: Config) -> dict[bytes, bytes]:
     """
     pins = {}
     for path in config.peer_certs or (config.cert,):
-        try:
-            certificates = x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))
-        except OSError as e:
-            raise ConfigError(f"certificate {path}: {e.strerror}") from None
-        except ValueError:
-            raise ConfigError(f"certificate {path}: not a PEM certificate") from None
+        certificates = _read_certificates(path)
         leaves = [
             candidate
             for candidate in certificates
@@ -202,7 +294,7 @@ def _read_leaf(path: Path) -> x509.Certificate:
     return x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))[0]
 
 
-def ensure_certificate(config: Config) -> bool:
+def ensure_certificate(config: ServerTlsSettings) -> bool:
     """Generate the certificate and key if that is allowed and both are missing.
 
     A file lock makes two nodes that start in the same directory share one pair of files.

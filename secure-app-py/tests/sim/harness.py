@@ -2,19 +2,22 @@
 
 Node A starts as the primary and node B as its replica. In strict mode, the primary acknowledges a
 write only when both nodes have stored it. In available mode, it may acknowledge writes alone while
-the replica is unreachable.
+the replica is unreachable. The scenarios whose names start with `witness` add the witness W.
 
 Replay a scenario with `make sim SERVICE=secure SEED=7`.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from secure_store.core.messages import Mode, Role
+from store_support import sim_failover
 from store_support.sim_node import SimNode
 from store_support.sim_pair import PairHarness, Settings
 from store_support.sim_streams import wire
+from store_support.sim_witness import WITNESS
 from testkit.sim import (
     PERFECT,
     ROUGH,
@@ -117,6 +120,9 @@ FAULTS = Faults(
     pause=2,
     partition=2,
     one_way=1,
+    vanish=2,
+    blackhole=2,
+    loss=1,
     power_cut=2,
     sync_failure=1,
     max_down=1,
@@ -152,3 +158,47 @@ FORCED = _scenario(
 MILD = Faults(crash=3, stop=1, pause=1, partition=2, max_down=1, every_ms=(200, 1_200))
 WIPED_REPLICA = _scenario("wiped_replica", WipedReplicaHarness, MILD)
 WIPED_PRIMARY = _scenario("wiped_primary", WipedPrimaryHarness, MILD)
+
+# Faults outlast the lease, two of the three processes may be down, and each clock is up to 4% off.
+LASTING = Faults(
+    crash=4,
+    stop=2,
+    pause=3,
+    partition=2,
+    isolate=3,
+    one_way=2,
+    vanish=3,
+    blackhole=3,
+    partial=3,
+    loss=1,
+    power_cut=1,
+    sync_failure=1,
+    max_down=2,
+    every_ms=(300, 2_500),
+    down_ms=(20, 3_500),
+    pause_ms=(200, 3_500),
+    cut_ms=(500, 4_000),
+    drift_ppm=40_000,
+)
+DRIFT_ONLY = Faults(drift_ppm=40_000)
+
+
+def _witness_scenario(name: str, harness: Any, faults: Faults = LASTING) -> Scenario[SimNode]:
+    scenario = _scenario(name, harness, faults)
+    return replace(scenario, nodes=("A", "B", WITNESS), duration_ms=14_000, settle_ms=10_000)
+
+
+WITH_WITNESS = (
+    _witness_scenario("witness", sim_failover.WitnessHarness),
+    _witness_scenario("witness_strict", sim_failover.StrictWitnessHarness),
+    _witness_scenario("witness_handover", sim_failover.HandoverWitnessHarness),
+    _witness_scenario("witness_wiped", sim_failover.WipedWitnessHarness),
+    replace(
+        _witness_scenario("witness_wiped_node", sim_failover.WipedNodeHarness, DRIFT_ONLY),
+        links=(PERFECT, FIFO),
+    ),
+    replace(
+        _witness_scenario("witness_recovery", sim_failover.RecoveryTimeHarness, DRIFT_ONLY),
+        links=(PERFECT, FIFO),
+    ),
+)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from store_support.sim_witness import SimWitness
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
@@ -15,6 +16,14 @@ LEGEND = (
 
 def node_row(node: Any) -> Row:
     """Return the table row that shows a node's role, epoch and log positions."""
+    if isinstance(node, SimWitness):
+        record = node.state.record
+        return {
+            "state": (Box("witness", 0),),
+            "epoch": str(record.epoch),
+            **dict.fromkeys(("appended", "on disk", "visible"), ""),
+            "in step": "yes" if record.replica_id else "no",
+        }
     state = node.state
     durable = state.durable
     in_step = durable.in_step if state.is_primary else durable.confirmed_in_step

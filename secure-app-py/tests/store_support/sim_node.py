@@ -30,6 +30,7 @@ from secure_store.core.effects import (
     SnapshotSent,
     StageRows,
     Tick,
+    VerdictReceived,
     WritesArrived,
     WritesPlanned,
 )
@@ -38,6 +39,7 @@ from secure_store.core.messages import Message, Role, SnapshotBegin, SnapshotEnd
 from secure_store.core.pair import PairState
 from secure_store.core.records import ORIGIN, Position, Record
 from store_support.sim_streams import Reset, Segment, Stream, Syn
+from store_support.sim_witness import WITNESS, WitnessPacket
 from testkit.sim import Disk, Host
 
 TICK_MS = 50
@@ -52,6 +54,7 @@ class SimNode:
     def __init__(self, host: Host, harness: Any) -> None:
         self.host = host
         self.harness = harness
+        self.peer = "B" if host.name == "A" else "A"
         self.state: PairState
         self.streams: dict[int, Stream] = {}
         self.link_count = 0
@@ -91,6 +94,7 @@ class SimNode:
             fresh_cluster_id=f"cluster-{self.incarnation:x}",
             genesis=b"genesis",
             now_ms=self.host.now_ms(),
+            has_witness=settings.has_witness,
         )
         self.stepping = True
         self.run(effects)
@@ -144,7 +148,7 @@ class SimNode:
         self.link_count += 1
         connection = (self.host.name, self.incarnation, self.link_count)
         self.streams[self.link_count] = Stream(self.link_count, connection, dialed=True)
-        self.host.send(self.host.peers[0], Syn(connection))
+        self.host.send(self.peer, Syn(connection))
 
     def on_message(self, source: str, packet: Any) -> None:
         """Handle a packet. A Syn is a request if the peer opened the connection, else a reply."""
@@ -164,6 +168,8 @@ class SimNode:
                         self.feed(LinkUp(stream.link, True, self.host.now_ms()))
             case Segment(connection, number, message):
                 self.receive_segment(source, connection, number, message)
+            case WitnessPacket(self.incarnation, verdict):
+                self.feed(VerdictReceived(verdict, self.host.now_ms()))
             case Reset(connection):
                 for stream in list(self.streams.values()):
                     if stream.connection == connection:
@@ -192,7 +198,7 @@ class SimNode:
                 self.reset(stream)
 
     def reset(self, stream: Stream) -> None:
-        self.host.send(self.host.peers[0], Reset(stream.connection))
+        self.host.send(self.peer, Reset(stream.connection))
         self.drop_stream(stream)
 
     def drop_stream(self, stream: Stream) -> None:
@@ -200,6 +206,8 @@ class SimNode:
             self.feed(LinkDown(stream.link, self.host.now_ms()))
 
     def on_peer_disconnected(self, peer: str) -> None:
+        if peer != self.peer:
+            return
         for stream in list(self.streams.values()):
             self.drop_stream(stream)
 
@@ -227,7 +235,9 @@ class SimNode:
             if stream is not None:
                 stream.sent += 1
                 segment = Segment(stream.connection, stream.sent, message)
-                self.host.send(self.host.peers[0], segment)
+                self.host.send(self.peer, segment)
+        for request in effects.witness:
+            self.host.send(WITNESS, WitnessPacket(self.incarnation, request))
         for link, _ in effects.close:
             stream = self.streams.get(link)
             if stream is not None:
@@ -358,7 +368,7 @@ class SimNode:
         for message in messages:
             stream.sent += 1
             segment = Segment(stream.connection, stream.sent, message)
-            self.host.send(self.host.peers[0], segment)
+            self.host.send(self.peer, segment)
         self.host.cover("sent_snapshot")
         self.events.append(SnapshotSent(request.link, position, self.host.now_ms()))
 

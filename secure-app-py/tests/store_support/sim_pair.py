@@ -17,8 +17,6 @@ from secure_store.core.records import Record
 from store_support.sim_node import SimNode
 from testkit.sim import TIMED_OUT, Harness, Host, World
 
-WORKLOAD_END_MS = 8_000
-
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -27,7 +25,9 @@ class Settings:
     mode: Mode
     promotes: bool = False
     force: bool = False
+    has_witness: bool = False
     writers: int = 3
+    end_ms: int = 8_000  # When the workload ends.
 
 
 class PairHarness(Harness[SimNode]):
@@ -50,6 +50,14 @@ class PairHarness(Harness[SimNode]):
 
     def build(self, host: Host) -> SimNode:
         return SimNode(host, self)
+
+    def pair(self) -> dict[str, SimNode]:
+        """Return the running nodes, without the witness."""
+        return {
+            name: node
+            for name, node in self.world.nodes.items()
+            if isinstance(node, SimNode) and hasattr(node, "state")
+        }
 
     # Reports from the nodes
 
@@ -82,7 +90,7 @@ class PairHarness(Harness[SimNode]):
         record = next((r for r in node.disk.log() if r.seq == decided.seq), None)
         if record is None or not state.wants_replica:
             return
-        own_name, peer = node.host.name, node.host.peers[0]
+        own_name, peer = node.host.name, node.peer
         assert record.hash in self.durable_hashes[own_name] or decided.seq <= state.durable_seq
         if decided.degraded:
             is_allowed = not state.durable.in_step or decided.seq <= state.barrier_seq
@@ -102,7 +110,7 @@ class PairHarness(Harness[SimNode]):
 
     def check(self, name: str) -> None:
         """Check the invariants of the named node and of the pair."""
-        states = {n: node.state for n, node in self.world.nodes.items() if hasattr(node, "state")}
+        states = {n: node.state for n, node in self.pair().items()}
         if name in states:
             check_node(states[name])
             check_early_sends(states[name])
@@ -122,8 +130,8 @@ class PairHarness(Harness[SimNode]):
     async def run_writer(self, writer_name: str) -> None:
         world = self.world
         target = "A"
-        for i in range(200):
-            if world.clock.now_ms > WORKLOAD_END_MS:
+        for i in range(self.settings.end_ms // 40):
+            if world.clock.now_ms > self.settings.end_ms:
                 return
             payload = f"{writer_name}-{i}".encode()
             reply = world.promise(timeout_ms=4_000)
@@ -131,17 +139,17 @@ class PairHarness(Harness[SimNode]):
             response = await reply
             kind = "lost" if response is TIMED_OUT else response[0]
             world.coverage.hit(f"write_{kind}")
-            if kind == "not_primary" or (kind == "lost" and world.rng.random() < 0.3):
+            if kind == "not_primary" or (kind != "ok" and world.rng.random() < 0.3):
                 target = "B" if target == "A" else "A"
             await world.sleep_ms(world.rng.choice((0, 1, 20, 150)))
 
     async def run_promotions(self) -> None:
         world = self.world
-        for _ in range(4):
+        for _ in range(self.settings.end_ms // 2_000):
             await world.sleep_ms(world.rng.uniform(300, 2_000))
-            if world.clock.now_ms > WORKLOAD_END_MS:
+            if world.clock.now_ms > self.settings.end_ms:
                 return
-            target = world.rng.choice(world.names)
+            target = world.rng.choice(("A", "B"))
             force = self.settings.force and world.rng.random() < 0.8
             node = world.node(target)
             if force and node is not None and node.state.desired.role is Role.REPLICA:
@@ -154,7 +162,7 @@ class PairHarness(Harness[SimNode]):
 
     def finish(self) -> None:
         """Check that the nodes have converged, and account for every acknowledged write."""
-        nodes = self.world.nodes
+        nodes = self.pair()
         states = {name: node.state for name, node in nodes.items()}
         primaries = [n for n in nodes.values() if n.state.is_primary]
         assert len(primaries) == 1, f"primaries: {[s.desired for s in states.values()]}"

@@ -6,9 +6,11 @@ import asyncio
 import datetime
 import os
 import shutil
+import socket
 import ssl
 import subprocess
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -57,6 +59,7 @@ class Endpoint:
         self.tls = Tls(self.config)
         self.monitor = LinkMonitor(lambda *_: None)
         self.up = asyncio.Event()
+        self.on_failure: Callable[[Exception], None] = lambda _: None
         self.received: asyncio.Queue[list[object]] = asyncio.Queue()
 
     async def __aenter__(self) -> Endpoint:
@@ -71,7 +74,7 @@ class Endpoint:
         self._server = HttpServer("secure-store")
         route = Route("GET", PEER_PATH, self.links.accept, "", None, streams=True)
         self._server.serve(Api("secure-store", [route], Metrics()))
-        listener = Listener(lambda: self.tls.server, self.links.on_handshake_failed)
+        listener = Listener(lambda: self.tls.server, self._on_handshake_failed)
         await self._server.listen(self._socket, None, listener.accept)
         return self
 
@@ -79,6 +82,10 @@ class Endpoint:
         await self.links.stop()
         await self._server.stop(0.1)
         self._socket.close()
+
+    def _on_handshake_failed(self, host: str, error: Exception, is_node: bool) -> None:
+        self.links.on_handshake_failed(host, error, is_node)
+        self.on_failure(error)
 
     async def connect(self, other: Endpoint) -> None:
         self.links.dial(other.url)
@@ -174,7 +181,23 @@ async def test_dialing_self_or_closed_port_is_reported(certs: Path) -> None:
 
 async def test_aborted_handshake_is_not_blamed_on_certificate(certs: Path) -> None:
     async with Endpoint(certs, "a") as replica:
-        replica.links.on_handshake_failed("127.0.0.1", ConnectionResetError())
+        replica.links.on_handshake_failed("127.0.0.1", ConnectionResetError(), True)
+        assert replica.monitor.reason == ""
+
+
+async def test_client_that_rejects_certificate_is_not_taken_for_node(certs: Path) -> None:
+    failures: asyncio.Queue[Exception] = asyncio.Queue()
+
+    def connect_as_curl_does(port: int) -> None:
+        with socket.create_connection(("127.0.0.1", port)) as connection:
+            with pytest.raises(ssl.SSLCertVerificationError):
+                ssl.create_default_context().wrap_socket(connection.dup(), server_hostname="a")
+            connection.recv(65_536)
+
+    async with Endpoint(certs, "a") as replica:
+        replica.on_failure = failures.put_nowait
+        await asyncio.to_thread(connect_as_curl_does, replica.config.addr.port)
+        assert "UNKNOWN_CA" in str(await asyncio.wait_for(failures.get(), 20))
         assert replica.monitor.reason == ""
 
 

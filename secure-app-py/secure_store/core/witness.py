@@ -1,0 +1,187 @@
+"""The witness: its messages, and the rules by which it responds to them.
+
+The witness is an optional third process that lets a pair fail over automatically. It stores one
+small record: the newest epoch, that epoch's primary, and the replica that has every acknowledged
+write, if there is one. It also remembers, in memory only, when the primary's lease expires.
+
+The witness starts each new epoch for at most one node. `failover.py` describes the nodes' side of
+the protocol. The code in this module is deterministic, and it receives the monotonic time as
+`now_ms`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import assert_never
+
+import msgspec
+
+from secure_store.core.messages import Name, Seq
+
+LEASE_MS = 1_500
+"""How long a lease lasts on the clock of the witness or the replica that grants it."""
+
+
+class WitnessRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Everything that the witness stores on disk.
+
+    Attributes:
+        witness_id: A random name, chosen when the record is created. A witness that has lost its
+            data gets a new one, so the nodes can tell that it has forgotten its earlier promises.
+        cluster_id: The cluster that the witness serves, or "" until a primary has contacted it.
+        epoch: The newest epoch.
+        primary_id: The primary of that epoch.
+        revision: Orders the primary's reports within the epoch.
+        replica_id: The replica that has every acknowledged write, or "" if there is none.
+    """
+
+    witness_id: Name
+    cluster_id: Name = ""
+    epoch: Seq = 0
+    primary_id: Name = ""
+    revision: Seq = 0
+    replica_id: Name = ""
+
+
+class Inquire(msgspec.Struct, frozen=True, tag="inquire"):
+    """Node to witness: requests the record without changing it."""
+
+    sent_ms: int  # The sender's clock. The verdict returns it unchanged.
+
+
+class Renew(msgspec.Struct, frozen=True, tag="renew"):
+    """Primary to witness: requests a lease, and reports which replica may take over."""
+
+    sent_ms: int
+    witness_id: Name  # The witness that the pair has agreed on, or "".
+    cluster_id: Name
+    epoch: Seq
+    node_id: Name
+    revision: Seq
+    replica_id: Name
+
+
+class Claim(msgspec.Struct, frozen=True, tag="claim"):
+    """Node to witness: requests to become the primary of the epoch after `epoch`."""
+
+    sent_ms: int
+    witness_id: Name
+    cluster_id: Name
+    epoch: Seq
+    node_id: Name
+    revision: Seq
+    is_primary: bool  # The sender is the primary of `epoch`, and cannot reach its replica.
+    handed_over: bool  # The primary of `epoch` has stopped serving in favor of the sender.
+
+
+WitnessRequest = Inquire | Renew | Claim
+
+
+class Outcome(Enum):
+    """The result of a request to the witness."""
+
+    INFORMED = "informed"
+    LEASED = "leased"
+    ELECTED = "elected"
+    REJECTED = "rejected"
+
+
+class Verdict(msgspec.Struct, frozen=True, tag="verdict"):
+    """Witness to node: the response to any request, with the record after that request."""
+
+    sent_ms: int  # From the request.
+    outcome: Outcome
+    record: WitnessRecord
+    reason: Name = ""  # Why the request was rejected.
+
+
+@dataclass(slots=True)
+class WitnessState:
+    """The state of a running witness."""
+
+    record: WitnessRecord
+    lease_until_ms: int
+
+
+def start(record: WitnessRecord, now_ms: int) -> WitnessState:
+    """Return the state after a start. The previous run may have granted a lease a moment ago."""
+    return WitnessState(record, now_ms + LEASE_MS)
+
+
+def respond(state: WitnessState, request: WitnessRequest, now_ms: int) -> Verdict:
+    """Apply a request to `state`, and return the verdict.
+
+    The caller must not send the verdict until the record in it is durable.
+    """
+    match request:
+        case Inquire():
+            outcome, reason = Outcome.INFORMED, ""
+        case Renew() | Claim() if state.record.cluster_id not in ("", request.cluster_id):
+            outcome, reason = Outcome.REJECTED, "The witness belongs to another cluster"
+        case Renew():
+            outcome, reason = Outcome.LEASED, _renew(state, request, now_ms)
+        case Claim():
+            outcome, reason = Outcome.ELECTED, _claim(state, request, now_ms)
+        case _:
+            assert_never(request)
+    return Verdict(request.sent_ms, Outcome.REJECTED if reason else outcome, state.record, reason)
+
+
+def _renew(state: WitnessState, request: Renew, now_ms: int) -> str:
+    """Record the primary's report and extend its lease. Return the reason for a rejection, or "".
+
+    A higher epoch is accepted, because it has started through a forced promotion or before the
+    pair agreed on this witness.
+    """
+    record = state.record
+    if request.epoch < record.epoch or (
+        request.epoch == record.epoch and request.node_id != record.primary_id
+    ):
+        return "Another primary has taken over"
+    if (request.epoch, request.revision) < (record.epoch, record.revision):
+        return "The witness has a newer report from this primary"
+    if (request.epoch, request.revision) > (record.epoch, record.revision):
+        state.record = WitnessRecord(
+            record.witness_id,
+            request.cluster_id,
+            request.epoch,
+            request.node_id,
+            request.revision,
+            # The primary withdraws a replica only at the witness that the pair has agreed on.
+            request.replica_id if request.witness_id == record.witness_id else "",
+        )
+    state.lease_until_ms = now_ms + LEASE_MS
+    return ""
+
+
+def _claim(state: WitnessState, request: Claim, now_ms: int) -> str:
+    """Start the next epoch for the sender. Return the reason for a rejection, or ""."""
+    record = state.record
+    if request.witness_id != record.witness_id:
+        return "The witness is not the one that the pair has agreed on"
+    # A node repeats its claim if the verdict was lost or the node restarted.
+    is_repeated = (record.epoch, record.primary_id) == (request.epoch + 1, request.node_id)
+    if not is_repeated and (reason := _ineligibility_reason(record, request)):
+        return reason
+    if now_ms < state.lease_until_ms and not (request.is_primary or request.handed_over):
+        return "The primary still holds a lease from the witness"
+    if not is_repeated:
+        state.record = WitnessRecord(
+            record.witness_id, request.cluster_id, request.epoch + 1, request.node_id
+        )
+    return ""
+
+
+def _ineligibility_reason(record: WitnessRecord, request: Claim) -> str:
+    """Return why the sender may lack an acknowledged write, or "" if it has them all."""
+    if record.epoch > request.epoch:
+        return "Another primary has taken over"
+    if not request.is_primary:
+        is_listed = (record.epoch, record.replica_id) == (request.epoch, request.node_id)
+        return "" if is_listed else "The witness does not list this replica as in step"
+    if record.epoch == request.epoch and record.primary_id != request.node_id:
+        return "Another primary has taken over"
+    if record.epoch == request.epoch and record.revision > request.revision:
+        return "The witness has a newer report from this primary"
+    return ""

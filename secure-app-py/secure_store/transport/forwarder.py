@@ -1,0 +1,92 @@
+"""The HTTP client with which a replica forwards requests to the primary.
+
+The primary must present a pinned certificate before it receives the caller's token. The replication
+link serves as the failure detector: when it goes down, the node aborts all forwarded requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+
+import aiohttp
+from yarl import URL
+
+from secure_store.transport.tls import Tls
+from secure_store.vendor.nodekit.http.errors import ApiError
+
+CONNECT_TIMEOUT_S = 1.5
+IDLE_TIMEOUT_S = 40.0  # For a primary that still replicates but does not respond to a request.
+SLICE_BYTES = 256 << 10  # A large body is encrypted in slices, so that other requests get a turn.
+
+
+class Forwarder:
+    """An HTTP client for the primary. `primary_url()` returns "" while the link is down."""
+
+    def __init__(self, tls: Tls, primary_url: Callable[[], str]) -> None:
+        self._tls = tls
+        self._primary_url = primary_url
+        self._session: aiohttp.ClientSession | None = None
+        self._in_flight: set[asyncio.Timeout] = set()
+
+    @asynccontextmanager
+    async def request(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a request to the primary, and yield the response before its body is read.
+
+        Raises:
+            ApiError: 503, if the primary is unreachable or stops responding inside the block.
+        """
+        url = self._primary_url()
+        if not url:
+            raise _unreachable_error(definite=True)
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                # The server's own connection limit bounds the number of forwarded requests.
+                connector=aiohttp.TCPConnector(limit=0),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S, sock_read=IDLE_TIMEOUT_S),
+                skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
+            )
+        abort = asyncio.timeout(None)
+        try:
+            async with abort:
+                self._in_flight.add(abort)
+                async with self._session.request(
+                    method,
+                    URL(url + target, encoded=True),
+                    headers={**headers, "Content-Length": str(len(body))},
+                    data=_slices(body) if len(body) > SLICE_BYTES else body,
+                    allow_redirects=False,
+                    ssl=self._tls.anonymous,
+                ) as response:
+                    yield response
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+            raise _unreachable_error(definite=True) from None
+        except (aiohttp.ClientError, TimeoutError):
+            raise _unreachable_error(definite=False) from None
+        finally:
+            self._in_flight.discard(abort)
+
+    def abort_if_disconnected(self) -> None:
+        """Fail the requests in flight if the link to the primary is down."""
+        if self._in_flight and not self._primary_url():
+            while self._in_flight:
+                self._in_flight.pop().reschedule(0)
+
+    async def stop(self) -> None:
+        """Close the HTTP session."""
+        if self._session is not None:
+            await self._session.close()
+
+
+async def _slices(body: bytes) -> AsyncIterator[bytes]:
+    for offset in range(0, len(body), SLICE_BYTES):
+        yield body[offset : offset + SLICE_BYTES]
+        await asyncio.sleep(0)
+
+
+def _unreachable_error(*, definite: bool) -> ApiError:
+    return ApiError(503, "Primary is not reached", headers={"Retry-After": "1"}, definite=definite)

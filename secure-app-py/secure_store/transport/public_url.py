@@ -1,0 +1,74 @@
+"""Selection of the URL that a node gives to clients, for itself or for its peer.
+
+The nodes pin each other's certificates and can connect to any address. A client that trusts a
+certificate authority also verifies the host name, so it can follow a redirect only to a host that
+the certificate names.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Sequence
+
+from secure_store.config import Address, Config
+from secure_store.transport.tls import Tls
+from secure_store.vendor.nodekit.config.addresses import parse_address
+
+
+def own_url(config: Config, tls: Tls) -> str:
+    """Return this node's URL for clients. `--advertise_url` takes precedence."""
+    address = _parse(config.url)
+    if address != config.addr or covers(tls.own_hosts, address.host):
+        return config.url
+    host = _choose_host(address, tls.own_hosts, tls.peer_hosts)
+    if host is None and address.is_wildcard:
+        host = socket.gethostname()
+    return f"https://{Address(host or address.host, address.port)}"
+
+
+def peer_url(known_url: str, config: Config, tls: Tls) -> str:
+    """Return the peer's URL for clients. `known_url` is the URL at which this node reaches it."""
+    try:
+        address = _parse(known_url)
+    except ValueError:
+        return known_url
+    for url in (known_url, config.replica or config.primary):
+        if url is not None and covers(tls.peer_hosts, _parse(url).host):
+            return url
+    host = _choose_host(address, tls.peer_hosts, tls.own_hosts)
+    return f"https://{Address(host or address.host, address.port)}"
+
+
+def covers(certificate_hosts: Sequence[str], host: str) -> bool:
+    """Return whether a certificate with these alternative names is valid for `host`."""
+    if _is_ip_address(host):
+        return str(ipaddress.ip_address(host)) in certificate_hosts
+    name = host.lower()
+    return name in certificate_hosts or f"*.{name.partition('.')[2]}" in certificate_hosts
+
+
+def _choose_host(address: Address, hosts: Sequence[str], other_hosts: Sequence[str]) -> str | None:
+    """Return a host from a node's certificate to replace its IP address, or None.
+
+    A host that the other node's certificate also names does not identify this node.
+    """
+    if not _is_ip_address(address.host):
+        return None  # The operator has chosen this name.
+    for host in hosts:
+        is_loopback = Address(host, address.port).is_loopback
+        if address.is_loopback if is_loopback else not ("*" in host or host in other_hosts):
+            return host
+    return None
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _parse(url: str) -> Address:
+    return parse_address(url.removeprefix("https://"))

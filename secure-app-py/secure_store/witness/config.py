@@ -1,0 +1,60 @@
+"""The witness's configuration, parsed from flags and environment variables."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, Address
+from secure_store.vendor.nodekit.config import addresses, settings
+from secure_store.vendor.nodekit.config.settings import LOG_LEVEL, one_of, path, setting
+
+ENV_PREFIX = "SECURE_STORE_WITNESS"
+ABOUT = (
+    "Run a witness, which lets a pair of nodes fail over automatically. It stores no secrets and "
+    "needs no master key.\nStart both nodes with --witness=https://<this address>."
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class WitnessConfig:
+    """The validated settings of a witness. Each `setting` field is a command-line flag."""
+
+    addr: Address = setting(addresses.parse_address, "Address (host:port) to listen on.")
+    data_dir: Path = setting(
+        path, "Directory for the witness's record.", default=Path("data", "witness")
+    )
+    cert: Path = setting(
+        path,
+        "PEM certificate. On a loopback address, the default file is generated if it is missing.",
+        default=None,
+        default_text=DEFAULT_CERT,
+    )
+    key: Path = setting(path, "PEM private key for --cert.", default=None, default_text=DEFAULT_KEY)
+    make_cert: bool = False  # Whether the certificate may be generated if both files are missing.
+    peer_certs: tuple[Path, ...] = setting(
+        path,
+        "Certificate that a node may present. Repeat the flag for both nodes.",
+        flag="peer_cert",
+        many=True,
+        default_text="the witness's own certificate",
+    )
+    log_format: str = setting(
+        one_of("text", "json"), "Format of the log on stderr: text or json.", default="text"
+    )
+    log_level: str = setting(LOG_LEVEL, "Least severe level to log.", default="info")
+    tls_min: str = "1.3"  # The nodes always support it.
+
+    def __post_init__(self) -> None:
+        # Fill in the derived defaults through `vars`, because the dataclass is frozen.
+        values = vars(self)
+        values["make_cert"] = self.addr.is_loopback and values["cert"] is values["key"] is None
+        values["cert"] = values["cert"] or Path(DEFAULT_CERT)
+        values["key"] = values["key"] or Path(DEFAULT_KEY)
+
+
+def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> WitnessConfig:
+    """Build the configuration, or raise `ConfigError` if it is invalid."""
+    return settings.load(WitnessConfig, argv, environ, ENV_PREFIX, ABOUT)

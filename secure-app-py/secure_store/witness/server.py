@@ -1,0 +1,153 @@
+"""Startup, request handling and shutdown of a witness.
+
+Only nodes with a pinned certificate can send requests. Other clients can reach nothing but the
+health checks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from aiohttp import web
+
+from secure_store.core import witness
+from secure_store.core.witness import Verdict, WitnessRecord
+from secure_store.metrics import Metrics
+from secure_store.node.engine import monotonic_ms
+from secure_store.storage.data_dir import Identity, open_data_dir
+from secure_store.transport.listener import Listener
+from secure_store.transport.tls import Tls, ensure_certificate, reload_certificates
+from secure_store.transport.witness_link import (
+    WITNESS_PATH,
+    WITNESS_SERVICE,
+    WitnessConnection,
+    WitnessMessage,
+    create_links,
+)
+from secure_store.vendor.nodekit.http.application import Api
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.request import Request
+from secure_store.vendor.nodekit.http.routes import Route
+from secure_store.vendor.nodekit.http.server import HttpServer
+from secure_store.vendor.nodekit.observability import logs
+from secure_store.vendor.nodekit.system import process
+from secure_store.witness.config import WitnessConfig, parse
+from secure_store.witness.record_file import load_record, save_record
+
+log = logging.getLogger(__name__)
+
+DRAIN_TIMEOUT_S = 0.5
+
+
+class WitnessServer:
+    """The handler of the nodes' requests. `on_fatal` is called if the record cannot be stored."""
+
+    def __init__(self, data_dir: Path, tls: Tls, on_fatal: Callable[[], None]) -> None:
+        self._data_dir = data_dir
+        self._tls = tls
+        self._on_fatal = on_fatal
+        self._state = witness.start(load_record(data_dir), monotonic_ms())
+        self.has_failed = False
+        self.links = create_links(tls, self._on_requests)
+        log.info("%s", _describe(self._state.record))
+
+    def routes(self) -> list[Route]:
+        """Return the route for the nodes' connections, and the health checks."""
+
+        def healthz(request: Request) -> None:
+            request.respond(b'{"status":"alive"}')
+
+        def readyz(request: Request) -> None:
+            request.respond(b'{"status":"ready"}')
+
+        return [
+            Route("GET", WITNESS_PATH, self._accept, "Connect as a node", None, streams=True),
+            Route("GET", "/healthz", healthz, "Liveness check", None),
+            Route("GET", "/readyz", readyz, "Readiness check", None),
+        ]
+
+    async def _accept(self, request: web.BaseRequest) -> web.StreamResponse:
+        ssl_object = request.get_extra_info("ssl_object")
+        if ssl_object is None or not self._tls.is_peer(ssl_object.getpeercert(True)):
+            raise ApiError(403, "Peer certificate required")
+        return await self.links.accept(request)
+
+    def _on_requests(self, link: WitnessConnection, messages: Sequence[WitnessMessage]) -> None:
+        for request in messages:
+            if self.has_failed or isinstance(request, Verdict):
+                link.stream.abort()
+                return
+            previous = self._state.record
+            verdict = witness.respond(self._state, request, monotonic_ms())
+            if verdict.record == previous or self._save(verdict.record):
+                link.send(verdict)
+
+    def _save(self, record: WitnessRecord) -> bool:
+        """Store the record, and return whether that succeeded.
+
+        This blocks the event loop on purpose: no verdict may be sent until the record is durable.
+        """
+        try:
+            save_record(self._data_dir, record)
+        except OSError as e:
+            log.critical("halted: cannot write to %s: %s", self._data_dir, e)
+            self.has_failed = True
+            self._on_fatal()
+            return False
+        log.info("%s", _describe(record))
+        return True
+
+
+def _describe(record: WitnessRecord) -> str:
+    if not record.cluster_id:
+        return f"witness {record.witness_id}: waiting for a primary to connect"
+    failover = (
+        f"{record.replica_id} may take over" if record.replica_id else "no replica is in step"
+    )
+    return f"epoch {record.epoch}: the primary is {record.primary_id}, and {failover}"
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run a witness. Return 0 after a clean stop, 1 after a fault, or 2 if it cannot start."""
+
+    def configure_and_run() -> int:
+        config = parse(argv)
+        logs.configure("witness", config.log_format, config.log_level)
+        with process.bind(config.addr, "--addr") as listening_socket:
+            if ensure_certificate(config):
+                log.warning("generated the certificate %s and its key %s", config.cert, config.key)
+            tls = Tls(config)
+            data_dir = open_data_dir(config.data_dir, Identity("secure_store_witness", "witness"))
+            try:
+                with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
+                    return runner.run(serve(config, listening_socket, tls))
+            finally:
+                data_dir.close()
+
+    return process.run_main(configure_and_run)
+
+
+async def serve(config: WitnessConfig, listening_socket: socket.socket, tls: Tls) -> int:
+    """Serve until a signal or a fault, and return the exit code."""
+    stop = process.create_stop_event()
+    server = WitnessServer(config.data_dir, tls, stop.set)
+    max_descriptors = process.raise_descriptor_limit()
+    http_server = HttpServer(WITNESS_SERVICE, max_descriptors // 2)
+    http_server.serve(Api(WITNESS_SERVICE, server.routes(), Metrics()))
+    # The nodes report failed handshakes themselves, together with the flag to correct.
+    listener = Listener(lambda: tls.server, lambda *_: None, max_descriptors // 2)
+    reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")
+    try:
+        await http_server.listen(listening_socket, None, listener.accept)
+        log.info("listening on https://%s", config.addr)
+        await stop.wait()
+        await server.links.stop()
+        await http_server.stop(DRAIN_TIMEOUT_S)
+    finally:
+        reload_task.cancel()
+    log.info("stopped")
+    return 1 if server.has_failed else 0
