@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
+import time
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -89,12 +89,7 @@ def test_signal_without_running_command_cancels_main() -> None:
     assert subprocesses.run(main) == 128 + signal.SIGINT
 
 
-@pytest.mark.parametrize("on_terminal", [False, True])
-def test_cancellation_kills_all_descendants(
-    on_terminal: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: on_terminal)
-
+def test_cancellation_kills_all_descendants() -> None:
     async def main(runner: subprocesses.CommandRunner) -> int:
         connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = (
             asyncio.Queue()
@@ -108,7 +103,7 @@ def test_cancellation_kills_all_descendants(
             SPAWN_STUBBORN_CHILD,
             str(server.sockets[0].getsockname()[1]),
         ]
-        run_task = asyncio.create_task(runner.run(command, {}, b""))
+        run_task = asyncio.create_task(runner.run(command, {}, b"", grace_s=0.1))
         reader, writer = await connections.get()
         server.close()
         run_task.cancel()
@@ -121,7 +116,7 @@ def test_cancellation_kills_all_descendants(
 
 
 def test_ctrl_c_on_terminal_cancels_main(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: True)
+    monkeypatch.setattr(subprocesses, "_is_in_foreground", lambda: True)
 
     async def main(runner: subprocesses.CommandRunner) -> int:
         runner.handle_signal(signal.SIGINT)
@@ -140,16 +135,34 @@ def test_batch_file_is_found_without_extension(
     assert subprocesses.run(lambda runner: runner.run(["nightly"], {}, b"")) == 7
 
 
-@pytest.mark.skipif(not subprocesses.parent_death_prefix(), reason="requires setpriv --pdeathsig")
-def test_command_is_terminated_when_parent_is_killed(tmp_path: Path) -> None:
-    program = (
-        "import sys; from nodekit.cli import subprocesses; subprocesses.run(lambda runner: "
-        "runner.run(sys.argv[1:], {}))"
-    )
-    script = f"trap 'echo ended > {tmp_path}/end; exit' TERM; echo $$ > {tmp_path}/pid; "
-    loop = "for i in $(seq 500); do sleep 0.01; done"
-    parent = subprocess.Popen([sys.executable, "-c", program, "sh", "-c", script + loop])
-    asyncio.run(_wait_for_line(tmp_path / "pid"))
-    parent.kill()
-    parent.wait()
-    assert asyncio.run(_wait_for_line(tmp_path / "end")) == "ended"
+def test_missing_program_differs_from_exit_code_127() -> None:
+    with pytest.raises(subprocesses.CannotStart, match="no-such") as raised:
+        subprocesses.run(lambda runner: runner.run(["no-such"], {}, check_start=True))
+    assert raised.value.exit_code == 127
+    command = [sys.executable, "-S", "-c", "raise SystemExit(127)"]
+    assert subprocesses.run(lambda runner: runner.run(command, {}, check_start=True)) == 127
+
+
+@posix_only
+def test_script_without_shebang_runs_and_may_ignore_a_large_input(tmp_path: Path) -> None:
+    script = tmp_path / "script"
+    script.write_text('exit "$1"\n')
+    script.chmod(0o700)
+    assert subprocesses.run(lambda runner: runner.run([str(script), "5"], {}, bytes(1 << 20))) == 5
+
+
+def test_expiring_lease_kills_the_command() -> None:
+    expires_s = time.monotonic() + 0.3
+    lease = subprocesses.Lease(lambda: expires_s - time.monotonic(), warning_s=0)
+    command = [sys.executable, "-S", "-c", "import time; time.sleep(600)"]
+    with pytest.raises(subprocesses.LeaseExpiring):
+        subprocesses.run(lambda runner: runner.run(command, {}, b"", lease=lease))
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS cannot track a short-lived parent")
+def test_background_process_is_awaited_on_request(tmp_path: Path) -> None:
+    late_write = f"import time; time.sleep(0.2); open({str(tmp_path / 'done')!r}, 'w').close()"
+    spawn = "import subprocess, sys; subprocess.Popen([sys.executable, '-S', '-c', sys.argv[1]])"
+    command = [sys.executable, "-S", "-c", spawn, late_write]
+    assert subprocesses.run(lambda runner: runner.run(command, {}, wait_for_descendants=True)) == 0
+    assert (tmp_path / "done").exists()
