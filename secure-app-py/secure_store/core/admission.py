@@ -11,13 +11,13 @@ reworded.
 from __future__ import annotations
 
 from secure_store.core.effects import Effects, Rejected
+from secure_store.core.lease import NO_LEASE, WITNESS_WAIT_MS, continue_alone, holds_lease
 from secure_store.core.messages import Mode
 from secure_store.core.pair import (
     MAX_WAITING_WRITES,
     PairState,
     Phase,
     reject_held,
-    save_state,
 )
 
 
@@ -47,20 +47,25 @@ def drain_held(state: PairState, effects: Effects, now_ms: int) -> None:
     if not state.has_overdue_held_write(now_ms):
         return
     if reason := rejection_reason(state, now_ms):
-        while state.has_overdue_held_write(now_ms):
-            effects.reject.append(Rejected(state.held.popleft()[0], reason))
+        _reject_overdue(state, effects, reason, now_ms)
     elif state.in_step:
         # Clear the flag, so that the overdue writes can proceed without the replica. A catch-up in
         # progress continues.
-        save_state(state, effects, in_step=False)
+        if not continue_alone(state, effects):
+            _reject_overdue(state, effects, "Witness is not reached", now_ms - WITNESS_WAIT_MS)
     elif not (state.durable.in_step or state.desired.in_step):
         while state.has_overdue_held_write(now_ms):
             admit(state, effects)
 
 
+def _reject_overdue(state: PairState, effects: Effects, reason: str, as_of_ms: int) -> None:
+    while state.has_overdue_held_write(as_of_ms):
+        effects.reject.append(Rejected(state.held.popleft()[0], reason))
+
+
 def can_admit(state: PairState, now_ms: int) -> bool:
     """Return whether a write may start now."""
-    if not state.is_primary:
+    if not (state.is_primary and holds_lease(state, now_ms)):
         return False
     if not state.wants_replica:
         return True
@@ -75,6 +80,8 @@ def rejection_reason(state: PairState, now_ms: int) -> str:
     """Return the reason why a new write would be rejected, or "" if it would be admitted."""
     if state.conflict_reason or state.handing_over:
         return state.conflict_reason or "The primary is handing over"
+    if not holds_lease(state, now_ms):
+        return NO_LEASE
     if can_admit(state, now_ms) or (state.durable.mode is Mode.AVAILABLE and state.confirmed):
         return ""
     suffix = "" if state.confirmed else " since this primary restarted"

@@ -8,7 +8,16 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from secure_store.core import admission, handover, handshake, log_shipping, primary, replica
+from secure_store.core import (
+    admission,
+    failover,
+    handover,
+    handshake,
+    lease,
+    log_shipping,
+    primary,
+    replica,
+)
 from secure_store.core.effects import (
     DurableState,
     Effects,
@@ -26,6 +35,7 @@ from secure_store.core.effects import (
     Shutdown,
     SnapshotSent,
     Tick,
+    VerdictReceived,
     WritesArrived,
     WritesPlanned,
 )
@@ -37,6 +47,8 @@ from secure_store.core.messages import (
     HandoverRequest,
     Hello,
     InStep,
+    LeaseGrant,
+    LeaseRequest,
     Message,
     Mode,
     Ping,
@@ -57,6 +69,7 @@ from secure_store.core.pair import (
     HEARTBEAT_INTERVAL_MS,
     LINK_TIMEOUT_MS,
     REPLICA_WAIT_MS,
+    FailoverState,
     PairState,
     Phase,
     Session,
@@ -67,6 +80,7 @@ from secure_store.core.pair import (
     send,
 )
 from secure_store.core.records import Position
+from secure_store.core.witness import LEASE_MS
 
 
 def start(
@@ -82,18 +96,20 @@ def start(
     fresh_cluster_id: str,
     genesis: bytes,
     now_ms: int,
+    has_witness: bool = False,
 ) -> tuple[PairState, Effects]:
     """Build a node's initial state from its stored data, and return it with the startup effects.
 
     `visible_seq` is the last record that the database knows to be decided (committed). A replica
     may make its whole log visible, and so may a primary that was acknowledging writes alone. A
     primary that was in step (waiting for its replica on every write) must reach the replica first.
+    A replica with a witness must reach its primary, which may have started a new epoch without it.
     """
     state = PairState(
         node_id=node_id,
         url=url,
         wants_replica=has_replica_flag or bool(durable.peer_url),
-        may_bootstrap=may_bootstrap and not has_replica_flag,
+        may_bootstrap=may_bootstrap and not (has_replica_flag or has_witness),
         requested_mode=requested_mode,
         fresh_cluster_id=fresh_cluster_id,
         genesis=genesis,
@@ -103,12 +119,18 @@ def start(
         durable_seq=last.seq,
         visible_seq=visible_seq,
         recent_from=last.seq + 1,
+        # The previous run may have granted a lease a moment ago.
+        failover=FailoverState(
+            has_witness, promised_until_ms=now_ms + LEASE_MS, claim_after_ms=now_ms + LEASE_MS
+        ),
     )
     effects = Effects()
-    if durable.role is Role.UNJOINED and has_replica_flag:
+    if durable.role is Role.UNJOINED and has_replica_flag and not has_witness:
         primary.bootstrap(state, effects)
     elif durable.role is Role.PRIMARY and durable.in_step:
         state.confirmed = False
+        state.restart_seq = last.seq
+    elif durable.role is Role.REPLICA and durable.witness_id and durable.visible_limit is None:
         state.restart_seq = last.seq
     elif durable.role is not Role.UNJOINED:
         limit = last.seq if durable.visible_limit is None else durable.visible_limit
@@ -138,6 +160,8 @@ def step(state: PairState, event: Event) -> Effects:
             _on_link_down(state, effects, link, now_ms)
         case Received(link, message, now_ms):
             _on_message(state, effects, link, message, now_ms)
+        case VerdictReceived(verdict, now_ms):
+            failover.on_verdict(state, effects, verdict, now_ms)
         case Tick(now_ms):
             _on_tick(state, effects, now_ms)
         case Fetched(link, after_seq, records, now_ms):
@@ -178,9 +202,9 @@ def _on_writes_arrived(
 
 
 def _on_persisted(state: PairState, effects: Effects, number: int, now_ms: int) -> None:
-    was_in_step = state.durable.in_step
+    previous = state.durable
     completed = complete_ops(state, number)
-    if was_in_step and not state.durable.in_step and state.is_primary:
+    if previous.in_step and not state.durable.in_step and state.is_primary:
         # Released audit text: the primary now acknowledges writes without its replica.
         effects.notes.append(("went_alone", f"after record {state.last.seq}: the replica is away"))
     for op in completed:
@@ -206,6 +230,8 @@ def _on_persisted(state: PairState, effects: Effects, number: int, now_ms: int) 
             handshake.send_hello(state, effects, now_ms)
         else:
             replica.send_welcome(state, effects, now_ms)
+    if state.durable is not previous:
+        failover.contact_witness(state, effects, now_ms)
 
 
 def _on_link_up(state: PairState, effects: Effects, link: int, dialed: bool, now_ms: int) -> None:
@@ -249,15 +275,20 @@ def _on_tick(state: PairState, effects: Effects, now_ms: int) -> None:
     if state.promoting is not None and (
         now_ms >= state.promoting.deadline_ms or state.session is None
     ):
-        replica.promote_without_primary(state, effects, now_ms)
-        # The promotion was rejected. Closing the link lets the primary resume.
-        if state.persisting_promotion is None:
-            end_session(state, effects, "the promotion was given up")
+        _retry_promotion(state, effects, now_ms)
     if state.desired.role is Role.UNJOINED:
         if state.has_overdue_held_write(now_ms):
             primary.bootstrap(state, effects)
     elif state.desired.role is Role.PRIMARY:
         primary.tick(state, effects, now_ms)
+    failover.tick(state, effects, now_ms)
+
+
+def _retry_promotion(state: PairState, effects: Effects, now_ms: int) -> None:
+    replica.promote_without_primary(state, effects, now_ms)
+    if state.promoting is None and state.persisting_promotion is None:
+        # The promotion was rejected. Closing the link lets the primary resume.
+        end_session(state, effects, "the promotion was given up")
 
 
 def _on_message(
@@ -292,6 +323,8 @@ def _on_message_as_primary(
                 handshake.mark_incompatible(state, effects, reason)
         case Ack():
             log_shipping.on_ack(state, effects, message, now_ms)
+        case LeaseGrant():
+            failover.on_lease_grant(state, effects, message)
         case Tail(records):
             handshake.on_tail(state, effects, records, now_ms)
         case HandoverRequest():
@@ -318,6 +351,8 @@ def _on_message_as_replica(
             replica.on_primary_durable(state, effects, seq, now_ms)
         case InStep():
             save_state(state, effects, confirmed_in_step=True)
+        case LeaseRequest():
+            lease.on_lease_request(state, effects, message, now_ms)
         case TailRequest(after):
             effects.fetch.append(Fetch(link, after.seq, after.seq + BATCH_RECORDS))
         case SnapshotBegin():
@@ -328,6 +363,7 @@ def _on_message_as_replica(
             replica.on_snapshot_end(state, effects, row_count)
         case HandoverReady():
             replica.on_handover_ready(state, effects, message, now_ms)
+            failover.contact_witness(state, effects, now_ms)
         case HandoverRejected():
             replica.promote_without_primary(state, effects, now_ms)
         case Ping():
