@@ -9,3 +9,14 @@ MOVED_MODULES = {
 }
 
 alias_modules("secure_store", MOVED_MODULES)
+
+
+class ReleasedBlockingNames:
+    """Names that the blocking client had while it ran on a background event loop."""
+
+    closes_at_exit = True
+
+    def be_closed(self) -> None:
+        """Do nothing, because the client now forgets inherited connections after a fork."""
+
+    reset_state = be_closed

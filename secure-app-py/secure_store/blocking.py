@@ -6,22 +6,23 @@ Example:
     ```python
     from secure_store.blocking import SecureClient, Trust
 
-    store = SecureClient(["https://127.0.0.1:8000"], token, trust=Trust(cert=["server.crt"]))
+    store = SecureClient(["https://127.0.0.1:8000"], token, tls=Trust(cert=["server.crt"]))
     password = store.get("app/password").value
     ```
 """
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Any
+from typing import Any, Self
 
 from secure_store import client
+from secure_store._compat import ReleasedBlockingNames
 from secure_store.client import (
     Change,
     Conflict,
     Entry,
     Forbidden,
+    Misconfigured,
     NewToken,
     NotFound,
     Refused,
@@ -33,18 +34,20 @@ from secure_store.client import (
 )
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.client.blocking import (
-    Blocking,
-    identity,
+    Wrapped,
     signature_of,
-    wrap_coroutine,
-    wrap_iterator,
+    wrap_inline,
+    wrap_inline_iterator,
 )
+from secure_store.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
+from secure_store.vendor.nodekit.client.transport import Transport
 
 __all__ = [
     "Change",
     "Conflict",
     "Entry",
     "Forbidden",
+    "Misconfigured",
     "NewToken",
     "NotFound",
     "Refused",
@@ -58,37 +61,69 @@ __all__ = [
 ]
 
 
-class SecureClient(Blocking[client.SecureClient]):
+class _SocketClient(client.SecureClient):
+    """The asyncio client's logic on plain sockets. Its coroutines never suspend."""
+
+    def _create_transport(self) -> Transport:
+        return SocketTransport()
+
+    async def close(self) -> None:
+        await self._session.close()
+
+
+class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     """A blocking client for a pair of secure store nodes.
 
-    It is thread-safe, and reconnects automatically in a forked process. The arguments are those of
+    It uses plain sockets in the calling thread. Threads and greenlets may share it, and a forked
+    process opens its own connections. The arguments are those of
     `secure_store.client.SecureClient`.
     """
 
     @signature_of(client.SecureClient)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(partial(client.SecureClient, *args, **kwargs))
+        self._client = _SocketClient(*args, **kwargs)
+
+    def __repr__(self) -> str:
+        return repr(self._client)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def inner(self) -> client.SecureClient:
+        """Return the object that implements this client's methods."""
+        return self._client
+
+    def close(self, within_s: float | None = None) -> None:
+        """Close the idle connections. The client reconnects if it is used again.
+
+        Args:
+            within_s: Ignored, because closing never waits.
+        """
+        run_inline(self._client.close())
 
     @property
     def primary(self) -> str:
-        """The URL of the node that the client currently considers the primary."""
+        """The URL of the node to which the client currently sends writes."""
         return self.inner().primary
 
-    get = wrap_coroutine(client.SecureClient.get)
-    get_json = wrap_coroutine(client.SecureClient.get_json)
-    set = wrap_coroutine(client.SecureClient.set)
-    delete = wrap_coroutine(client.SecureClient.delete)
-    undelete = wrap_coroutine(client.SecureClient.undelete)
-    destroy = wrap_coroutine(client.SecureClient.destroy)
-    txn = wrap_coroutine(client.SecureClient.txn)
-    list = wrap_iterator(client.SecureClient.list, identity)
-    history = wrap_coroutine(client.SecureClient.history)
-    watch = wrap_iterator(client.SecureClient.watch, identity)
-    create_token = wrap_coroutine(client.SecureClient.create_token)
-    tokens = wrap_coroutine(client.SecureClient.tokens)
-    revoke_token = wrap_coroutine(client.SecureClient.revoke_token)
-    policies = wrap_coroutine(client.SecureClient.policies)
-    policy = wrap_coroutine(client.SecureClient.policy)
-    put_policy = wrap_coroutine(client.SecureClient.put_policy)
-    check_policy = wrap_coroutine(client.SecureClient.check_policy)
-    ask = wrap_coroutine(client.SecureClient.ask)
+    get = wrap_inline(client.SecureClient.get)
+    get_json = wrap_inline(client.SecureClient.get_json)
+    set = wrap_inline(client.SecureClient.set)
+    delete = wrap_inline(client.SecureClient.delete)
+    undelete = wrap_inline(client.SecureClient.undelete)
+    destroy = wrap_inline(client.SecureClient.destroy)
+    txn = wrap_inline(client.SecureClient.txn)
+    list = wrap_inline_iterator(client.SecureClient.list)
+    history = wrap_inline(client.SecureClient.history)
+    watch = wrap_inline_iterator(client.SecureClient.watch)
+    create_token = wrap_inline(client.SecureClient.create_token)
+    tokens = wrap_inline(client.SecureClient.tokens)
+    revoke_token = wrap_inline(client.SecureClient.revoke_token)
+    policies = wrap_inline(client.SecureClient.policies)
+    policy = wrap_inline(client.SecureClient.policy)
+    put_policy = wrap_inline(client.SecureClient.put_policy)
+    check_policy = wrap_inline(client.SecureClient.check_policy)
+    ask = wrap_inline(client.SecureClient.ask)

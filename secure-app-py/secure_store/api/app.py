@@ -39,6 +39,8 @@ SECURITY_HEADERS = (
     ("Strict-Transport-Security", "max-age=31536000"),
     ("Cache-Control", "no-store"),
 )
+# These errors reveal stored data, so they carry the same `X-Replication` header as a read.
+_REVEALING_STATUSES = (404, 409, 412)
 CONTEXT_KEY = web.RequestKey("context", RequestContext)
 _UNKNOWN_ROUTE = Route("*", "", lambda _: Response(b""), "", is_public=True, action="unknown")
 
@@ -69,7 +71,13 @@ class SecureApi(Api):
 
         handler: Any = stream if route.streams else handle
         return routes.Route(
-            route.method, route.path, handler, route.summary, None, streams=route.streams
+            route.method,
+            route.path,
+            handler,
+            route.summary,
+            None,
+            streams=route.streams,
+            max_body_bytes=route.max_body_bytes,
         )
 
     def _admit(self, route: Route, context: RequestContext) -> None:
@@ -168,6 +176,8 @@ class SecureApi(Api):
         result: Response | ApiError,
         started_ns: int,
     ) -> None:
+        if isinstance(result, ApiError) and result.status in _REVEALING_STATUSES:
+            result.headers += context.read_headers()
         if isinstance(result, ApiError) and context.dialect is not None:
             result = context.dialect.format_error(context, result)
         if isinstance(result, Response):

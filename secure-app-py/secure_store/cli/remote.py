@@ -19,8 +19,9 @@ import msgspec
 from secure_store.cli.common import TOKEN_VARIABLE, CommandError, expand_path
 from secure_store.cli.parsing import Callback, option_group
 from secure_store.client import NewToken, SecureClient, SecureError
-from secure_store.client.trust import Trust, TrustError
-from secure_store.config import DEFAULT_CERT, ConfigError, https_url
+from secure_store.client.secure_client import parse_node_urls
+from secure_store.client.trust import Trust, TrustError, trust_from_environment
+from secure_store.config import DEFAULT_CERT, ConfigError
 from secure_store.vendor.nodekit.formats import encoding
 
 T = TypeVar("T")
@@ -87,10 +88,12 @@ def connection_options(*, single_node: bool = False) -> Callable[[Callback], Cal
 
 def resolve_urls(connection: ConnectionOptions) -> list[str]:
     """Return the node URLs from `--url`, the environment or the default, in that order."""
-    if connection.url:
-        return [https_url(url, "--url") for url in connection.url]
-    urls = os.environ.get(URL_VARIABLE, "").replace(",", " ").split()
-    return [https_url(url, URL_VARIABLE) for url in urls] or [DEFAULT_URL]
+    source = "--url" if connection.url else URL_VARIABLE
+    text = ",".join(connection.url) or os.environ.get(URL_VARIABLE, "").strip() or DEFAULT_URL
+    try:
+        return list(parse_node_urls(text))
+    except ValueError as e:
+        raise ConfigError(f"{source}: {e}") from None
 
 
 def resolve_single_url(connection: ConnectionOptions) -> str:
@@ -142,17 +145,12 @@ def _read_stdin_line() -> str:
 
 def resolve_trust(connection: ConnectionOptions) -> Trust:
     """Build the trust settings from the options, falling back to the environment."""
-    certificates, ca = connection.cert, connection.ca
-    if not (certificates or ca or connection.pin):
-        ca = os.environ.get(CA_VARIABLE)
-        if paths := os.environ.get(CERT_VARIABLE):
-            certificates = paths.split(os.pathsep)
-        elif not ca:
-            certificates = [DEFAULT_CERT]
     try:
+        if not (connection.cert or connection.ca or connection.pin):
+            return trust_from_environment() or Trust(cert=DEFAULT_CERT)
         return Trust(
-            ca=expand_path(ca) if ca else None,
-            cert=[expand_path(path) for path in certificates],
+            ca=expand_path(connection.ca) if connection.ca else None,
+            cert=[expand_path(path) for path in connection.cert],
             pin=connection.pin,
         )
     except TrustError as e:
@@ -171,9 +169,11 @@ def run_with_client(
     urls = resolve_urls(connection)
     trust = resolve_trust(connection)
     token = read_token(connection.token_file)
+    if not connection.timeout >= 0:
+        raise ConfigError(f"--timeout: expected a number of seconds, got {connection.timeout}")
 
     async def run() -> T:
-        async with SecureClient(urls, token, trust=trust, persist_s=connection.timeout) as client:
+        async with SecureClient(urls, token, tls=trust, timeout=connection.timeout) as client:
             return await operation(client)
 
     return asyncio.run(run())

@@ -3,7 +3,7 @@
 Example:
     ```python
     urls = ["https://127.0.0.1:8000", "https://127.0.0.1:8001"]
-    async with SecureClient(urls, token, trust=Trust(cert=["server.crt"])) as store:
+    async with SecureClient(urls, token, tls=Trust(cert=["server.crt"])) as store:
         written = await store.set("a/b", {"n": 1}, expected_version=0)
         entry = await store.get("a/b")
     ```
@@ -14,6 +14,7 @@ Example:
 from secure_store.client.errors import (
     Conflict,
     Forbidden,
+    Misconfigured,
     NotFound,
     Refused,
     SecureError,
@@ -30,6 +31,7 @@ __all__ = [
     "Conflict",
     "Entry",
     "Forbidden",
+    "Misconfigured",
     "NewToken",
     "NotFound",
     "Refused",

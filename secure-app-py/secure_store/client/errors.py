@@ -64,16 +64,9 @@ class Unavailable(SecureError):
         self.definite = definite
 
 
+class Misconfigured(Unavailable):
+    """The server is not a node of a secure store, or does not use TLS. A retry cannot succeed."""
+
+
 class Untrusted(SecureError):
     """A node's certificate could not be verified. The request and token were not sent."""
-
-
-class TransportError(Exception):
-    """An attempt received no response. `definite` is true if the request was never sent.
-
-    The client handles this error internally and never raises it to callers.
-    """
-
-    def __init__(self, message: str, *, definite: bool) -> None:
-        super().__init__(message)
-        self.definite = definite

@@ -13,10 +13,12 @@ class Entry(msgspec.Struct, frozen=True):
     Attributes:
         value: The decoded JSON value.
         version: The version number of the value.
+        stale: True if the primary was unavailable, so that a newer version may exist.
     """
 
     value: Any
     version: int
+    stale: bool = False
 
 
 class Written(msgspec.Struct, frozen=True):

@@ -1,55 +1,80 @@
-"""Parsing of HTTP responses for the client."""
+"""The store's view of an HTTP response."""
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import suppress
+from typing import Any, NoReturn
 
-import aiohttp
 import msgspec
 
-from secure_store.client.errors import Conflict, Forbidden, NotFound, Refused, Unauthenticated
+from secure_store.client.errors import (
+    Conflict,
+    Forbidden,
+    Misconfigured,
+    NotFound,
+    Refused,
+    Unauthenticated,
+)
+from secure_store.vendor.nodekit.client.messages import Response
 
-RETRYABLE_STATUSES = (429, 502, 503, 504)  # From a node or from a proxy in front of it.
 _ERROR_CLASSES = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
+_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class _Fields(dict[str, Any]):
+    """The fields of a successful response. A missing field means that the server is not a node."""
+
+    def __missing__(self, name: str) -> NoReturn:
+        raise Misconfigured(
+            f"the response lacks the field {name!r}: the server is not a secure-store node",
+            definite=False,
+        )
 
 
 class NodeResponse:
-    """A parsed HTTP response."""
+    """A final response from a node.
 
-    def __init__(self, response: aiohttp.ClientResponse, raw: bytes) -> None:
-        self.status = response.status
-        self.raw = raw
-        self.degraded = response.headers.get("X-Replication") == "degraded"
-        retry_after = response.headers.get("Retry-After", "")
-        self.retry_after_s = (
-            float(retry_after) if retry_after.isascii() and retry_after.isdigit() else 0.0
-        )
-        etag = response.headers.get("ETag", "").strip('"')
-        self.version = int(etag) if etag.isascii() and etag.isdigit() else None
-        try:
-            decoded = msgspec.json.decode(raw)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            decoded = None
-        self.body: dict[str, Any] = decoded if isinstance(decoded, dict) else {}
-        # A proxy or load balancer may respond with a redirect or an HTML page of its own.
-        is_redirect = self.status in range(300, 400)
-        has_json_body = bool(self.body)
-        self.is_from_node = not is_redirect and (has_json_body or self.status in RETRYABLE_STATUSES)
+    Attributes:
+        stale: Whether a read was served without the primary's confirmation.
+    """
+
+    def __init__(self, response: Response, *, stale: bool = False) -> None:
+        self._response = response
+        self._fields: _Fields | None = None
+        self.stale = stale
 
     @property
-    def error(self) -> str:
-        """The error message, or the status if the body has none."""
-        return str(self.body.get("error", self.status))
+    def body(self) -> dict[str, Any]:
+        """The decoded body."""
+        if self._fields is None:
+            self._fields = _Fields(self._response.fields())
+        return self._fields
+
+    def raw_field(self, name: str) -> msgspec.Raw:
+        """Return the JSON text of one field of the body."""
+        fields = _Fields()
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # The lookup below reports it.
+            fields.update(_decode_raw_fields(self._response.body))
+        text: msgspec.Raw = fields[name]
+        return text.copy()
 
     @property
-    def definite(self) -> bool:
-        """Whether this error response proves that the request had no effect."""
-        is_rejection = "error" in self.body and self.status not in (500, 502, 504)
-        return bool(self.body.get("definite", is_rejection))
+    def degraded(self) -> bool:
+        """Whether the primary reported that its replica is not in step."""
+        return self._response.header("X-Replication") == "degraded"
+
+    @property
+    def version(self) -> int | None:
+        """The version number in the `ETag` header, if there is one."""
+        etag = self._response.header("ETag").strip('"')
+        return int(etag) if etag.isascii() and etag.isdigit() else None
 
 
-def build_error(response: NodeResponse, *, definite: bool) -> Refused:
-    """Return the exception for an error response."""
-    return _ERROR_CLASSES.get(response.status, Refused)(
-        response.status, response.body, definite=definite
-    )
+def raise_for_status(response: Response, *, is_read: bool) -> None:
+    """Raise the matching subclass of `Refused` if the response is an error."""
+    if response.status < 400:
+        return
+    fields = response.fields()
+    is_rejection = "error" in fields and response.status not in (500, 502, 504)
+    definite = is_read or (response.definite and bool(fields.get("definite", is_rejection)))
+    raise _ERROR_CLASSES.get(response.status, Refused)(response.status, fields, definite=definite)

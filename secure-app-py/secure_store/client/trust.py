@@ -8,13 +8,17 @@ offers its last TLS session on the next connection, which saves the node a signa
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import ssl
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from secure_store.vendor.nodekit.client.arguments import read_variable
 from secure_store.vendor.nodekit.config.tls import load_trusted
 from secure_store.vendor.nodekit.formats.encoding import TextError, read
 
@@ -25,49 +29,46 @@ class TrustError(ValueError):
     """The trust settings are invalid, or a certificate file cannot be read."""
 
 
+@dataclass
+class _NodeState:
+    """The pins of one TLS context, and the session that its next connection resumes."""
+
+    pins: frozenset[bytes]
+    session: ssl.SSLSession | None = None
+
+
+# The contexts are plain `SSLContext` objects, because a subclass would stop working if gevent
+# patched the `ssl` module after this module was imported.
+_states: weakref.WeakKeyDictionary[object, _NodeState] = weakref.WeakKeyDictionary()
+
+
 class _PinnedSSLObject(ssl.SSLObject):
     """A TLS connection whose handshake fails unless the certificate is pinned."""
 
+    _has_started = False
+    _has_saved_session = False
+
     def do_handshake(self) -> None:
+        state = _states[self.context]
+        if not self._has_started:
+            self._has_started = True
+            if state.session is not None:
+                self.session = state.session
         super().do_handshake()
-        context = self.context
-        if isinstance(context, NodeContext):
-            context.check(self.getpeercert(binary_form=True))
+        certificate = self.getpeercert(binary_form=True) or b""
+        if state.pins and hashlib.sha256(certificate).digest() not in state.pins:
+            raise ssl.SSLCertVerificationError(
+                "the certificate does not match any pinned certificate"
+            )
 
-
-class NodeContext(ssl.SSLContext):
-    """The TLS client context for one node. Create it with `Trust.context`."""
-
-    pins: frozenset[bytes] = frozenset()
-    _last_connection: ssl.SSLObject | None = None
-
-    def check(self, certificate: bytes | None) -> None:
-        """Raise `SSLCertVerificationError` if there are pins and none matches the certificate."""
-        if not self.pins or (certificate and hashlib.sha256(certificate).digest() in self.pins):
-            return
-        raise ssl.SSLCertVerificationError("the certificate does not match any pinned certificate")
-
-    def wrap_bio(
-        self,
-        incoming: ssl.MemoryBIO,
-        outgoing: ssl.MemoryBIO,
-        server_side: bool = False,
-        server_hostname: str | bytes | None = None,
-        session: ssl.SSLSession | None = None,
-    ) -> ssl.SSLObject:
-        """Create a TLS connection that resumes the last session. The event loop calls this."""
-        if session is None and self._last_connection is not None:
-            # Read the session only now, because a TLS 1.3 ticket arrives after the handshake.
-            session = self._last_connection.session
-        name: Any = server_hostname
-        connection = super().wrap_bio(incoming, outgoing, server_side, name, session)
-        self._last_connection = connection
-        return connection
-
-    @property
-    def session_reused(self) -> bool | None:
-        """Whether the latest connection resumed a session, or None before the first one."""
-        return self._last_connection.session_reused if self._last_connection is not None else None
+    def read(self, *args: Any, **kwargs: Any) -> bytes:
+        data = super().read(*args, **kwargs)
+        # A TLS 1.3 ticket precedes the first data. Only a connection that has come this far may
+        # provide the session: OpenSSL cannot copy that of an unfinished handshake.
+        if not self._has_saved_session:
+            self._has_saved_session = True
+            _states[self.context].session = self.session
+        return data
 
 
 class Trust:
@@ -106,12 +107,16 @@ class Trust:
         self._tls_min = tls_min
         self.context()  # Report an invalid file now rather than on first use.
 
-    def context(self) -> NodeContext:
-        """Create a TLS context for one node."""
-        context = NodeContext(ssl.PROTOCOL_TLS_CLIENT)
+    def context(self) -> ssl.SSLContext:
+        """Create a TLS context for one node.
+
+        Returns:
+            A context for asyncio or `wrap_bio`. `wrap_socket` does not check fingerprints.
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.sslobject_class = _PinnedSSLObject
         context.minimum_version = self._tls_min
-        context.pins = self._pins
+        _states[context] = _NodeState(self._pins)
         try:
             if self._pins:
                 context.check_hostname = False
@@ -131,6 +136,19 @@ class Trust:
         except (ssl.SSLError, OSError) as e:
             raise TrustError(f"{self._ca or 'certificate'}: {e}") from None
         return context
+
+
+def trust_from_environment() -> Trust | None:
+    """Return the settings in `SECURE_STORE_CERT` or `SECURE_STORE_CA`, or None if neither is set.
+
+    Raises:
+        TrustError: Both variables are set, or a file is invalid.
+    """
+    ca, certificates = (read_variable("secure_store", name) for name in ("ca", "cert"))
+    if ca is None and certificates is None:
+        return None
+    paths = certificates.split(os.pathsep) if certificates else []
+    return Trust(ca=ca and os.path.expanduser(ca), cert=list(map(os.path.expanduser, paths)))
 
 
 def _read_certificates(path: Path) -> list[bytes]:

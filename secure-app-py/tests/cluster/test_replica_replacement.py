@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from secure_store import SecureClient, Trust
 from store_support.cluster import (
     eventually,
     http_get,
@@ -48,3 +49,20 @@ async def test_replacement_node_is_unavailable_until_it_has_data(tmp_path: Path)
 
         await eventually(has_data)
         user.close()
+
+
+async def test_client_skips_empty_node_that_could_start_own_cluster(tmp_path: Path) -> None:
+    cluster = make_pair(tmp_path, proxied=True)
+    async with cluster, cluster.client(0) as primary:
+        await set_value(primary, "db", "x")
+        cluster.cut(0, 1)
+        cluster.kill(1)
+        remove_tree(tmp_path / "data" / "nodeB")
+        cluster.start(1)
+        await cluster.ready(1)
+        urls, trust = cluster.urls[::-1], Trust(cert=tmp_path / "server.crt")
+        async with SecureClient(urls, "token-admin-123", tls=trust) as store:
+            assert (await store.get("db")).value == "x"
+        async with SecureClient(urls, "token-admin-123", tls=trust) as store:
+            await store.set("new", "y")
+        assert (await http_get(primary, "/get?key=new")).json["value"] == "y"

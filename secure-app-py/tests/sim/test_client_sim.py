@@ -19,12 +19,12 @@ from aiohttp import web
 
 from secure_store.client import (
     Conflict,
+    Entry,
     Forbidden,
     NotFound,
     Refused,
     SecureClient,
     Unavailable,
-    secure_client,
 )
 from secure_store.client.trust import Trust
 from store_support import fake_pair
@@ -62,6 +62,7 @@ class Simulation:
         fault_task.cancel()
         self.heal()
         await asyncio.gather(*workers)
+        self.pair.fault_rate = 0.0
         readers = [p.spawn(self.read_all(p.name)) for p in self.processes]
         await asyncio.gather(*readers)
         result = linearizable.check(self.history, linearizable.VersionedRegister())
@@ -253,32 +254,101 @@ def test_dead_redirect_does_not_hide_primary() -> None:
 
 def test_unresponsive_primary_delays_only_one_request() -> None:
     async def scenario(pair: Any, loop: StreamLoop) -> None:
-        async with make_client(persist_s=1) as store:
+        async with make_client() as store:
             await store.set("k", 1)
             pair.promote()
             loop.net.blackholed.add((fake_pair.HOSTS[0], fake_pair.PORT))
             loop.net.reset()
-            with pytest.raises(Unavailable):
-                await store.get("k")
+            before_s = loop.time()
+            assert (await store.get("k")).value == 1
+            assert loop.time() - before_s < 1
             before_s = loop.time()
             for _ in range(10):
                 await store.get("k")
-            assert loop.time() - before_s < 1
+            assert loop.time() - before_s < 0.5
 
     run_scenario(scenario)
 
 
-def test_closed_or_forked_client_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+def lose_primary(pair: Any, loop: StreamLoop) -> None:
+    """Make the primary vanish. The replica has all data, but cannot forward any request."""
+
+    def respond(index: int, request: web.BaseRequest) -> web.StreamResponse:
+        if request.headers.get("X-Read-From") == "any":
+            return pair._read(pair.store, request)
+        if "X-Forward" in request.headers:
+            return fake_pair.json_response(503, {"error": "Primary is not reached"})
+        return fake_pair.json_response(421, {"primary": fake_pair.URLS[0]})
+
+    pair._handle_on_replica = respond
+    loop.net.blackholed.add((fake_pair.HOSTS[0], fake_pair.PORT))
+
+
+def test_reads_continue_from_replica_within_three_seconds() -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
+        async with make_client() as store, make_client(read_from="primary") as strict:
+            await store.set("k", 1)
+            lose_primary(pair, loop)
+            for limit_s in (3, 0.5, 0.5):
+                before_s = loop.time()
+                assert await store.get("k") == Entry(1, 1, stale=True)
+                assert loop.time() - before_s < limit_s
+            with pytest.raises(Unavailable):
+                await strict.get("k")
+            loop.net.end_blackhole((fake_pair.HOSTS[0], fake_pair.PORT))
+            async with asyncio.timeout(3):
+                while (await store.get("k")).stale:  # noqa: ASYNC110 - polls on the virtual clock
+                    await asyncio.sleep(0.1)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("has_caught_up", [False, True])
+def test_reads_avoid_replica_that_lacks_what_client_has_seen(has_caught_up: bool) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
+        handle = pair._handle
+
+        async def respond_degraded(index: int, request: web.BaseRequest) -> web.StreamResponse:
+            response = await handle(index, request)
+            response.headers["X-Replication"] = "degraded"
+            return response
+
+        async with make_client() as store:
+            pair._handle = respond_degraded
+            await store.set("k", 1)
+            pair._handle = handle
+            await asyncio.sleep(0.1)
+            if has_caught_up:
+                await store.get("k")
+            lose_primary(pair, loop)
+            if has_caught_up:
+                assert (await store.get("k")).stale
+            else:
+                with pytest.raises(Unavailable, match="Primary is not reached"):
+                    await store.get("k")
+
+    run_scenario(scenario)
+
+
+def test_watch_outlasts_timeout_while_pair_has_no_primary() -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
+        lose_primary(pair, loop)
+        async with make_client(timeout=5) as store:
+            change = asyncio.ensure_future(anext(store.watch()))
+            await asyncio.wait((change,), timeout=60)
+            assert not change.done()
+            loop.net.blackholed.add((fake_pair.HOSTS[1], fake_pair.PORT))
+            with pytest.raises(Unavailable):
+                await change
+
+    run_scenario(scenario)
+
+
+def test_closed_client_fails_immediately() -> None:
     async def scenario(pair: Any, loop: StreamLoop) -> None:
         store = make_client()
-        with pytest.raises(RuntimeError, match="async with"):
-            await store.get("k")
         async with store:
             await store.set("k", 1)
-            with monkeypatch.context() as forked:
-                forked.setattr(secure_client.os, "getpid", lambda: -1)
-                with pytest.raises(RuntimeError, match="another process"):
-                    await store.get("k")
             loop.net.blackholed.add((fake_pair.HOSTS[0], fake_pair.PORT))
             pending_write = asyncio.ensure_future(store.set("k", 2))
             await asyncio.sleep(0.5)

@@ -116,6 +116,8 @@ class FakePair:
 
     async def _handle(self, index: int, request: web.BaseRequest) -> web.StreamResponse:
         raw = await request.read()
+        if request.path == "/healthz":
+            return json_response(200, {"status": "alive"})
         if (
             self._rng.random() < self.fault_rate
             and (proxy_response := self._load_balancer_response()) is not None
@@ -192,7 +194,7 @@ def _parse_write(request: web.BaseRequest, raw: bytes) -> plan.Write:
 
 def json_response(status: int, body: dict[str, Any], version: int = 0) -> web.Response:
     """Build a JSON response. A nonzero `version` is sent as the ETag."""
-    headers = {"ETag": f'"{version}"'} if version else {}
+    headers = {"Server": "secure-store"} | ({"ETag": f'"{version}"'} if version else {})
     return web.Response(
         status=status,
         body=msgspec.json.encode(body),

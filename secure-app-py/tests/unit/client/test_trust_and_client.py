@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import hashlib
+import json
 import logging
 import math
 import pickle
@@ -16,9 +17,11 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from secure_store import blocking
 from secure_store.client import (
     Conflict,
     Forbidden,
+    Misconfigured,
     NotFound,
     Refused,
     SecureClient,
@@ -45,11 +48,18 @@ class ScriptedNode:
         if not self.cert.exists():
             make_certificate(self.cert, self._key, ())
         self.requests: list[tuple[str, str, dict[str, str]]] = []
+        self.bodies: list[bytes] = []
+        self.resumed_sessions: list[bool] = []
         self.responses: list[web.Response | Exception] = []
 
     async def __aenter__(self) -> ScriptedNode:
         async def handle(request: web.BaseRequest) -> web.StreamResponse:
+            if request.path == "/healthz":  # The client probes a node after a failure.
+                return json_response(200)
+            ssl_object = request.get_extra_info("ssl_object")
+            self.resumed_sessions.append(ssl_object.session_reused)
             self.requests.append((request.method, request.path_qs, dict(request.headers)))
+            self.bodies.append(await request.read())
             response = self.responses.pop(0)
             if isinstance(response, Exception):
                 assert request.transport is not None
@@ -78,7 +88,8 @@ def json_response(status: int, body: str = "{}", **headers: str) -> web.Response
         status=status,
         text=body,
         content_type="application/json",
-        headers={name.replace("_", "-"): value for name, value in headers.items()},
+        headers={"Server": "secure-store"}
+        | {name.replace("_", "-"): value for name, value in headers.items()},
     )
 
 
@@ -137,27 +148,22 @@ async def test_redirect_to_untrusted_node_sends_no_token(tmp_path: Path) -> None
                 json_response(200, SET_RESPONSE),
             ]
             async with SecureClient([first.url], "t", trust=first.trust) as client:
-                if redirect_url == impostor.url:
-                    with pytest.raises(Untrusted):
-                        await client.set("k", 1)
-                else:
-                    await client.set("k", 1)
+                await client.set("k", 1)  # The client returns to the URL that it was given.
         assert impostor.requests == []
 
 
-async def test_retry_after_is_honored(tmp_path: Path) -> None:
+async def test_retry_after_of_rate_limit_is_honored(tmp_path: Path) -> None:
     async with ScriptedNode(tmp_path, "a") as node:
         loop = asyncio.get_running_loop()
-        for status in (429, 503):
-            node.responses = [
-                json_response(status, Retry_After="1"),
-                json_response(200, '{"key":"k","value":1}'),
-            ]
-            async with SecureClient([node.url], "t", trust=node.trust) as client:
-                started_at = loop.time()
-                await client.get("k")
-                assert loop.time() - started_at >= 1.0
-        node.responses = [json_response(503, '{"error":"strict"}', Retry_After="60")]
+        node.responses = [
+            json_response(429, Retry_After="1"),
+            json_response(200, '{"key":"k","value":1}'),
+        ]
+        async with SecureClient([node.url], "t", trust=node.trust) as client:
+            started_at = loop.time()
+            await client.get("k")
+            assert loop.time() - started_at >= 1.0
+        node.responses = [json_response(429, '{"error":"strict"}', Retry_After="60")]
         async with SecureClient([node.url], "t", trust=node.trust, persist_s=1) as client:
             with pytest.raises(Unavailable, match="strict") as error_info:
                 await client.set("k", 1)
@@ -272,19 +278,17 @@ async def test_default_openssl_certificates_are_accepted(tmp_path: Path) -> None
 async def test_new_connection_resumes_tls_session(tmp_path: Path) -> None:
     async with ScriptedNode(tmp_path, "a") as node:
         async with SecureClient([node.url], "t", trust=node.trust) as client:
-            reused = []
             for _ in range(3):
                 node.responses = [json_response(200, '{"key":"k","value":1}', Connection="close")]
                 await client.get("k")
-                reused.append(client.context(node.url).session_reused)
-        assert reused == [False, True, True]
+        assert node.resumed_sessions == [False, True, True]
 
 
 def test_invalid_url_or_token_raises_value_error(tmp_path: Path) -> None:
     for urls, token in (
         ([], "t"),
         (["http://a:1"], "t"),
-        (["https://a:1/path"], "t"),
+        (["https://a:1?query"], "t"),
         (["https://a:1"], ""),
         (["https://a:1"], "two\nlines"),
         ("https://:1", "t"),
@@ -316,6 +320,57 @@ async def test_non_json_argument_is_rejected_by_name(tmp_path: Path) -> None:
         assert node.requests == []
 
 
+async def test_unfinished_handshake_does_not_break_next_connection(tmp_path: Path) -> None:
+    """Copying the session of an unfinished handshake fails with "i2d() failed"."""
+    async with (
+        ScriptedNode(tmp_path, "a") as node,
+        SecureClient(node.url, "t", tls=node.trust) as store,
+    ):
+        stalled = store.context(node.url).wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
+        with pytest.raises(ssl.SSLWantReadError):
+            stalled.do_handshake()
+        node.responses = [json_response(200, '{"key":"k","value":1}')]
+        assert (await store.get("k")).value == 1
+
+
+async def test_blocking_client_checks_pins_before_sending(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as node:
+        with pytest.raises(Untrusted):
+            await asyncio.to_thread(
+                blocking.SecureClient(node.url, "t", tls=TRUST_NOTHING).get, "k"
+            )
+        assert node.requests == []
+        pin = hashlib.sha256(ssl.PEM_cert_to_DER_cert(node.cert.read_text())).hexdigest()
+        node.responses = [json_response(200, '{"key":"k","value":1}')]
+        with blocking.SecureClient(node.url, "t", tls=Trust(pin=pin)) as store:
+            assert (await asyncio.to_thread(store.get, "k")).value == 1
+
+
+async def test_arguments_default_to_environment(tmp_path: Path, monkeypatch) -> None:
+    async with ScriptedNode(tmp_path, "a") as node:
+        monkeypatch.setenv("SECURE_STORE_URL", node.url.removeprefix("https://"))
+        monkeypatch.setenv("SECURE_STORE_TOKEN", "from-environment")
+        monkeypatch.setenv("SECURE_STORE_CERT", str(node.cert))
+        node.responses = [json_response(200, SET_RESPONSE)]
+        async with SecureClient(timeout=datetime.timedelta(seconds=20)) as store:
+            await store.set("k", 1, ttl=datetime.timedelta(minutes=1), idempotency_key="mine")
+        ((_, _, headers),) = node.requests
+        assert headers["Authorization"] == "Bearer from-environment"
+        assert headers["Idempotency-Key"] == "mine"
+        assert json.loads(node.bodies[0])["ttl_ms"] == 60_000
+
+
+@pytest.mark.parametrize("server", ["lock_manager", "nginx"])
+async def test_other_service_is_reported(tmp_path: Path, server: str) -> None:
+    async with (
+        ScriptedNode(tmp_path, "a") as node,
+        SecureClient(node.url, "t", tls=node.cert) as store,
+    ):
+        node.responses = [json_response(200, '{"other":1}', Server=server)]
+        with pytest.raises(Misconfigured, match="not a secure-store node"):
+            await store.get("k")
+
+
 def test_errors_can_be_pickled() -> None:
     for error in (
         Conflict(409, {"error": "why", "current_version": 3}, definite=False),
@@ -326,14 +381,12 @@ def test_errors_can_be_pickled() -> None:
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
-async def test_client_opens_once_per_event_loop_and_is_reentrant(tmp_path: Path) -> None:
+async def test_client_works_in_several_event_loops_and_is_reentrant(tmp_path: Path) -> None:
     async with ScriptedNode(tmp_path, "a") as node:
         node.responses = [json_response(200, '{"key":"k","value":1.10}') for _ in range(2)]
         client = SecureClient(node.url, "t", trust=node.trust)
 
         async def use_in_other_loop() -> object:
-            with pytest.raises(RuntimeError, match="another process or event loop"):
-                await client.get("k")
             async with client:
                 return (await client.get("k", exact=True)).value
 

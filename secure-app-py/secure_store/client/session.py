@@ -1,0 +1,278 @@
+"""The requests of one client: which node receives them, and what happens if that node fails.
+
+nodekit's `NodeGroup` finds the primary, retries and forwards. This module adds the store's own
+rules, chiefly when a read may fall back to the replica. Its coroutines use no event loop
+themselves, so they serve both the asyncio client and the blocking client.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import ssl
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import replace
+from typing import Literal
+
+from secure_store.client.errors import Misconfigured, SecureError, Unavailable, Untrusted
+from secure_store.client.response import NodeResponse, raise_for_status
+from secure_store.vendor.nodekit.client import errors
+from secure_store.vendor.nodekit.client.arguments import Settings, check_token
+from secure_store.vendor.nodekit.client.failover import Limits
+from secure_store.vendor.nodekit.client.group import NodeGroup
+from secure_store.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
+from secure_store.vendor.nodekit.client.review import Verdict, WrongService
+from secure_store.vendor.nodekit.client.streams import Event
+from secure_store.vendor.nodekit.client.transport import Transport
+
+log = logging.getLogger(__name__)
+
+SERVICE = "secure_store"
+# How long the primary must be unavailable before reads fall back to the replica. A handover or an
+# automatic failover takes less than this, so neither causes a stale read.
+PRIMARY_WAIT_S = 2.0
+READ_RETRY_PAUSE_S = 0.1
+WATCH_RETRY_PAUSE_S = 0.3
+MAX_SINGLE_NODES = 16  # Limit on the cached connection pools for `ask`.
+
+ReadFrom = Literal["prefer_primary", "primary", "any"]
+
+_FROM_PRIMARY = encode_headers({"X-Read-From": "primary"})
+_FROM_ANY = encode_headers({"X-Read-From": "any"})
+_NO_PRIMARY_ERRORS = ("Primary is not reached", "The primary has changed", "Not ready")
+
+
+class ClientClosedError(errors.UnavailableError):
+    """The client was closed while a request was in flight."""
+
+
+class _SingleNode(NodeGroup):
+    """One node, whose redirects and temporary errors are returned to the caller."""
+
+    def review(self, response: Response) -> Verdict:
+        verdict = super().review(response)
+        return verdict if isinstance(verdict, WrongService) else None
+
+
+class Session:
+    """The connections of one client, and what the client has learned about the pair.
+
+    All requests raise subclasses of `SecureError`.
+    """
+
+    def __init__(
+        self,
+        urls: tuple[str, ...],
+        tls_context: Callable[[str], ssl.SSLContext],
+        transport: Transport,
+        *,
+        timeout_s: float,
+        read_from: ReadFrom,
+    ) -> None:
+        self.urls = urls
+        self.is_closed = False
+        self._group = NodeGroup(Settings(SERVICE, urls, tls=tls_context), transport)
+        self._single_nodes: dict[str, NodeGroup] = {}
+        self._limits = Limits(timeout_s)
+        self._read_from = read_from
+        self._headers = b""
+        # When the primary last reported that its replica is behind, or None if it has caught up.
+        self._degraded_at_s: float | None = None
+        self._is_falling_back = False  # Whether the latest read of keys was served by the replica.
+
+    @property
+    def primary(self) -> str:
+        """The URL of the node that last served a request for the primary."""
+        return self._group.monitor.preferred.url
+
+    def set_token(self, token: str | None) -> None:
+        """Use this token for all further requests, or raise `ValueError` if it is malformed."""
+        self._headers = encode_headers(
+            {
+                "Authorization": check_token(token) and f"Bearer {token}",
+                # With several URLs, an empty node is a replacement that has not joined yet. It must
+                # neither report missing keys nor start a second cluster.
+                "X-Existing-Cluster": "true" if len(self.urls) > 1 else None,
+            }
+        )
+
+    async def sleep(self, duration_s: float) -> None:
+        """Pause in a way that works for both the asyncio client and the blocking client."""
+        if not self.is_closed:
+            try:
+                await self._group.sleep(duration_s)
+            except ClientClosedError:
+                return  # The next request reports this.
+
+    async def close(self) -> None:
+        """Close the idle connections."""
+        await self._group.close()
+
+    # Writes and requests to one node
+
+    async def write(
+        self, method: str, path: str, body: bytes, idempotency_key: str | None
+    ) -> NodeResponse:
+        """Send a write to the primary. Only with a key is it retried after an unknown outcome."""
+        safety = Safety.ONCE if idempotency_key is None else Safety.IDEMPOTENT
+        headers = self._headers + encode_headers({"Idempotency-Key": idempotency_key})
+        response = await self._send(self._group, Request(method, path, safety, body, headers))
+        # Only a write that has added a record reports whether the replica has it.
+        is_new_record = path == "/set" and not response.header("Idempotent-Replay")
+        self._track_replication(response, may_clear=is_new_record)
+        raise_for_status(response, is_read=False)
+        return NodeResponse(response)
+
+    async def ask(
+        self, url: str, method: str, target: str, body: bytes, timeout_s: float
+    ) -> NodeResponse:
+        """Send a request to one node, without retries or redirects."""
+        group = self._single_nodes.get(url)
+        if group is None:
+            if len(self._single_nodes) >= MAX_SINGLE_NODES:
+                self._single_nodes.clear()
+            settings = replace(self._group.settings, urls=(url,))
+            group = self._single_nodes[url] = _SingleNode(settings, self._group.transport)
+        safety = Safety.READ if method == "GET" else Safety.ONCE
+        request = Request(method, target, safety, body, self._headers)
+        response = await self._send(group, request, Limits(timeout_s, retry_s=0))
+        raise_for_status(response, is_read=safety is Safety.READ)
+        return NodeResponse(response)
+
+    async def _send(
+        self, group: NodeGroup, request: Request, limits: Limits | None = None
+    ) -> Response:
+        self._check_open()
+        try:
+            return await group.send(request, limits or self._limits)
+        except ClientClosedError as e:
+            raise Unavailable(str(e), definite=request.safety is Safety.READ) from None
+        except errors.NodeError as e:
+            raise _convert_error(e) from None
+
+    def _check_open(self) -> None:
+        if self.is_closed:
+            raise Unavailable("the client is closed", definite=True)
+
+    # Reads
+
+    async def read(self, target: str, *, reads_keys: bool) -> NodeResponse:
+        """Send a read. Only a read of keys may fall back to the replica."""
+        is_stale = False
+        if self._read_from == "any":
+            response = await self._send(self._group, self._any_node_request(target, self.primary))
+        elif self._read_from == "primary" or not reads_keys:
+            response = await self._send(self._group, self._primary_request(target))
+        else:
+            response, is_stale = await self._read_with_fallback(target)
+        raise_for_status(response, is_read=True)
+        return NodeResponse(response, stale=is_stale)
+
+    def _primary_request(self, target: str) -> Request:
+        return Request("GET", target, Safety.READ, b"", self._headers + _FROM_PRIMARY)
+
+    def _any_node_request(self, target: str, url: str) -> Request:
+        return Request("GET", target, Safety.READ, b"", self._headers + _FROM_ANY, prefer=url)
+
+    async def _read_with_fallback(self, target: str) -> tuple[Response, bool]:
+        """Read from the primary if it is reachable, and otherwise from the node that remains.
+
+        Returns:
+            The response, and whether it may be stale.
+        """
+        now = self._group.transport.now
+        remaining_s = self._limits.timeout_s
+        wait_s = min(PRIMARY_WAIT_S, remaining_s / 2)
+        request = self._primary_request(target)
+        while True:
+            self._check_open()
+            is_fallback = request.prefer is not None
+            started_s, limit_s = now(), min(wait_s, remaining_s)
+            # Once the outage is known, each read tries the primary only once.
+            retry_s = 0 if is_fallback or self._is_falling_back else math.inf
+            try:
+                response = await self._group.send(request, Limits(limit_s, retry_s))
+                break
+            except errors.UnavailableError as e:
+                error = e
+            except errors.NodeError as e:
+                raise _convert_error(e) from None
+            elapsed_s = now() - started_s
+            if elapsed_s >= limit_s:
+                wait_s *= 2  # The nodes may be slow rather than silent.
+            # Time beyond the limit passed while this process was blocked, so it does not count.
+            remaining_s -= min(elapsed_s, limit_s)
+            survivor_url = _find_node_without_primary(error)
+            if survivor_url is not None and not is_fallback and self._degraded_at_s is None:
+                request = self._any_node_request(target, survivor_url)
+            else:
+                request = self._primary_request(target)
+                remaining_s -= READ_RETRY_PAUSE_S
+                if remaining_s > 0:
+                    await self.sleep(READ_RETRY_PAUSE_S)
+            if remaining_s <= 0:
+                raise _convert_error(error)
+        if not is_fallback:
+            self._track_replication(response, may_clear=True)
+        elif not self._is_falling_back:
+            log.warning("the primary is unavailable: values from %s may be stale", response.url)
+        self._is_falling_back = is_fallback
+        return response, is_fallback
+
+    def _track_replication(self, response: Response, *, may_clear: bool) -> None:
+        """Remember whether the replica may lack something that this client has seen.
+
+        If the primary's response is not marked as degraded, the replica had every decided write at
+        that time. Falling back to the replica then cannot return anything older.
+        """
+        if response.header("X-Replication") == "degraded":
+            self._degraded_at_s = self._group.transport.now()
+        elif may_clear and response.status == 200 and response.sent_s > (self._degraded_at_s or 0):
+            self._degraded_at_s = None
+
+    # Watches
+
+    async def open_watch(self, target: str, last_id: str) -> AsyncGenerator[Event, None]:
+        """Open a stream from the primary, because a disconnected replica would miss changes.
+
+        Nothing can change while the pair has no primary. As long as a node reports that state, this
+        method keeps waiting beyond the timeout.
+        """
+        headers = self._headers + _FROM_PRIMARY + encode_headers({"Last-Event-ID": last_id or None})
+        request = Request("GET", target, Safety.READ, b"", headers, is_stream=True)
+        one_round = replace(self._limits, retry_s=0)
+        limits = one_round
+        while True:
+            self._check_open()
+            try:
+                response, events = await self._group.stream(request, limits)
+            except errors.UnavailableError as e:
+                if _find_node_without_primary(e) is not None:
+                    limits = one_round
+                    await self.sleep(WATCH_RETRY_PAUSE_S)
+                elif limits is one_round:
+                    limits = self._limits
+                else:
+                    raise _convert_error(e) from None
+            except errors.NodeError as e:
+                raise _convert_error(e) from None
+            else:
+                if events is not None:
+                    return events
+                raise_for_status(response, is_read=True)
+                raise Misconfigured(f"{response.url} did not open an event stream", definite=True)
+
+
+def _find_node_without_primary(error: errors.UnavailableError) -> str | None:
+    """Return the URL of a running node that has reported that the pair has no usable primary."""
+    response = error.last_response
+    if response is None or response.fields().get("error") not in _NO_PRIMARY_ERRORS:
+        return None
+    return response.url
+
+
+def _convert_error(error: errors.NodeError) -> SecureError:
+    if isinstance(error, errors.UntrustedError):
+        return Untrusted(str(error))
+    error_class = Misconfigured if isinstance(error, errors.MisconfiguredError) else Unavailable
+    return error_class(str(error), definite=error.definite)
