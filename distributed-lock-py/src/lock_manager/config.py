@@ -59,8 +59,8 @@ class Config(settings.NodeConfig):
     )
     join: bool = setting(
         yes_or_no,
-        "Wait to be added to a running cluster (POST /admin/members) instead of bootstrapping a "
-        "new one.",
+        "Wait to be added to a running cluster (lock-manager members add) instead of "
+        "bootstrapping a new one.",
         default=False,
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)

@@ -1,9 +1,10 @@
 """A chaos test that injects faults into real nodes while clients use all types of locks.
 
-The faults are kills, pauses, one-way and two-way partitions, and power failures. The history is
-checked for mutual exclusion, fencing and linearizability.
+The faults are kills, pauses, one-way and two-way partitions, and power failures. A second
+run puts each node into its own network namespace, where packets are silently dropped. The history
+is checked for mutual exclusion, fencing, linearizability, minimum hold times and stale watches.
 
-The test takes about ten seconds. Set `SOAK=5` to run it for five minutes, and `CHAOS_SEED` to fix
+Each run takes about ten seconds. Set `SOAK=5` to run it for five minutes, and `CHAOS_SEED` to fix
 the sequence of faults. The timing of the clients is not reproducible, so the history is saved as
 `chaos.jsonl` in pytest's temporary directory.
 """
@@ -21,7 +22,8 @@ import pytest
 
 from lock_support.chaos_clients import SEMAPHORE, UNLEASED_LOCKS, ChaosClient, use_lock_client
 from lock_support.cluster import LockCluster, make_cluster, until
-from testkit.checkers import linearizable, locks
+from testkit.checkers import elections, linearizable, locks
+from testkit.cluster import CLIENTS, namespaces_unavailable
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
 
@@ -52,15 +54,21 @@ class FaultInjector:
             "power cut",
             "isolate",
         ]
+        self.kinds = FAULT_KINDS
+        if cluster.namespaces:
+            self.required_faults, self.kinds = list(PACKET_FAULT_KINDS), PACKET_FAULT_KINDS
         self.rng.shuffle(self.required_faults)
 
     async def inject(self) -> None:
         rng, cluster = self.rng, self.cluster
-        kind = self.required_faults.pop() if self.required_faults else rng.choice(FAULT_KINDS)
+        kind = self.required_faults.pop() if self.required_faults else rng.choice(self.kinds)
         self.counts[kind] += 1
         victim, second_victim = rng.sample(sorted(ALL_NODES), 2)
         duration_s = rng.uniform(0.2, 1.2)
-        if kind in ("kill the leader", "pause", "isolate", "one way") and rng.random() < 0.8:
+        if (
+            kind in ("kill the leader", "pause", "isolate", *PACKET_FAULT_KINDS)
+            and rng.random() < 0.8
+        ):
             leaders = [
                 i for i in sorted(ALL_NODES) if (await cluster.status(i)).get("state") == "LEADER"
             ]
@@ -97,7 +105,25 @@ class FaultInjector:
                 await asyncio.sleep(duration_s / 2)
                 cluster.resume(victim)
                 cluster.start(second_victim)
+            case _:
+                self.drop_packets(kind, victim, second_victim)
+                await asyncio.sleep(1 + duration_s)  # Long enough for links to time out.
+                cluster.heal()
         await asyncio.sleep(rng.uniform(0.1, 0.6))
+
+    def drop_packets(self, kind: str, victim: int, second_victim: int) -> None:
+        match kind:
+            case "vanish":
+                self.cluster.blackhole(victim)
+            case "one link":
+                self.cluster.blackhole(victim, second_victim)
+            case "send only":
+                for other in ALL_NODES - {victim}:
+                    self.cluster.lose_packets(other, victim, percent=100, one_way=True)
+            case "no clients":
+                self.cluster.blackhole(CLIENTS, victim)
+            case "packet loss":
+                self.cluster.lose_packets(victim, percent=20)
 
     async def run_for(self, seconds: float) -> None:
         """Inject faults for at least `seconds`, and usually wait for progress after a fault.
@@ -129,21 +155,40 @@ FAULT_KINDS = (
 )
 
 
-async def test_exclusion_and_linearizability_hold_under_chaos(tmp_path: Path) -> None:
+PACKET_FAULT_KINDS = ("vanish", "one link", "one way", "send only", "no clients", "packet loss")
+needs_namespaces = pytest.mark.skipif(
+    namespaces_unavailable() is not None, reason=str(namespaces_unavailable())
+)
+
+
+@pytest.mark.parametrize(
+    "namespaces",
+    [
+        pytest.param(False, id="proxies"),
+        pytest.param(True, id="namespaces", marks=needs_namespaces),
+    ],
+)
+async def test_exclusion_and_linearizability_hold_under_chaos(
+    tmp_path: Path, namespaces: bool
+) -> None:
     seed = int(os.environ.get("CHAOS_SEED", str(random.randrange(1 << 32))))
     history = History()
     counts: Counter[str] = Counter()
     flags = ("--snapshot_entries=150",)
-    async with make_cluster(tmp_path, proxied=True, extra_flags=flags) as cluster:
+    async with make_cluster(
+        tmp_path, proxied=True, extra_flags=flags, namespaces=namespaces
+    ) as cluster:
         stop = asyncio.Event()
-        clients = [ChaosClient(cluster, f"c{i}", history, seed) for i in range(5)]
+        clients = [ChaosClient(cluster, f"c{i}", history, seed, forward=i < 2) for i in range(5)]
         reader = ChaosClient(cluster, "watcher", history, seed)
+        observer = ChaosClient(cluster, "observer", history, seed)
         injector = FaultInjector(cluster, seed, history)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for client in clients:
                     tasks.create_task(client.work(stop))
                 tasks.create_task(reader.read_repeatedly(stop))
+                tasks.create_task(observer.watch_repeatedly(stop))
                 for name in ("ann", "bob"):
                     tasks.create_task(use_lock_client(cluster, name, history, stop, counts))
                 await until(lambda: len(history) > 100, PROGRESS_TIMEOUT_S)
@@ -151,7 +196,7 @@ async def test_exclusion_and_linearizability_hold_under_chaos(tmp_path: Path) ->
                 history_size = len(history)
                 await until(lambda: len(history) > history_size + 100, PROGRESS_TIMEOUT_S)
                 stop.set()
-            for client in (*clients, reader):
+            for client in (*clients, reader, observer):
                 counts.update(client.counts)
             await wait_until_nodes_agree(cluster)
         finally:
@@ -160,6 +205,7 @@ async def test_exclusion_and_linearizability_hold_under_chaos(tmp_path: Path) ->
                 f"seed {seed}: {len(history)} operations, {dict(injector.counts)}, {dict(counts)}"
             )
     locks.check(history, slack_ms=2).require()
+    elections.check(history, slack_ms=2).require()
     operations = [
         operation for operation in history if operation.key in (*UNLEASED_LOCKS, SEMAPHORE)
     ]
@@ -167,7 +213,9 @@ async def test_exclusion_and_linearizability_hold_under_chaos(tmp_path: Path) ->
     # Every kind of operation must have occurred. "exclusive and exclusive" counts multi-lock
     # acquires, and "blocks" counts the `async with` blocks of `LockClient`.
     required = ("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads")
-    assert all(counts[label] for label in (*required, "renewals", "blocks")), counts
+    assert all(counts[label] for label in (*required, "renewals", "blocks", "jobs", "watches")), (
+        counts
+    )
 
 
 async def wait_until_nodes_agree(cluster: LockCluster) -> None:

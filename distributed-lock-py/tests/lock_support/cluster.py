@@ -25,12 +25,14 @@ def make_cluster(
     extra_flags: tuple[str, ...] = (),
     token: str = "",
     open_files: int = 0,
+    namespaces: bool = False,
 ):
     """Create a cluster of real node processes, to be started with `async with`.
 
     `open_files` limits the file descriptors of each node, and 0 keeps the system's limit. `proxied`
     routes peer traffic through proxies so that tests can partition the network. `token`, if given,
-    is sent as the bearer token of every request.
+    is sent as the bearer token of every request. `namespaces` gives each node its own network
+    namespace, so that faults act on IP packets.
     """
     ulimit_prefix = ["sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh"] if open_files else []
 
@@ -55,6 +57,7 @@ def make_cluster(
         channels=("http", "raft"),
         proxied=("raft",) if proxied else (),
         headers={"Authorization": f"Bearer {token}"} if token else None,
+        namespaces=namespaces,
     )
 
 
@@ -114,11 +117,17 @@ class RecordingClient:
     Retries are idempotent, so an outcome is unknown only if the deadline passes.
     """
 
-    def __init__(self, cluster: LockCluster, name: str, history: History) -> None:
+    def __init__(
+        self,
+        cluster: LockCluster,
+        name: str,
+        history: History,
+        headers: dict[str, str] | None = None,
+    ) -> None:
         self.cluster = cluster
         self.name = name
         self.history = history
-        self._clients = [cluster.client(i) for i in range(cluster.size)]
+        self._clients = [cluster.client(i, headers) for i in range(cluster.size)]
         self._node_index = 0
         self._request_count = 0
 

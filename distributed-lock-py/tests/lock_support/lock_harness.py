@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from lock_manager.api.pending import PendingRequest, Proposals, ProposedBatch
 from lock_manager.core.cluster_clock import ClusterClock
@@ -22,8 +22,10 @@ from lock_manager.core.locks import invariants, machine, snapshot
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
+    AcquireWithOptions,
     Batch,
     Command,
+    HoldOptions,
     Keepalive,
     LeaderStarted,
     LockRequest,
@@ -227,8 +229,12 @@ class SimulatedLockNode(RaftNode):
         if entry.kind is not EntryKind.COMMAND:
             locks.applied_index = entry.index
             return
+        had_reservations = any(
+            hold.is_reservation for lock in locks.table.locks.values() for hold in lock.iter_holds()
+        )
         outcomes = locks.apply(entry.index, decode_batch(entry.payload))
-        invariants.check(locks, allow_overdue=bool(outcomes.expired))
+        # The end of a reservation also counts toward the limit on expirations, but is not reported.
+        invariants.check(locks, allow_overdue=bool(outcomes.expired) or had_reservations)
         if (due_ms := locks.next_due_ms()) is not None and due_ms <= locks.now_ms:
             self.host.cover("deferred expirations")
         follow_up: list[Command] = []
@@ -257,6 +263,7 @@ class LockHarness(Harness[SimulatedLockNode]):
     """A three-node cluster with clients that acquire and release a few locks."""
 
     voters = (1, 2, 3)
+    node_class = SimulatedLockNode
 
     def __init__(self, world: World[SimulatedLockNode]) -> None:
         super().__init__(world)
@@ -267,7 +274,7 @@ class LockHarness(Harness[SimulatedLockNode]):
         self.members = Configuration(tuple(Member(node_id=node) for node in self.voters))
 
     def build(self, host: Host) -> SimulatedLockNode:
-        return SimulatedLockNode(
+        return self.node_class(
             host,
             small_limits_config(host, self.members),
             self.checker,
@@ -308,6 +315,10 @@ class LockHarness(Harness[SimulatedLockNode]):
                 await self.release(client_id, f"{client_id}-{iteration}-{name}-free", name, token)
             await world.sleep_ms(rng.uniform(0, 80))
 
+    def choose_options(self, client_id: str) -> HoldOptions | None:
+        """Return the value and the minimum hold time for a client's next acquire."""
+        return None
+
     async def acquire(self, client_id: str, request_id: str, name: str, ttl_ms: int) -> int | None:
         rng, history = self.world.rng, self.world.history
         # A client always uses the same type for a given lock, because conversions would make the
@@ -318,6 +329,9 @@ class LockHarness(Harness[SimulatedLockNode]):
         argument: dict[str, Any] = {"type": request.lock_type.value}
         if ttl_ms:
             argument["ttl_ms"] = ttl_ms
+        if (options := self.choose_options(client_id)) is not None:
+            command = AcquireWithOptions(**asdict(command), options=options)
+            argument |= asdict(options)
         operation = history.invoke(client_id, "acquire", name, argument)
         reply = await self.send_with_retries(command)
         match reply:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import pytest
 
+from lock_support.election_harness import ELECTION
 from lock_support.lock_harness import LOCK, VANISHING
 from testkit.sim import run_many, seeds
 
@@ -40,3 +41,10 @@ def test_undelivered_grant_is_reclaimed() -> None:
     coverage = run_many(VANISHING, seed_values)
     coverage.require("undelivered: Acquired", len(seed_values))
     coverage.require("reaped grants", len(seed_values))
+
+
+def test_minimum_holds_and_watches_hold_under_all_faults() -> None:
+    seed_values = seeds(16)
+    coverage = run_many(ELECTION, seed_values)
+    for event, min_per_seed in (("minimum holds", 5), ("watches", 20), ("waiting watches", 20)):
+        coverage.require(event, min_per_seed * len(seed_values))

@@ -55,6 +55,16 @@ class MemberDirectory:
                 )
         return addresses_by_position
 
+    def raft_addr(self, member: Member) -> str:
+        """Return the most likely address at which nodes reach a member, or an empty string."""
+        if member.node_id == self._config.position:
+            return str(self._config.public_raft_addr)
+        return (
+            self._registry.announced_addresses(member.node_id)[0]
+            or member.raft_addr
+            or self._address_from_flags(self._config.peers, member.node_id)
+        )
+
     def http_addr(self, member: Member) -> str:
         """Return the address at which clients reach a member, or an empty string."""
         if member.node_id == self._config.position:

@@ -34,6 +34,7 @@ def peer_status(
             "id": directory.name(member.node_id),
             "position": member.node_id,
             "voter": member.voter,
+            "raft_addr": directory.raft_addr(member),
             "http_addr": directory.http_addr(member),
             "connected": member.node_id in connected,
         }

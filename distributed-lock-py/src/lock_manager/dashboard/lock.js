@@ -147,6 +147,10 @@ function Nodes() {
 
 /** Render the remaining time of a lease. `hold.expires_in_ms` was measured at the time `at`. */
 function Lease({ hold, at }) {
+  if (hold.released) {
+    const left = formatDuration(Math.max(0, hold.expires_in_ms - (performance.now() - at)));
+    return html`<span class="beside"><span class="tag soft">Released</span><span>minimum hold: ${left} left</span></span>`;
+  }
   if (hold.expires_in_ms == null) return html`<span class="soft">until released</span>`;
   const remainingMs = Math.max(0, hold.expires_in_ms - (performance.now() - at));
   const fraction = remainingMs / (hold.ttl_ms ?? hold.expires_in_ms);
@@ -155,10 +159,20 @@ function Lease({ hold, at }) {
     <span>${formatDuration(remainingMs)} left</span></span>`;
 }
 
-async function forceRelease(lock, client) {
+/** Render what remains of the minimum hold time of a lock that is still held. */
+function MinimumHold({ hold, at }) {
+  const remainingMs = (hold.min_hold_ms ?? 0) - (performance.now() - at);
+  return !hold.released && remainingMs > 0 && html`<div class="soft">minimum hold: ${formatDuration(remainingMs)} left</div>`;
+}
+
+const HoldValue = ({ hold }) => hold.value && html`<div class="soft value" title=${hold.value}>${hold.value}</div>`;
+
+async function forceRelease(lock, { client_id: client, released }) {
   const form = await confirmDialog({
     title: `Force-release ${lock}?`,
-    text: `${client} holds this lock and will not be notified. If it is still running, two clients may use the resource at once, and only their fencing tokens will distinguish them.`,
+    text: released
+      ? `${client} no longer holds this lock, but its minimum hold time has not ended. If you release the lock now, a scheduled job may run a second time.`
+      : `${client} holds this lock and will not be notified. If it is still running, two clients may use the resource at once, and only their fencing tokens will distinguish them.`,
     fields: [{ name: "reason", label: "Reason (logged by the leader)", required: true }],
     action: "Release",
     danger: true,
@@ -167,7 +181,7 @@ async function forceRelease(lock, client) {
   const body = { lock_name: lock, client_id: client, reason: form.reason };
   await runAction(
     () => live.request("admin/force_release?forward=true", { method: "POST", body }),
-    ({ count: released }) => (released ? `Released ${lock} from ${client}` : `${client} no longer holds ${lock}`),
+    ({ count }) => (count ? `Released ${lock} from ${client}` : `${client} no longer holds ${lock}`),
   );
   locksLoader.now();
 }
@@ -185,12 +199,12 @@ function LockDetails({ lock }) {
   return html`
     <div class="columns">
       <div><h3>Holders</h3>
-        <${Table} label="holders" rows=${holders} keyOf=${(hold) => hold.client_id} empty="No holders." columns=${[
-          { title: "Client", cell: (hold) => hold.client_id, name: true },
+        <${Table} label="holders" rows=${holders} keyOf=${(hold) => `${hold.fencing_token} ${hold.client_id}`} textOf=${(hold) => hold.client_id} empty="No holders." columns=${[
+          { title: "Client", cell: (hold) => html`${hold.client_id}<${HoldValue} hold=${hold} />`, name: true },
           { title: "Type", cell: (hold) => (hold.permits ? `${hold.permits} of ${lock.limit}` : hold.lock_type) },
           { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true, secondary: true },
           { title: "Lease", cell: (hold) => html`<${Lease} hold=${hold} at=${at} />` },
-          { title: "", cell: (hold) => html`<button class="small" onClick=${() => forceRelease(lock.lock_name, hold.client_id)}>Release…</button>` },
+          { title: "", cell: (hold) => html`<button class="small" onClick=${() => forceRelease(lock.lock_name, hold)}>Release…</button>` },
         ]} />
       </div>
       <div><h3>Waiters, in queue order</h3>
@@ -215,8 +229,8 @@ const Locks = () => html`
       opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} lock=${expandedLock} />`} columns=${[
         { title: "Lock", name: true, cell: ({ lock_name: name }) => html`
           <button class="plain" aria-expanded=${String(expandedLock?.lock_name === name)} onClick=${() => toggleDetails(name)}>${name}</button>` },
-        { title: "Held by", name: true, cell: (lock) => html`<${ClientList} names=${lock.holders.map((hold) => hold.client_id)} total=${lock.held_by} />` },
-        { title: "Lease", cell: (lock) => lock.holders[0] && html`<${Lease} hold=${lock.holders[0]} at=${locks.at} />` },
+        { title: "Held by", name: true, cell: (lock) => html`<${ClientList} names=${lock.holders.map((hold) => hold.client_id)} total=${lock.held_by} />${lock.held_by === 1 && html`<${HoldValue} hold=${lock.holders[0]} />`}` },
+        { title: "Lease", cell: (lock) => lock.holders[0] && html`<${Lease} hold=${lock.holders[0]} at=${locks.at} /><${MinimumHold} hold=${lock.holders[0]} at=${locks.at} />` },
         { title: "Waiting", name: true, cell: (lock) => html`<${ClientList} names=${lock.waiters.map((waiter) => waiter.client_id)} total=${lock.waited_for_by} />` },
       ]} />
   </section>`;

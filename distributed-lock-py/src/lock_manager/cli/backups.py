@@ -1,0 +1,105 @@
+"""The `backup` and `restore` subcommands."""
+
+from __future__ import annotations
+
+import secrets
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import msgspec
+
+from lock_manager.api.backup import Backup, BackupHold, is_intact
+from lock_manager.cli.program import Connection, connection_options, min_token_option
+from lock_manager.vendor.nodekit.cli import commands, terminal
+from lock_manager.vendor.nodekit.formats import encoding, json_codec
+from lock_manager.vendor.nodekit.system import files
+
+BACKUP_TIMEOUT_S = 600.0
+PART_BYTES = 64 << 10  # Each part is one log entry, which must not block a node's event loop.
+_file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
+
+
+def _parse_backup(data: bytes, source: str) -> Backup:
+    """Decode and verify a backup. If it is invalid, print why and exit."""
+    try:
+        document = msgspec.json.decode(encoding.to_utf8(data), type=Backup)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        commands.fail(f"{source} is not a complete lock manager backup: {error}", 1)
+    if not is_intact(document):
+        commands.fail(f"{source} is corrupt: its contents do not match its checksum", 1)
+    return document
+
+
+@click.command(short_help="Save a consistent backup of a running cluster.")
+@connection_options
+@_file_argument
+def backup(connection: Connection, file: str) -> None:
+    """Save all held locks and the last fencing token to FILE, or to standard output with -.
+
+    The cluster keeps serving clients. An existing FILE is replaced only by a complete backup.
+    """
+    response = connection.request("GET", "/admin/backup", wait_s=BACKUP_TIMEOUT_S)
+    data = json_codec.encode(response) + b"\n"
+    document = _parse_backup(data, "the response")
+    if file == "-":
+        click.echo(data, nl=False)
+        return
+    try:
+        files.write_durably(Path(file), data)
+    except OSError as error:
+        commands.fail(f"cannot write {file}: {error.strerror}", 1)
+    terminal.echo(f"saved {_count_holds(document)} to {terminal.escape(file)}")
+
+
+@click.command(short_help="Load a backup into a new cluster.")
+@connection_options
+@_file_argument
+@min_token_option
+def restore(connection: Connection, file: str, min_fencing_token: int | None) -> None:
+    """Load the backup in FILE, or from standard input with -, into a cluster without locks.
+
+    Stop the old cluster for good first. Holders keep their locks and fencing tokens, and their
+    leases start again. New tokens are higher than all that the old cluster issued, even after the
+    backup was taken.
+
+    If the restore is interrupted, the cluster rejects clients until this command is run again.
+    """
+    try:
+        data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+    except OSError as error:
+        commands.fail(f"cannot read {file}: {error.strerror}", 1)
+    document = _parse_backup(data, "standard input" if file == "-" else file)
+    parts = list(_split_holds(document.holds))
+    attempt_id = secrets.token_hex(8)
+    for number, holds in enumerate(parts, 1):
+        body = {
+            **msgspec.structs.asdict(document),
+            "holds": holds,
+            "part": "last" if number == len(parts) else "more",
+            "min_fencing_token": min_fencing_token,
+            "request_id": f"{attempt_id}-{number}",
+        }
+        result = connection.request("POST", "/admin/restore", body=body, idempotent=True)
+    terminal.echo(
+        f"restored {_count_holds(document)}; "
+        f"fencing tokens continue at {result['min_fencing_token']}"
+    )
+
+
+def _split_holds(holds: list[BackupHold]) -> Iterator[list[BackupHold]]:
+    """Divide the holds into parts of about `PART_BYTES`. There is always at least one part."""
+    part: list[BackupHold] = []
+    size = 0
+    for hold in holds:
+        if size >= PART_BYTES:
+            yield part
+            part, size = [], 0
+        part.append(hold)
+        size += len(msgspec.json.encode(hold))
+    yield part
+
+
+def _count_holds(document: Backup) -> str:
+    return "1 hold" if len(document.holds) == 1 else f"{len(document.holds)} holds"

@@ -1,0 +1,111 @@
+"""The subcommands that show the holders of locks and release their locks."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Mapping
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from lock_manager.cli.program import Connection, check_utf8, connection_options
+from lock_manager.vendor.nodekit.cli import commands, terminal
+from lock_manager.vendor.nodekit.client import admin_client
+
+
+def describe_holders(holders: Iterable[Mapping[str, Any]]) -> str:
+    """Describe the holders in a response, and how long released holds remain in effect."""
+    return ", ".join(
+        f"{holder['client_id']} (released; minimum hold ends in "
+        f"{holder['expires_in_ms'] / 1000:.1f} s)"
+        if holder.get("released")
+        else str(holder["client_id"])
+        for holder in holders
+    )
+
+
+@click.command(short_help="List the locks with their holders and waiters.")
+@connection_options
+@commands.as_json
+def locks(connection: Connection, as_json: bool) -> None:
+    """List the locks in use, with their holders and the number of waiters."""
+    rows = commands.run_or_exit(
+        admin_client.list_all(connection.urls, "locks", connection.token, commands.tls_context())
+    )
+    if not as_json:
+        for lock in rows:
+            lock["holders"] = describe_holders(lock["holders"])
+            lock["waiters"] = len(lock["waiters"])
+    terminal.print_table(("lock_name", "holders", "waiters"), rows, always_json=as_json)
+
+
+@click.command(short_help="Release a lock.")
+@connection_options
+@click.argument("name", callback=check_utf8)
+@click.option("--client_id", metavar="ID", callback=check_utf8, help="Release this client's hold.")
+@click.option(
+    "--fencing_token",
+    type=click.IntRange(1),
+    metavar="NUMBER",
+    help="Release the hold with this token. A newer hold is never released by mistake.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Take the lock from all holders, or from --client_id, and end any minimum hold time. "
+    "This requires the admin permission.",
+)
+@click.option(
+    "--reason",
+    default="lock-manager release --force",
+    metavar="TEXT",
+    callback=check_utf8,
+    help="The reason that the leader logs for --force.",
+)
+def release(
+    connection: Connection,
+    name: str,
+    client_id: str | None,
+    fencing_token: int | None,
+    force: bool,
+    reason: str,
+) -> None:
+    """Release the lock NAME. Select the hold with --client_id, --fencing_token or --force.
+
+    A holder that is still running is not stopped until it next renews its lease. The exit code is 1
+    if there is no such hold.
+    """
+    if force and fencing_token is not None:
+        raise click.UsageError("--force cannot be combined with --fencing_token.")
+    if force:
+        body = {"lock_name": name, "client_id": client_id, "reason": reason}
+        if not connection.request("POST", "/admin/force_release", body=body)["count"]:
+            commands.fail(f"{name} is not held{f' by {client_id}' if client_id else ''}", 1)
+    else:
+        request = {
+            "lock_name": name,
+            "client_id": client_id or _find_holder(connection, name, fencing_token),
+            "fencing_token": fencing_token,
+            "request_id": secrets.token_hex(8),
+        }
+        connection.request("POST", "/release", body=request, idempotent=True)
+    terminal.echo(f"released {terminal.escape(name)}")
+
+
+def _find_holder(connection: Connection, name: str, fencing_token: int | None) -> str:
+    """Return the client that holds a lock with this token. If there is none, print why and exit."""
+    if not name:
+        raise click.BadParameter("must not be empty", param_hint="NAME")
+    holders = connection.request("GET", f"/locks/{quote(name, safe='')}")["holders"]
+    if not holders:
+        commands.fail(f"{name} is not held", 1)
+    if fencing_token is None:
+        raise click.UsageError(
+            terminal.escape(f"{name} is held by {describe_holders(holders)}. ")
+            + "Pass --client_id, --fencing_token or --force to select the hold."
+        )
+    clients_by_token = {holder["fencing_token"]: holder["client_id"] for holder in holders}
+    if fencing_token not in clients_by_token:
+        commands.fail(f"{name} is not held with fencing token {fencing_token}", 1)
+    return str(clients_by_token[fencing_token])

@@ -1,0 +1,109 @@
+"""The command group of `lock-manager`, and the options that its subcommands share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from lock_manager.vendor.nodekit.cli import commands, dev_cluster
+from lock_manager.vendor.nodekit.client import admin_client
+
+RAFT_PORT_OFFSET = 50  # In a development cluster, from each node's HTTP port to its Raft port.
+
+
+def _plan_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
+    """Return the specs of a local development cluster whose HTTP ports start at `port`."""
+    http_addrs = [f"{dev_cluster.HOST}:{port + index}" for index in range(count)]
+    raft_addrs = [f"{dev_cluster.HOST}:{port + RAFT_PORT_OFFSET + index}" for index in range(count)]
+    return [
+        dev_cluster.NodeSpec(
+            f"node{index + 1}",
+            (port + index, port + RAFT_PORT_OFFSET + index),
+            (
+                f"--id=node{index + 1}",
+                f"--raft_addr={raft_addrs[index]}",
+                f"--http_addr={http_addrs[index]}",
+                f"--peers={','.join(raft_addrs)}",
+                f"--peer_http_addrs={','.join(http_addrs)}",
+                f"--data_dir={directory / f'node{index + 1}'}",
+            ),
+        )
+        for index in range(count)
+    ]
+
+
+main = commands.create_program(
+    dev_cluster.ClusterSpec(
+        package="lock_manager",
+        plan=_plan_cluster,
+        example_command='lock-manager run hello -- echo "running with the lock held"',
+    ),
+    "A fault-tolerant lock service.",
+)
+
+
+class Connection(NamedTuple):
+    """The nodes that a subcommand contacts, and the token that it sends."""
+
+    urls: tuple[str, ...]
+    token: str | None
+
+    def request(self, method: str, path: str, **options: Any) -> Any:
+        """Send a request and return the body of the response. If it fails, print why and exit.
+
+        `options` are passed to `admin_client.request`.
+        """
+
+        async def send() -> Any:
+            tls = commands.tls_context()
+            try:
+                return await admin_client.request(
+                    self.urls, method, path, token=self.token, tls=tls, **options
+                )
+            except admin_client.RejectedError as error:
+                commands.fail(f"request rejected: {describe_rejection(error)}", 1)
+
+        return commands.run_or_exit(send())
+
+
+def describe_rejection(error: admin_client.RejectedError) -> str:
+    """Describe an error response, including the fields that name its subject or its cause."""
+    subjects = [error.body.get(field) for field in ("id", "target", "client_id", "reason")]
+    text = ", ".join(
+        str(subject) for subject in (*subjects, *error.body.get("nodes", ())) if subject
+    )
+    return f"{error} ({text})" if text else str(error)
+
+
+def connection_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Add `--url`, `--token_file` and `--ca` to a subcommand, which receives a `Connection`."""
+
+    @commands.url_option(main)
+    @commands.auth_options(main)
+    @wraps(function)
+    def call(url: tuple[str, ...], token: str | None, **parameters: Any) -> None:
+        function(Connection(url, token), **parameters)
+
+    return call
+
+
+def check_utf8(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
+    """Reject an argument that cannot be sent as JSON. Use this as a click callback."""
+    try:
+        (value or "").encode()
+    except UnicodeEncodeError:
+        raise click.BadParameter("must be valid UTF-8") from None
+    return value
+
+
+min_token_option = click.option(
+    "--min_fencing_token",
+    type=click.IntRange(1, 1 << 62),
+    metavar="NUMBER",
+    help="Lowest fencing token to issue from now on. It is needed only if a node's clock is or was "
+    "wrong. Default: the current Unix time in microseconds.",
+)

@@ -1,0 +1,107 @@
+"""Tests of the subcommands that administer a cluster, against real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lock_support.cluster import LockCluster, make_cluster, until
+from lock_support.command_line import lock_manager
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+
+async def acquire(cluster: LockCluster, name: str, client: str = "ann", **fields: Any) -> Any:
+    body = {"lock_name": name, "client_id": client, "wait_ms": 0, **fields}
+    return (await cluster.request(await cluster.leader(), "/acquire", body)).json
+
+
+async def test_backup_restores_into_new_cluster_with_higher_tokens(tmp_path: Path) -> None:
+    file = tmp_path / "locks.json"
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    async with make_cluster(tmp_path / "old", size=1) as old:
+        token = (await acquire(old, "boss", value="10.0.0.1", ttl_ms=600_000))["fencing_token"]
+        # These locks need several parts and several steps of the snapshot.
+        groups = [[{"lock_name": f"{i}-{j}"} for j in range(60)] for i in range(30)]
+        await asyncio.gather(*(acquire(old, None, locks=group) for group in groups))
+        assert "saved 1801 holds" in (await lock_manager(old.urls, "backup", file)).stdout
+        last_token = (await acquire(old, "after the backup"))["fencing_token"]
+
+    async with make_cluster(tmp_path / "new") as new:
+        damaged = tmp_path / "damaged.json"
+        for data in (file.read_bytes()[:-99], file.read_bytes().replace(b"boss", b"bass")):
+            damaged.write_bytes(data)
+            result = await lock_manager(new.urls, "restore", damaged)
+            assert (result.code, "damaged.json" in result.stderr) == (1, True)
+        file.write_text(file.read_text(encoding="utf-8"), encoding="utf-16")  # As PowerShell does.
+        assert "restored 1801 holds" in (await lock_manager(new.urls, "restore", file)).stdout
+        assert "not empty" in (await lock_manager(new.urls, "restore", file)).stderr
+        new.power_cut()
+        await new.start_all()
+        (holder,) = (await acquire(new, "boss", "bob"))["holders"]
+        assert (holder["fencing_token"], holder["value"]) == (token, "10.0.0.1")
+        assert (await new.status(await new.leader()))["locks"] == 1801
+        assert (await acquire(new, "after the backup", "bob"))["fencing_token"] > last_token
+
+
+async def test_recovery_from_stale_survivor_raises_tokens(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path) as cluster:
+        await acquire(cluster, "a")
+        cluster.kill(0)
+        await cluster.leader((1, 2))
+        last_token = (await acquire(cluster, "b"))["fencing_token"]
+        cluster.power_cut()
+        cluster.start(0)
+        await until(lambda: _responds(cluster, 0))
+        arguments = ("recover", "node2", "node3")
+        assert (await lock_manager(cluster.urls, *arguments, "--yes")).code == 2
+        assert (await lock_manager(cluster.urls[:1], *arguments)).code == 1  # Not confirmed.
+        assert (await lock_manager(cluster.urls[:1], *arguments, "--yes")).code == 0
+        cluster.kill(0)
+        cluster.start(0)
+        await cluster.ready(0)
+        assert (await acquire(cluster, "b", "bob"))["fencing_token"] > last_token
+
+
+async def _responds(cluster: LockCluster, index: int) -> bool:
+    return bool(await cluster.status(index))
+
+
+async def test_transfer_and_removal_that_would_lose_majority(tmp_path: Path) -> None:
+    async def roles() -> dict[str, str]:
+        result = await lock_manager(cluster.urls, "members", "list", "--json")
+        return {row["id"]: row["role"] for row in map(json.loads, result.stdout.splitlines())}
+
+    async with make_cluster(tmp_path, extra_flags=("--election_timeout_ms=1000",)) as cluster:
+        for _ in range(2):  # The second transfer has nothing to do.
+            assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
+        result = await lock_manager(cluster.urls, "transfer", "node9")
+        assert (result.code, "node9" in result.stderr) == (1, True)
+        cluster.kill(0)
+        assert await roles() == {"node1": "unreachable", "node2": "leader", "node3": "follower"}
+        result = await lock_manager(cluster.urls, "members", "remove", "node3")
+        assert (result.code, "node1" in result.stderr) == (1, True)
+        assert (await lock_manager(cluster.urls, "members", "remove", "node1")).code == 0
+        assert await roles() == {"node2": "leader", "node3": "follower"}
+
+
+async def test_release_needs_hold_to_be_selected(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path, size=1) as cluster:
+        token = (await acquire(cluster, "a/b", lock_type="shared"))["fencing_token"]
+        await acquire(cluster, "a/b", "bob", lock_type="shared", min_hold_ms=600_000)
+        for options, code in (
+            ((), 2),
+            (("--fencing_token", 99), 1),
+            (("--client_id", "cyd"), 1),
+            (("--fencing_token", token), 0),
+            (("--client-id", "bob"), 0),
+            (("--force",), 0),  # This ends bob's minimum hold time.
+            (("--force",), 1),
+        ):
+            result = await lock_manager(cluster.urls, "release", "a/b", *options)
+            assert result.code == code, (options, result)
