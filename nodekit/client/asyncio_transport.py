@@ -240,7 +240,7 @@ async def open_connection(
     handshake starts.
 
     Raises:
-        OSError: The connection failed. `errors.as_misconfiguration` tells whether that is permanent.
+        OSError: The connection failed. `errors.as_misconfiguration` detects permanent failures.
     """
     loop = asyncio.get_running_loop()
     addresses = await _resolve_host(node.host, node.port)

@@ -1,12 +1,12 @@
 """An event loop in a background thread, and the means to wait for it from blocking code.
 
-The thread is a real operating system thread even under gevent and eventlet. Its loop therefore keeps
-running while a greenlet blocks, and it is not visible to the application. Django, for example,
-rejects database calls from a thread that runs an event loop.
+The thread is a real operating system thread even under gevent and eventlet. Its loop therefore
+keeps running while a greenlet blocks, and it is not visible to the application. Django, for
+example, rejects database calls from a thread that runs an event loop.
 
 Callers may be interrupted at any point by an exception from a signal handler, so they share no lock
-with the loop. That rules out `concurrent.futures.Future` and `threading.Event`, whose internal locks
-can stay acquired after such an exception.
+with the loop. That rules out `concurrent.futures.Future` and `threading.Event`, whose internal
+locks can stay acquired after such an exception.
 """
 
 from __future__ import annotations
@@ -110,6 +110,7 @@ class BackgroundLoop:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._selector: selectors.BaseSelector | None = None
         self._callbacks: deque[tuple[Callable[..., object], tuple[Any, ...], Context]] = deque()
+        self._is_wakeup_pending = False
         self._stopped = Waiter()
         _start_native_thread(self._run, name)
 
@@ -132,12 +133,17 @@ class BackgroundLoop:
         """Schedule a callback from any thread. Do nothing if the loop has stopped."""
         self._callbacks.append((function, args, Context() if context is None else context))
         loop = self.loop
-        if loop is not None:  # Otherwise the thread runs the callback as soon as it has started.
-            try:
-                loop.call_soon_threadsafe(self._run_callbacks)
-            except RuntimeError:
-                if not loop.is_closed():
-                    raise
+        # Waking a thread costs more than most callbacks, so queued callbacks share one wakeup. A
+        # thread that is still starting runs them as soon as it has its loop.
+        if loop is None or self._is_wakeup_pending:
+            return
+        try:
+            self._is_wakeup_pending = True
+            loop.call_soon_threadsafe(self._run_callbacks)
+        except BaseException as error:
+            self._is_wakeup_pending = False
+            if not (isinstance(error, RuntimeError) and loop.is_closed()):
+                raise
 
     def stop(self) -> None:
         """Stop the loop and abandon its pending work. Call this from the loop itself."""
@@ -177,6 +183,7 @@ class BackgroundLoop:
 
     def _run_callbacks(self) -> None:
         loop = asyncio.get_running_loop()
+        self._is_wakeup_pending = False  # Clear the flag first, so that no new callback is missed.
         while self._callbacks:
             function, args, context = self._callbacks.popleft()
             try:
@@ -252,7 +259,7 @@ _shared: dict[None, BackgroundLoop] = {}  # A dict, because `setdefault` is atom
 
 
 def shared_loop() -> BackgroundLoop:
-    """Return the loop that all blocking clients of this package share, and start it if necessary."""
+    """Return the loop that all blocking clients of this package share. Start it if necessary."""
     background = _shared.get(None)
     if background is None or background.is_stopped:
         if background is not None:

@@ -370,7 +370,7 @@ def enter_blocking(manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
         try:
             yield value
         except GeneratorExit:
-            raise  # An interrupt kept the `with` statement from exiting. The task is canceled below.
+            raise  # An interrupt kept the `with` statement from exiting, so cancel the task.
         except BaseException as error:
             if os.getpid() != pid or not block.exit_with_error(pending, error):
                 raise

@@ -327,7 +327,7 @@ class _Connection:
 def _fail(exchange: Exchange, error: OSError) -> None:
     """Record a network error, but let an exception from a signal handler propagate.
 
-    A handler may raise an `OSError` such as `TimeoutError`. Unlike a network error, it has no errno.
+    A handler may raise an `OSError` such as `TimeoutError`, but only network errors have an errno.
     """
     if error.errno is None and not isinstance(error, ssl.SSLError):
         exchange.close()
