@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-import os
 import re
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
@@ -37,6 +36,9 @@ HELP = "help"
 MAX_NAME_BYTES = 256
 # A flag starts with two hyphens, or with the dashes that editors and PDF viewers substitute.
 _FLAG = re.compile(r"(?:--|[-\u2010-\u2015\u2212]{1,2})([A-Za-z][\w-]*)(?:=(.*))?", re.DOTALL)
+
+base_directory = Path()
+"""The directory that relative paths in flags start from. `dev` sets it to the user's directory."""
 
 
 class ConfigError(Exception):
@@ -160,6 +162,19 @@ def _parse_flags(fields: Mapping[str, Field], argv: Sequence[str]) -> dict[str, 
     return flag_values
 
 
+def find_value(name: str, argv: Sequence[str], environ: Mapping[str, str], prefix: str) -> str:
+    """Return the text that `load` would use for one setting, or "" if it is not set.
+
+    This validates nothing, so it needs no configuration class.
+    """
+    value = environ.get(f"{prefix}_{name}".upper(), "")
+    for argument, following in zip(argv, [*argv[1:], ""], strict=False):
+        match = _FLAG.fullmatch(argument)
+        if match and canonical_flag(match[1]) == canonical_flag(name):
+            value = following if match[2] is None else match[2]
+    return encoding.strip(value)
+
+
 def _parse_value(option: Field, source: str, texts: Sequence[str]) -> object:
     """Parse the values given for one setting. Unless it accepts several, the last value wins.
 
@@ -280,7 +295,7 @@ def yes_or_no(text: str) -> bool:
 def path(text: str) -> Path:
     """Parse a path and expand `~`, because the shell does not always do so."""
     try:
-        return Path(text).expanduser()
+        return base_directory / Path(text).expanduser()
     except RuntimeError:
         raise ValueError(f"cannot determine the home directory for {text}") from None
 
@@ -419,13 +434,13 @@ class NodeConfig:
         """Return whether a non-loopback address has neither tokens nor `--insecure`."""
         return not (address.is_loopback or self.insecure or self.tokens_file)
 
-    def check_tokens(self, flag: str, address: Address) -> None:
-        """Raise `ConfigError` if a new node would serve a non-loopback address without tokens.
+    def token_warnings(self, address: Address) -> tuple[str, ...]:
+        """Return the warning for a client address that lacks tokens, or no warning."""
+        if not self.lacks_tokens(address):
+            return ()
+        return (f"any client that can reach {address} has full access: set --tokens_file",)
 
-        A node with an existing data directory is exempt, so that an upgrade cannot keep a cluster
-        from starting. The service logs a warning in that case.
-        """
-        if self.lacks_tokens(address) and not os.path.exists(self.data_dir / "identity.json"):
-            raise ConfigError(
-                f"{flag}: {address} is a non-loopback address: set --tokens_file (or --insecure)"
-            )
+    def check_tokens(self, flag: str, address: Address) -> None:
+        """Raise `ConfigError` if a non-loopback address has neither tokens nor a cluster secret."""
+        if self.lacks_tokens(address):
+            self.require_cluster_secret(flag, address)

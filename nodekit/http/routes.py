@@ -27,6 +27,8 @@ BUFFERED_REQUEST = web.RequestKey("buffered_request", Request)
 PATH_PARAMS = web.RequestKey("path_params", dict[str, str])
 # The headers of every response. A streaming handler writes its own head and must include them.
 COMMON_HEADERS: web.RequestKey[Headers] = web.RequestKey("common_headers", tuple)
+# A function that raises `ApiError` if the token of a streaming request has been revoked.
+REAUTHORIZE: web.RequestKey[Callable[[], None]] = web.RequestKey("reauthorize")
 
 # These paths also serve OPTIONS, which HAProxy uses for health checks by default.
 _HEALTH_PATHS = frozenset({"/healthz", "/readyz"})

@@ -35,6 +35,9 @@ class FakeNode:
         self.disconnected: list[str] = []
 
     def api(self, tokens: Tokens | None = None) -> Api:
+        return Api("node", self.routes(), self.counters, tokens=tokens, max_body_bytes=100_000)
+
+    def routes(self) -> tuple[Route, ...]:
         def echo(request: Request) -> None:
             date = request.headers.get("X-Amz-Date", "1")
             extra_headers = (("X-Echo", request.headers.get("Idempotency-Key", date)),)
@@ -88,7 +91,7 @@ class FakeNode:
                 await socket.send_str(f"{message.data}!")
             return socket
 
-        routes = (
+        return (
             Route("GET", "/websocket", websocket, "", streams=True),
             Route("POST", "/echo", echo, "", "write"),
             Route("GET", "/read", read, ""),
@@ -99,7 +102,6 @@ class FakeNode:
             Route("GET", "/coroutine", coroutine_handler, "", None),
             Route("GET", "/aiohttp", streaming, "", streams=True),
         )
-        return Api("node", routes, self.counters, tokens=tokens, max_body_bytes=100_000)
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Tests with real processes and terminals: a job ends with its wrapper, and behaves as without it."""
+"""Tests of wrapped commands with real processes, signals and terminals."""
 
 from __future__ import annotations
 

@@ -116,17 +116,13 @@ def test_non_loopback_address_requires_cluster_secret(tmp_path: Path) -> None:
     load(CLUSTER_SECRET="s").require_cluster_secret("--addr", wildcard)
 
 
-def test_non_loopback_address_requires_tokens_on_new_node(tmp_path: Path) -> None:
-    wildcard, data_dir_flag = Address("0.0.0.0", 1), f"--data_dir={tmp_path}"
+def test_non_loopback_address_without_tokens_causes_a_warning(tmp_path: Path) -> None:
+    wildcard = Address("0.0.0.0", 1)
     (tmp_path / "tokens").write_text("[]")
-    load(data_dir_flag).check_tokens("--addr", Address("127.0.0.1", 1))
-    load(data_dir_flag, "--insecure").check_tokens("--addr", wildcard)
-    load(data_dir_flag, f"--tokens_file={tmp_path / 'tokens'}").check_tokens("--addr", wildcard)
-    with pytest.raises(ConfigError, match="non-loopback address: set --tokens_file"):
-        load(data_dir_flag, CLUSTER_SECRET="s").check_tokens("--addr", wildcard)
-    # A node with an existing data directory is exempt, so that it still starts after an upgrade.
-    (tmp_path / "identity.json").write_text("{}")
-    load(data_dir_flag, CLUSTER_SECRET="s").check_tokens("--addr", wildcard)
+    assert not load().token_warnings(Address("127.0.0.1", 1))
+    assert not load("--insecure").token_warnings(wildcard)
+    assert not load(f"--tokens_file={tmp_path / 'tokens'}").token_warnings(wildcard)
+    assert load(CLUSTER_SECRET="s").token_warnings(wildcard)
 
 
 def test_certificate_and_key_are_required_together(tmp_path: Path) -> None:

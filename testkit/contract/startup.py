@@ -224,7 +224,7 @@ async def data_dir_of_other_node_is_rejected(service: Service, root: Path) -> No
 
 
 async def non_loopback_address_requires_secrets(service: Service, root: Path) -> None:
-    """Check that a node on a non-loopback address requires a cluster secret and tokens."""
+    """Check that a node on a non-loopback address requires a cluster secret."""
     cluster, flags = _prepare_cluster(service, root)
     try:
         for channel in service.channels:
@@ -233,16 +233,6 @@ async def non_loopback_address_requires_secrets(service: Service, root: Path) ->
             await _assert_startup_fails(
                 service, [flag.replace(address, wildcard) for flag in flags], root
             )
-        # Even with a cluster secret, the node must require tokens. This does not apply to the
-        # secure store, which uses HTTPS and authenticates differently.
-        if service.scheme == "http":
-            (root / "secret").write_text("x" * 32, "ascii")
-            address = cluster.views[0].bind("http")
-            flags = [
-                flag.replace(address, "0.0.0.0:" + address.rpartition(":")[2]) for flag in flags
-            ]
-            flags.append(f"--cluster_secret_file={root / 'secret'}")
-            await _assert_startup_fails(service, flags, root, "--tokens_file")
     finally:
         cluster.close()
 
