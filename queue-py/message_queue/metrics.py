@@ -21,6 +21,7 @@ class Metrics:
     requests: int = 0
     errors: int = 0
     produced: int = 0
+    published: int = 0
     delivered: int = 0
     redelivered: int = 0
     acked: int = 0
@@ -44,6 +45,7 @@ class Metrics:
             "requests": self.requests,
             "errors": self.errors,
             "messages_produced": self.produced,
+            "messages_published": self.published,
             "messages_delivered": self.delivered,
             "messages_redelivered": self.redelivered,
             "messages_acked": self.acked,

@@ -35,11 +35,11 @@ def format_timestamp(wall_ms: int) -> bytes:
     return b"%b.%03dZ" % (_format_second(seconds), ms)
 
 
-class Slice(msgspec.Struct, frozen=True, gc=False):
+class Slice(msgspec.Struct, gc=False):
     """A run of messages with consecutive log sequence numbers that differ only in their bodies."""
 
     first: int
-    """The log sequence number (LSN) of the first message."""
+    """The log sequence number (LSN) of the first message. The leader adds its tag."""
     queue: str
     epoch: int
     attempt: int

@@ -113,15 +113,15 @@ class Consume(Struct, frozen=True, array_like=True, tag=2):
 class Revoke(Struct, frozen=True, array_like=True, tag=14):
     """An operation that releases deliveries that were lost in the network.
 
-    It applies to the deliveries to `consumer` after the first `received`, or to the delivery with
-    the number `forward` (see `Ticket`). They do not count as attempts. The leader also rejects all
-    waiting and later consumes that have such a ticket.
+    It applies to the deliveries to `consumer` after the first `received`, and to those whose
+    forward number is in `forwards` (see `Ticket`). They do not count as attempts. The leader also
+    rejects all waiting and later consumes that have such a ticket.
     """
 
     queue: Name
     consumer: Count = 0
     received: Count = 0
-    forward: Count = 0
+    forwards: tuple[Count, ...] = ()
 
 
 @final
@@ -319,8 +319,8 @@ class Transfer(Struct, frozen=True, array_like=True, tag=22):
     """An operation that stores a topic's messages in a subscribed queue, each at most once.
 
     The queue's leader stores the position of the last message that it accepted from the topic, and
-    skips messages up to that position. `Response.messages` is the number of leading messages that
-    the queue now has, which is less than all if the queue is full.
+    skips messages up to that position. The response body is the new position, encoded as msgpack.
+    A queue that is almost full accepts only the leading messages.
     """
 
     queue: Name
@@ -507,6 +507,11 @@ NodeMessage = Forward | ForwardResponse | ForwardCancel
 def unknown_outcome(error: str) -> Response:
     """Build a 503 for an operation that may have taken effect, so a retry could apply it twice."""
     return error_response(503, error, retry_after_s=1, definite=False)
+
+
+def has_unknown_outcome(response: Response) -> bool:
+    """Return whether an operation failed but may have taken effect."""
+    return response.status >= 500 and b'"definite":true' not in response.body
 
 
 def definite_failure(error: str, detail: str = "") -> Response:

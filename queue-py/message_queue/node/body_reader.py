@@ -122,6 +122,19 @@ class BodyReader:
         slices = await self.slices(entries)
         return [item.bodies[0] for item in slices] if slices is not None else None
 
+    async def backlog_bodies(self, lsns: Sequence[int]) -> list[bytes] | None:
+        """Return the bodies of messages that stay in the backlog, or None if one is unreadable."""
+        cache = self.machine.queues.waiting_batches
+        bodies: dict[int, bytes] = {}
+        for lsn in lsns:
+            batch = cache.find(lsn)
+            if batch is not None and (body := batch.bodies[lsn - batch.first]) is not None:
+                bodies[lsn] = body
+        if len(bodies) < len(lsns):
+            puts = await self.read([lsn for lsn in lsns if lsn not in bodies])
+            bodies |= {lsn: body for lsn, (_, body) in puts.items()}
+        return [bodies[lsn] for lsn in lsns] if len(bodies) == len(lsns) else None
+
     async def _read_missing_bodies(self, leased: Sequence[Leased]) -> StoredPuts | None:
         """Read the bodies that are not in memory. Return None if one of them cannot be read."""
         lsns: list[int] = []

@@ -29,7 +29,13 @@ from typing import Any, Protocol
 import msgspec
 
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import MessageEntry, State, Verdict
+from message_queue.core.delivery.message import (
+    MessageEntry,
+    Move,
+    State,
+    Verdict,
+    dead_letter_queue,
+)
 from message_queue.core.ids import message_id
 from message_queue.core.operations import (
     NewMessage,
@@ -38,6 +44,7 @@ from message_queue.core.operations import (
     Redrive,
     Response,
     error_response,
+    has_unknown_outcome,
 )
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader
@@ -71,6 +78,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     deliveries: int = 0
     priority: int = 0
     group_id: str | None = None
+    """Set only by earlier releases, whose dead letters had no group of their own."""
 
 
 class DeadLetterMove(msgspec.Struct, frozen=True, array_like=True):
@@ -91,6 +99,7 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
     """LSN of the last message to move. Messages that are dead-lettered during the redrive stay."""
     limit: int | None
     """Maximum number of messages to move, or None for all. The count restarts after a failover."""
+    must_exist: bool = False
 
 
 _origin_decoder = msgspec.json.Decoder(Origin)
@@ -177,12 +186,10 @@ class DeadLetterMover:
         note = _msgpack.encode(DeadLetterMove(tuple((entry.lsn, entry.attempt) for entry in batch)))
         note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
-        while not leader.ended and (
-            remaining := [entry for entry in batch if entry.state is not State.GONE]
-        ):
+        while not leader.ended and (remaining := [entry for entry in batch if _is_moving(entry)]):
             target = queues.settings(queue).dead_letter
-            if target is None:
-                # The queue has no dead-letter queue, so keep delivering the messages.
+            if target is None or status == 404:
+                # The dead-letter queue is not set or was deleted, so keep delivering the messages.
                 now_ms = self._node.cluster_ms()
                 for entry in remaining:
                     queues.unsettle(entry.lsn, now_ms)
@@ -191,8 +198,9 @@ class DeadLetterMover:
             if not note_stored:
                 note_stored = await leader.store_note(key, note)
             elif (status := await self._store_letters(target, remaining)) in _STORED_STATUSES:
-                leader.metrics.dead_lettered += len(remaining)
-                leader.machine.remove([entry.lsn for entry in remaining], key)
+                moved = [entry.lsn for entry in remaining if entry.move is Move.STARTED]
+                leader.metrics.dead_lettered += len(moved)
+                leader.machine.remove(moved, key)
                 leader.process_output()
                 return
             await asyncio.sleep(retry_s)
@@ -208,29 +216,26 @@ class DeadLetterMover:
         bodies = await leader.reader.bodies(entries)
         if bodies is None:
             return 0
-        letters = []
-        for entry, body in zip(entries, bodies, strict=True):
-            source_id = message_id(leader.partition, entry.lsn)
-            origin = Origin(
-                source_id,
-                entry.queue,
-                "max_deliveries",
-                entry.counted_attempts,
-                entry.priority,
-                entry.group,
-            )
-            origin_json = _json.encode(origin)[1:-1]  # The fields without the enclosing braces.
-            letters.append(
-                NewMessage(
-                    body,
-                    entry.headers,
-                    dedupe_id=f"dead/{source_id}",
-                    origin=origin_json,
-                    moved=True,
-                )
-            )
-        response = await self._node.execute(Produce(target, tuple(letters), batch=True))
-        if response.status not in _STORED_STATUSES:
+        letters = [
+            self._dead_letter(entry, body)
+            for entry, body in zip(entries, bodies, strict=True)
+            if _is_moving(entry)
+        ]
+        if not letters:
+            return 200
+        queue = entries[0].queue
+        # An SQS queue exists only if it was created. The default dead-letter queue never is.
+        must_exist = leader.machine.queues.settings(
+            queue
+        ).follows_sqs and target != dead_letter_queue(queue)
+        first_attempts = [entry for entry in entries if entry.move is Move.PLANNED]
+        for entry in first_attempts:
+            entry.move = Move.STARTED
+        response = await self._node.execute(Produce(target, tuple(letters), True, must_exist))
+        if response.status not in _STORED_STATUSES and not has_unknown_outcome(response):
+            for entry in filter(_is_moving, first_attempts):
+                entry.move = Move.PLANNED
+        if response.status not in (*_STORED_STATUSES, 404):
             log.warning(
                 "cannot store %d dead letters in %s (status %d), will retry",
                 len(letters),
@@ -238,6 +243,24 @@ class DeadLetterMover:
                 response.status,
             )
         return response.status
+
+    def _dead_letter(self, entry: MessageEntry, body: bytes) -> NewMessage:
+        source_id = self._id_of(entry)
+        origin = Origin(
+            source_id, entry.queue, "max_deliveries", entry.counted_attempts, entry.priority
+        )
+        return NewMessage(
+            body,
+            entry.headers,
+            dedupe_id=f"dead/{source_id}",
+            group_id=entry.group,
+            origin=_json.encode(origin)[1:-1],  # The fields without the enclosing braces.
+            moved=True,
+            wall_ms=entry.wall_ms,
+        )
+
+    def _id_of(self, entry: MessageEntry) -> str:
+        return message_id(self._leader.partition, self._leader.machine.tags.tagged(entry.lsn))
 
     # --- Redriving --------------------------------------------------------------------------------
 
@@ -251,7 +274,7 @@ class DeadLetterMover:
         if op.queue in self.redriving:
             return error_response(409, "A redrive is under way", queue=op.queue)
         self.redriving.add(op.queue)
-        task = RedriveTask(op.source, leader.machine.last_lsn, op.limit)
+        task = RedriveTask(op.source, leader.machine.last_lsn, op.limit, op.must_exist)
         note_stored = await leader.store_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task))
         if not note_stored:
             self.redriving.discard(op.queue)
@@ -268,6 +291,8 @@ class DeadLetterMover:
             "messages": progress.moved,
             "remaining": remaining,
         }
+        if progress.missing:
+            body["missing"] = sorted(progress.missing)
         return Response(200, _json.encode(body))
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
@@ -331,11 +356,12 @@ class DeadLetterMover:
             else min(_MAX_BATCH_MESSAGES, task.limit - progress.moved)
         )
         ready = queues.browse(queue, len(skipped) + limit)
+        ready += queues.browse_behind(queue, ready, len(skipped) + limit)
         candidates = [
             entry for entry in ready if entry.lsn not in skipped and entry.lsn <= task.upto
         ]
         skipped.update(entry.lsn for entry in ready if entry.lsn > task.upto)
-        batch = _select_batch(candidates, queue)
+        batch = _select_batch(candidates[:limit], queue)
         if not batch or len(skipped) > _MAX_SKIPPED:
             return None
         bodies = await leader.reader.bodies(batch)
@@ -344,21 +370,25 @@ class DeadLetterMover:
         by_source: dict[str, list[tuple[MessageEntry, NewMessage]]] = {}
         for entry, body in zip(batch, bodies, strict=True):
             origin = _decode_origin(entry)
-            if origin is None or task.source not in (None, origin.source):
+            if (
+                origin is None
+                or task.source not in (None, origin.source)
+                or origin.source in progress.missing
+            ):
                 skipped.add(entry.lsn)
                 continue
             message = NewMessage(
                 body,
                 entry.headers,
                 priority=origin.priority,
-                dedupe_id=f"redrive/{message_id(leader.partition, entry.lsn)}",
-                group_id=origin.group_id,
+                dedupe_id=f"redrive/{self._id_of(entry)}",
+                group_id=entry.group or origin.group_id,
                 moved=True,
             )
             by_source.setdefault(origin.source, []).append((entry, message))
         # Try every source queue, so that a queue that rejects messages does not block the others.
         stored = [
-            await self._send_back(source, letters, progress)
+            await self._send_back(source, letters, task, progress)
             for source, letters in by_source.items()
         ]
         return any(stored) or not stored  # A batch that was skipped entirely is progress too.
@@ -367,6 +397,7 @@ class DeadLetterMover:
         self,
         source: str,
         letters: Sequence[tuple[MessageEntry, NewMessage]],
+        task: RedriveTask,
         progress: _RedriveProgress,
     ) -> bool:
         """Move `letters` to `source`. Return False if the source did not store them."""
@@ -377,14 +408,19 @@ class DeadLetterMover:
         claimed = [
             (entry, message)
             for entry, message in letters
-            if entry.state is State.READY and queues.settle(entry.lsn, None) is Verdict.DONE
+            if entry.state in (State.READY, State.BEHIND)
+            and queues.settle(entry.lsn, None) is Verdict.DONE
         ]
         if not claimed:
             return True
+        for entry, _ in claimed:
+            entry.move = Move.STARTED
         stored = False
         try:
             messages = tuple(message for _, message in claimed)
-            response = await self._node.execute(Produce(source, messages, batch=True))
+            response = await self._node.execute(Produce(source, messages, True, task.must_exist))
+            if response.status == 404:
+                progress.missing.add(source)
             stored = response.status in _STORED_STATUSES
             progress.rejection_status = 0 if stored else response.status
         finally:
@@ -396,7 +432,7 @@ class DeadLetterMover:
                     for entry, _ in claimed:
                         queues.unsettle(entry.lsn, self._node.cluster_ms())
                 leader.process_output()
-        return stored
+        return stored or source in progress.missing
 
 
 class _RedriveProgress:
@@ -404,6 +440,8 @@ class _RedriveProgress:
 
     def __init__(self) -> None:
         self.moved = 0
+        self.missing: set[str] = set()
+        """The source queues that were deleted. Their dead letters stay where they are."""
         self.rejection_status = 0
         """HTTP status of the last rejection, or 0 after a success."""
         self.pause_s = _RETRY_RANGE_S[0]
@@ -416,6 +454,10 @@ def next_pause_s(pause_s: float, status: int) -> float:
     after a 503, because that request has already waited for a leader.
     """
     return _RETRY_RANGE_S[0] if status == 503 else min(pause_s * 2, _RETRY_RANGE_S[1])
+
+
+def _is_moving(entry: MessageEntry) -> bool:
+    return entry.state is State.SETTLING and entry.move is not Move.NONE
 
 
 def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEntry]:

@@ -29,23 +29,25 @@ from typing import Any
 from message_queue.api.rendering import encode_json_list
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
-from message_queue.core.delivery.machine import NOTE_PREFIX, SETTINGS_PREFIX, PartitionMachine
-from message_queue.core.ids import unpack_lsn
+from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.ids import TAG_BITS, unpack_lsn
 from message_queue.core.messages import RING_PARTITION, PeerMessage
 from message_queue.core.operations import (
     Cancel,
     ChangeRing,
+    Consume,
     Forward,
     ForwardCancel,
     ForwardResponse,
     ListQueues,
+    ListTopics,
     NodeMessage,
     Operation,
     Response,
     ResponseCallback,
 )
 from message_queue.core.placement.membership import nodes
-from message_queue.core.placement.ring import PARTITIONS
+from message_queue.core.placement.ring import PARTITIONS, stable_hash
 from message_queue.core.replication import (
     NEVER_MS,
     Accepted,
@@ -63,10 +65,11 @@ from message_queue.node.body_reader import read_page
 from message_queue.node.bootstrap import RingAssignment
 from message_queue.node.events import EventReporter
 from message_queue.node.explain import ReplicationExplainer, with_classroom_timings
+from message_queue.node.forwarding import ForwardHandler
 from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
-from message_queue.node.routing import ForwardHandler, Router
+from message_queue.node.routing import Router
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.log import Fsync, WriteBlockReason
@@ -124,6 +127,7 @@ class QueueNode:
         self.events = events
         self.incarnation = data_dir.next_incarnation(wall_ms())
         self.leaders: dict[int, PartitionLeader] = {}
+        self.silent_peers: frozenset[int] = frozenset()
         self.scheduler = StepScheduler()
         self.router = Router(self, slow_motion=config.classroom)
         self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -165,7 +169,7 @@ class QueueNode:
             ),
         )
         self._tasks: set[asyncio.Task[None]] = set()
-        self._forward_handler = ForwardHandler(self.send, self.begin)
+        self._forward_handler = ForwardHandler(self.send, self.begin, self.router.relay)
         self.memory = MemoryBudget(config.memory_bytes)
         self._memory_usage_stale = True
         """Whether records were stored since the memory usage was last measured."""
@@ -244,6 +248,7 @@ class QueueNode:
     def attach(self, links: PeerTransport[AnyMessage]) -> None:
         """Give the node its peer connections."""
         self.links = links
+        links.on_responses_lost = self._on_responses_lost
 
     def start(self) -> None:
         """Start the store and the timer loop."""
@@ -290,6 +295,8 @@ class QueueNode:
             return leader.begin(op, done)
         if isinstance(op, ListQueues):
             self.spawn(reply_when_done(self.list_queues, done))
+        elif isinstance(op, ListTopics):
+            self.spawn(reply_when_done(self.list_topics, done))
         elif isinstance(op, ChangeRing) and not self.stopping:
             self.spawn(reply_when_done(partial(self.membership.change, op), done))
         else:
@@ -305,6 +312,19 @@ class QueueNode:
         """Return a response with the statistics of each queue that this node leads."""
         return Response(200, await encode_json_list(self.local_queue_stats()))
 
+    async def list_topics(self) -> Response:
+        """Return a response with the description of each topic that this node leads."""
+        descriptions = (
+            leader.fanout.topics.describe(topic)
+            for leader in list(self.leaders.values())
+            for topic in list(leader.fanout.topics.by_name.values())
+        )
+        return Response(200, await encode_json_list(descriptions))
+
+    def find_relay(self, partition: int) -> int | None:
+        """Return a peer that can reach the partition's leader, if there is one."""
+        return self.replicator.reachability.find_relay(partition)
+
     def rejection_reason(self) -> str | None:
         """Return the reason why this node rejects all operations, or None if it accepts them."""
         if self.stopping:
@@ -316,8 +336,10 @@ class QueueNode:
         return self.replicator.reachability.is_cut_off
 
     def unreachable_members(self) -> list[str]:
-        """Return the addresses of the members to which this node has no connection."""
-        absent = self.addresses.keys() - self.links.connected - {self.position}
+        """Return the addresses of the members that are disconnected or silent."""
+        absent = (
+            self.addresses.keys() - (self.links.connected - self.silent_peers) - {self.position}
+        )
         return [self.addresses[position] for position in sorted(absent)]
 
     # --- Effects of the core ----------------------------------------------------------------------
@@ -378,12 +400,15 @@ class QueueNode:
         context = state.records.context
         index_view = self.store.index_view(partition)
         machine = PartitionMachine(
-            partition, epoch, lambda lsn: context.has(*unpack_lsn(lsn)), index_view
+            partition,
+            epoch,
+            lambda lsn: context.has(*unpack_lsn(lsn)),
+            index_view,
+            tag=self._choose_tag(partition, epoch),
+            origin=state.origin,
         )
         settings = {
-            key: setting.value
-            for key, setting in state.records.settings.items()
-            if key.startswith(SETTINGS_PREFIX)
+            key: setting.value for key, setting in state.records.settings.items() if setting.value
         }
         unreadable = machine.restore_settings(settings, self.cluster_ms())
         # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
@@ -416,14 +441,18 @@ class QueueNode:
         leader = PartitionLeader(machine, self.store, self, self.metrics)
         self.leaders[partition] = leader
         self.schedule_ticks(leader)
-        notes = {
-            key: setting.value
-            for key, setting in state.records.settings.items()
-            if key.startswith(NOTE_PREFIX)
-        }
-        leader.mover.resume(notes)
-        leader.process_output()
+        leader.resume(settings)
         self.notify_change()
+
+    def _choose_tag(self, partition: int, epoch: int) -> int:
+        """Choose the tag for the message IDs of an epoch (see `core.ids`).
+
+        The incarnation derives from the wall clock, so it differs in every history. During a
+        rolling upgrade the tag is 0, because an older successor would deliver under other IDs.
+        """
+        if self.links.oldest_version < 2:
+            return 0
+        return stable_hash(f"{self.incarnation}/{partition}/{epoch}") % ((1 << TAG_BITS) - 1) + 1
 
     def leads(self, partition: int) -> bool:
         """Return whether this node believes that it leads the partition."""
@@ -517,6 +546,10 @@ class QueueNode:
         """Queue a message for a peer. Return False if the connection is down or congested."""
         return self.links.send(position, message)
 
+    def protocol_version(self, position: int) -> int:
+        """Return the protocol version of the connection to a peer."""
+        return self.links.version(position)
+
     def on_batch(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
         """Handle a frame of messages from a peer."""
         if self.config.classroom:
@@ -550,6 +583,7 @@ class QueueNode:
         self.events.publish("peer_up", position=hello.position, id=hello.node_id)
         log.info("link to %s is up", hello.node_id)
         self.apply(self.replicator.on_peer_connected(hello.position, monotonic_ms()))
+        self.silent_peers -= {hello.position}
 
     def on_down(self, position: int) -> None:
         """Handle a lost connection to a peer.
@@ -567,6 +601,25 @@ class QueueNode:
         if not self.config.classroom:
             self.apply(self.replicator.on_peer_disconnected(position, monotonic_ms()))
         self.notify_change()
+
+    def _on_responses_lost(self, position: int) -> None:
+        """Retry the consumes that wait for a peer. Other operations time out by themselves."""
+        self.router.forwards.abandon(position, lambda op: type(op) is Consume)
+
+    def _handle_silence(self) -> None:
+        """Release the requests that depend on a silent peer or on a lost leader lease."""
+        silent_peers = self.replicator.reachability.silent
+        for position in sorted(silent_peers - self.silent_peers):
+            log.warning("%s has stopped responding", self.ids.get(position, position))
+            self._speed_up_ticks()
+        self.silent_peers = silent_peers
+        if silent_peers:
+            self.router.abandon_silent_peers()
+            for position in sorted(silent_peers):
+                self._forward_handler.peer_lost(position)
+            for partition, leader in list(self.leaders.items()):
+                if not self.may_serve(partition):
+                    leader.end_polls()
 
     # --- Timers -----------------------------------------------------------------------------------
 
@@ -592,6 +645,7 @@ class QueueNode:
                     )
                     self.memory.update(message_bytes, self.store.index_bytes)
                 self.apply(self.replicator.tick(now_ms))
+                self._handle_silence()
             loop_s = loop.time()
             if now_ms >= leader_check_due_ms:
                 stable = not self.leaderless_since

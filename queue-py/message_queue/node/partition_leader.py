@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -24,27 +24,38 @@ from message_queue.api.rendering import Slice, delivery_receipt, render_message,
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, State
+from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, TOPIC_LOG_PREFIX, State
+from message_queue.core.delivery.revocations import Revocations
+from message_queue.core.delivery.topics import TopicInbox, no_such_topic
 from message_queue.core.operations import (
     MAX_RESPONSE_BYTES,
     Cancel,
     ChangeRing,
     Configure,
+    ConfigureTopic,
     Consume,
+    DeleteTopic,
     Delivered,
     Extend,
     ListQueues,
+    ListTopics,
     Nack,
     Operation,
     Peek,
     Produce,
+    Publish,
     Purge,
     Redrive,
     Response,
     ResponseCallback,
+    Revoke,
     Settle,
     SettleRuns,
     ShowQueue,
+    ShowTopic,
+    Subscribe,
+    Transfer,
+    Unsubscribe,
     error_response,
     unknown_outcome,
 )
@@ -52,6 +63,7 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover, MovingNode
+from message_queue.node.fanout import Fanout
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.log import WriteBlockReason
 from message_queue.storage.store import Store
@@ -76,6 +88,7 @@ PEEK_STATES = {
 _NEVER_MS = 1 << 62
 _NO_CONTENT = Response(204)
 _UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
+_REVOKED = error_response(409, "Consumer was replaced")
 _json = msgspec.json.Encoder()
 
 
@@ -161,6 +174,9 @@ class PartitionLeader:
         self.node = node
         self.metrics = metrics
         self.mover = DeadLetterMover(self, node)
+        self.fanout = Fanout(self, node)
+        self._inbox = TopicInbox(machine)
+        self._revocations = Revocations()
         self.reader = BodyReader(machine, store, node.report_damage)
         self._read_ahead = ReadAhead(self.reader, node.memory, node.spawn)
         self._loop = asyncio.get_running_loop()
@@ -175,6 +191,13 @@ class PartitionLeader:
         """The callback and start time of each operation that waits for a commit, oldest first."""
         self._polls: dict[int, PendingConsume] = {}
         """Long polls that are waiting for a message, by token."""
+
+    def resume(self, settings: Mapping[str, bytes]) -> None:
+        """Restore the topics, and resume the moves and transfers that are unfinished."""
+        for description in self.fanout.topics.restore(settings) + self._inbox.restore(settings):
+            log.error("partition %d: cannot decode %s", self.partition, description)
+        self.mover.resume(settings)
+        self.process_output()
 
     # --- Operations -------------------------------------------------------------------------------
 
@@ -201,17 +224,17 @@ class PartitionLeader:
             response = machine.nack(op, node.cluster_ms())
         elif isinstance(op, Extend):
             response = machine.extend(op, node.cluster_ms())
-        elif isinstance(op, Configure):
-            response = machine.configure(token, op)
-        elif isinstance(op, Purge):
-            machine.purge(token, op, node.cluster_ms())
-            response = None
+        elif isinstance(op, Publish):
+            self._publish(op, done)
+            return None
+        elif isinstance(op, (Peek, Redrive, ListQueues, ListTopics, ChangeRing)):
+            node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
+            return None
         elif isinstance(op, ShowQueue):
             done(self._show_queue(op.queue))
             return None
         else:
-            node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
-            return None
+            response = self._begin_other(token, op)
         if response is None:
             self._wait_for_commit(token, done)
         else:
@@ -219,10 +242,64 @@ class PartitionLeader:
             done(response)
         return None
 
-    async def _run_async_operation(
-        self, op: Peek | Redrive | ListQueues | ChangeRing
+    def _begin_other(
+        self,
+        token: int,
+        op: Transfer
+        | Revoke
+        | Configure
+        | Purge
+        | ConfigureTopic
+        | DeleteTopic
+        | Subscribe
+        | Unsubscribe
+        | ShowTopic,
     ) -> Response | None:
-        if self.ended or isinstance(op, (ListQueues, ChangeRing)):
+        """Start a less frequent operation. Return None if its response waits for a commit."""
+        node, topics = self.node, self.fanout.topics
+        response = None
+        match op:
+            case Transfer():
+                response = self._check_can_store() or self._inbox.accept(
+                    token, op, node.cluster_ms(), node.wall_ms()
+                )
+            case Revoke():
+                response = self._revoke(op)
+            case Configure():
+                response = self.machine.configure(token, op)
+            case Purge():
+                if op.delete:
+                    self._inbox.forget(op.queue)
+                self.machine.purge(token, op, node.cluster_ms())
+            case ConfigureTopic():
+                topics.configure(token, op)
+            case DeleteTopic():
+                topics.delete(token, op)
+            case Subscribe():
+                response = topics.subscribe(token, op)
+            case Unsubscribe():
+                topics.unsubscribe(token, op)
+            case ShowTopic():
+                response = topics.show(op.topic)
+        return response
+
+    def _publish(self, op: Publish, done: ResponseCallback) -> None:
+        entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
+        if entries is None:
+            done(no_such_topic(op.topic))
+            return
+        copies = [count for _, count in entries]
+        confirm = partial(self.fanout.confirm, op.topic, len(op.messages), copies, done)
+        if entries:
+            messages = tuple([message for message, _ in entries])
+            self.begin(Produce(TOPIC_LOG_PREFIX + op.topic, messages, batch=True), confirm)
+        else:
+            confirm(Response(201))
+
+    async def _run_async_operation(
+        self, op: Peek | Redrive | ListQueues | ListTopics | ChangeRing
+    ) -> Response | None:
+        if self.ended or isinstance(op, (ListQueues, ListTopics, ChangeRing)):
             return None
         return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
 
@@ -263,15 +340,32 @@ class PartitionLeader:
     def _lease_or_wait(self, poll: PendingConsume) -> None:
         """Lease the messages that are ready, or register the request as a long poll."""
         queues, op = self.machine.queues, poll.op
+        if op.ticket is not None and op.ticket in self._revocations:
+            self._reply(poll, _REVOKED)
+            return
         leased = queues.take(
-            op.queue, op.limit, op.visibility_ms, self.node.cluster_ms(), op.prefetch
+            op.queue,
+            op.limit,
+            op.visibility_ms,
+            self.node.cluster_ms(),
+            op.prefetch,
+            op.ticket,
+            op.whole_groups,
         )
         wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if queues.is_clearing(op.queue) else op.wait_ms
         if leased:
             self._deliver(poll, leased)
         elif wait_ms and len(self._polls) < MAX_LONG_POLLS:
             self._polls[poll.token] = poll
-            queues.wait(poll.token, op.queue, op.limit, op.visibility_ms, op.prefetch)
+            queues.wait(
+                poll.token,
+                op.queue,
+                op.limit,
+                op.visibility_ms,
+                op.prefetch,
+                op.ticket,
+                op.whole_groups,
+            )
             poll.timer = self._loop.call_later(wait_ms / 1000, self._reply, poll, _NO_CONTENT)
         else:
             self._reply(poll, _NO_CONTENT)
@@ -313,6 +407,19 @@ class PartitionLeader:
             del self._polls[poll.token]
             self.machine.queues.cancel(poll.token)
 
+    def _revoke(self, op: Revoke) -> Response:
+        is_lost = self._revocations.add(op)
+        for poll in list(self._polls.values()):
+            if poll.op.ticket is not None and poll.op.ticket in self._revocations:
+                self._reply(poll, _REVOKED)
+        released = self.machine.queues.revoke(op.queue, is_lost, self.node.cluster_ms())
+        return Response(200, b'{"released":%d}' % released)
+
+    def end_polls(self) -> None:
+        """Return all waiting consumers to the router, because this node cannot serve them now."""
+        for poll in list(self._polls.values()):
+            self._reply(poll, None)
+
     def consume_now(self, op: Consume) -> Delivered | None:
         """Lease messages without waiting, or return None and leave the queue unchanged.
 
@@ -321,8 +428,16 @@ class PartitionLeader:
         """
         if not (self.reader.bodies_in_memory and self.machine.queues.is_next_body_cached(op.queue)):
             return None
+        if op.ticket is not None and op.ticket in self._revocations:
+            return None
         leased = self.machine.queues.take(
-            op.queue, op.limit, op.visibility_ms, self.node.cluster_ms(), op.prefetch
+            op.queue,
+            op.limit,
+            op.visibility_ms,
+            self.node.cluster_ms(),
+            op.prefetch,
+            op.ticket,
+            op.whole_groups,
         )
         if not leased:
             self.process_output()
@@ -338,6 +453,7 @@ class PartitionLeader:
     def _render_delivery(self, op: Consume, slices: list[Slice]) -> Response:
         count, receipt = 0, ""
         for message_slice in slices:
+            message_slice.first = self.machine.tags.tagged(message_slice.first)
             count += len(message_slice.bodies)
             if message_slice.attempt > 1:
                 self.metrics.redelivered += len(message_slice.bodies)
@@ -419,6 +535,8 @@ class PartitionLeader:
         if machine.dead_letters:
             exhausted, machine.dead_letters = machine.dead_letters, []
             self.mover.move_exhausted(exhausted)
+        while machine.changed_topics:
+            self.fanout.on_topic_changed(machine.changed_topics.pop())
         if machine.batched and not self.flushing:
             self.node.flush_soon(self)
         due_ms = machine.next_due_ms()
@@ -492,8 +610,8 @@ class PartitionLeader:
         self.ended = True
         self.machine.on_leadership_lost(clean)
         self.process_output()
-        for poll in list(self._polls.values()):
-            self._reply(poll, None)
+        self.end_polls()
+        self.fanout.end()
 
     # --- Statistics -------------------------------------------------------------------------------
 
@@ -542,7 +660,11 @@ class PartitionLeader:
         if slices is None:
             return _UNREADABLE
         for position, message_slice in enumerate(slices):  # The last slice may exceed the limit.
-            slices[position] = replace(message_slice, bodies=message_slice.bodies[:limit])
+            slices[position] = replace(
+                message_slice,
+                first=self.machine.tags.tagged(message_slice.first),
+                bodies=message_slice.bodies[:limit],
+            )
             limit -= len(message_slice.bodies)
         return Response(200, render_messages(self.partition, slices, with_receipt=False))
 

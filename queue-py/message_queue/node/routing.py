@@ -18,10 +18,11 @@ Order also holds across forwarding. Once the receiving node has rejected an orde
 rejects the following ones until an operation arrives with the `RESUME_ORDER` marker. The sender
 sets that marker only after it has received responses to all earlier operations.
 
-An operation is forwarded at most once. The receiving node either runs it or responds that it is not
-the leader. Peer connections can lose messages, so a forwarded operation has an unknown outcome if
-the connection breaks or the response times out. An operation that was never sent has definitely had
-no effect.
+A node that cannot reach the leader asks a peer that can to *relay* the operation. Apart from that,
+the receiving node either runs the operation or responds that it is not the leader, so an operation
+takes at most two hops. Peer connections can lose messages, so a forwarded operation has an unknown
+outcome if the connection breaks or the response times out. An operation that was never sent has
+definitely had no effect.
 """
 
 from __future__ import annotations
@@ -29,7 +30,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol
@@ -45,15 +45,13 @@ from message_queue.core.operations import (
     Consume,
     Delivered,
     DirectOperation,
-    Forward,
-    ForwardCancel,
-    ForwardResponse,
     NodeMessage,
     Operation,
     Produce,
     Purge,
     Response,
     ResponseCallback,
+    Revoke,
     definite_failure,
     error_response,
     target_partition,
@@ -61,6 +59,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
+from message_queue.node.forwarding import NO_RESPONSE, ForwardSender
 
 log = logging.getLogger(__name__)
 
@@ -86,24 +85,17 @@ MAX_WAITING_BYTES = 64 << 20
 MAX_LOGGED_QUEUES = 1024
 
 _TIMED_OUT = unknown_outcome("No answer in time")
-MAX_FORWARDS = 20_000
-"""Maximum number of forwarded operations in flight."""
-
-
-UNDO_WINDOW_S = 5.0
-"""How long the forwarding node can still undo the leases of a delivery."""
-
-
-NO_RESPONSE = unknown_outcome("No answer from the owner")
-
-Send = Callable[[int, NodeMessage], bool]
-"""Queues a message for a peer. Returns False if the connection is down or its buffer is full."""
+REVOKE_TIMEOUT_S = 30.0
+"""How long a node keeps trying to release deliveries that it may have missed."""
 
 
 class RoutingNode(Protocol):
     """The part of `QueueNode` that `Router` uses."""
 
     position: int
+    incarnation: int
+    silent_peers: frozenset[int]
+    """The peers that have stopped responding, although their connections may be open."""
     addresses: dict[int, str]
     metrics: Metrics
 
@@ -115,6 +107,15 @@ class RoutingNode(Protocol):
 
     def send(self, position: int, message: NodeMessage) -> bool:
         """Queue a message for a peer."""
+
+    def protocol_version(self, position: int) -> int:
+        """Return the protocol version of the connection to a peer."""
+
+    def find_relay(self, partition: int) -> int | None:
+        """Return a peer that can reach the partition's leader, if there is one."""
+
+    def is_cut_off(self) -> bool:
+        """Return whether the node has lost contact with a majority of the cluster."""
 
     def rejection_reason(self) -> str | None:
         """Return the reason why the node rejects all operations, if it does."""
@@ -191,7 +192,12 @@ class Router:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._extra_timeout_s = CLASSROOM_EXTRA_TIMEOUT_S if slow_motion else 0.0
-        self.forwards = ForwardSender(node.send)
+        self.forwards = ForwardSender(
+            node.send,
+            node.protocol_version,
+            self._revoke_soon,
+            f"{node.position}/{node.incarnation}",
+        )
         self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
         """For each (partition, ordered), a heap of the operations that wait for a leader."""
         self._last_number = self._waiting_count = self._waiting_bytes = 0
@@ -227,6 +233,8 @@ class Router:
 
     async def execute_on(self, position: int, operation: Operation) -> Response:
         """Run an operation on a specific peer, regardless of leadership and without retries."""
+        if position in self._node.silent_peers:
+            return NO_RESPONSE
         future: asyncio.Future[Response] = self._loop.create_future()
         cancel = self.forwards.begin(position, operation, partial(_resolve, future))
         try:
@@ -259,24 +267,27 @@ class Router:
         """Make one attempt at the currently known leader."""
         node, op, partition = self._node, pending.op, pending.partition
         position = pending.leader = node.leader(partition)
+        relay = pending.forward and (position is None or position in node.silent_peers)
+        if relay:
+            position = node.find_relay(partition)
         in_flight = self._ordered_in_flight.get(partition) if pending.ordered else None
         if position is None or (in_flight is not None and in_flight[0] != position):
             # Either no leader is known, or sending now could overtake operations that are in flight
             # to the previous leader.
             self.retry(pending)
             return
-        if type(op) is Produce and self._logged_leaders.get(op.queue) != position:
+        if type(op) is Produce and self._logged_leaders.get(op.queue) != position and not relay:
             self._log_leader(op.queue, partition, position)
         if position == node.position:
             pending.undo = node.begin(partition, op, pending.reply)
         elif pending.forward:
-            self._forward(pending, position)
+            self._forward(pending, position, relay)
         elif position in node.addresses:
             pending.reply(error_response(421, "Wrong node", owner=node.addresses[position]))
         else:
             self.retry(pending)
 
-    def _forward(self, pending: PendingOperation, position: int) -> None:
+    def _forward(self, pending: PendingOperation, position: int, relay: bool) -> None:
         order = 0  # No ordering constraint.
         if pending.ordered:
             pending.forwarded_to = position
@@ -286,7 +297,54 @@ class Router:
             self._needs_restart.discard(target)
         self._node.metrics.forwarded += 1
         self._set_deadline(pending)
-        pending.undo = self.forwards.begin(position, pending.op, pending.reply, order)
+        pending.undo = self.forwards.begin(position, pending.op, pending.reply, order, relay=relay)
+
+    def relay(
+        self, sender: int, op: Operation, order: int, done: ResponseCallback
+    ) -> Cancel | None:
+        """Pass an operation on to its leader for a peer, which handles timeouts and retries."""
+        node, partition = self._node, target_partition(op)
+        position = node.leader(partition)
+        if position == node.position:
+            return node.begin(partition, op, done)
+        if position is None or position == sender or position in node.silent_peers:
+            done(None)
+            return None
+        cancel = self.forwards.begin(position, op, done, order, relayed_for=sender)
+        if cancel is not None and type(op) is not Consume:  # The peer cancels only consumes.
+            timeout_s = PURGE_TIMEOUT_S if type(op) is Purge else RESPONSE_TIMEOUT_S
+            self._loop.call_later(timeout_s + self._extra_timeout_s, cancel)
+        return cancel
+
+    def abandon_silent_peers(self) -> None:
+        """Stop waiting for responses from silent peers.
+
+        A consume is retried. Any other operation fails with an unknown outcome, but only once the
+        client can do better than wait: there is another route, or this node is cut off.
+        """
+        node = self._node
+
+        def is_hopeless(op: Operation) -> bool:
+            if type(op) is Consume or node.is_cut_off():
+                return True
+            partition = target_partition(op)
+            leader = node.leader(partition)
+            has_new_leader = leader is not None and leader not in node.silent_peers
+            return has_new_leader or node.find_relay(partition) is not None
+
+        for position in sorted(node.silent_peers):
+            self.forwards.abandon(position, is_hopeless)
+
+    def _revoke_soon(self, revoke: Revoke) -> None:
+        self._node.spawn(self._revoke(revoke))
+
+    async def _revoke(self, revoke: Revoke) -> None:
+        """Release deliveries that were lost between the leader and this node."""
+        deadline_s = self._loop.time() + REVOKE_TIMEOUT_S
+        while (await self.execute(revoke)).status == 503 and self._loop.time() < deadline_s:
+            if self._node.rejection_reason():
+                return
+            await asyncio.sleep(RETRY_S)
 
     def _set_deadline(self, pending: PendingOperation) -> None:
         """Start the response timeout.
@@ -366,9 +424,10 @@ class Router:
         del self.retries[partition, ordered]
 
     def _reject_expired(self, waiting: list[PendingOperation]) -> None:
-        """Reject the operations whose deadline has passed, or all if the node no longer serves."""
+        """Reject the operations whose deadline has passed, or all if waiting is pointless."""
         reason, now_s = self._node.rejection_reason(), self._loop.time()
-        while waiting and (reason or waiting[0].leader_deadline_s <= now_s):
+        reject_all = reason or self._node.is_cut_off()
+        while waiting and (reject_all or waiting[0].leader_deadline_s <= now_s):
             pending = self._pop(waiting)
             no_leader_error = "No quorum" if pending.forward else "No owner elected"
             unreachable = [] if reason else self._node.unreachable_members()
@@ -419,130 +478,3 @@ def _resolve(future: asyncio.Future[Response], response: Response | None) -> Non
 
 def _body_bytes(op: Operation) -> int:
     return sum([len(message.body) for message in op.messages]) if isinstance(op, Produce) else 0
-
-
-# --- Forwarding -----------------------------------------------------------------------------------
-
-
-class ForwardSender:
-    """The sending side of forwarding, which matches responses to the operations in flight."""
-
-    def __init__(self, send: Send) -> None:
-        self._send = send
-        self._number = 0
-        self._waiting: dict[tuple[int, int], tuple[ResponseCallback, bool]] = {}
-        """For each (node, forward number), the callback and whether the operation is a consume."""
-
-    def begin(
-        self, position: int, operation: Operation, done: ResponseCallback, order: int = 0
-    ) -> Cancel | None:
-        """Forward an operation to the node at `position`.
-
-        `order` is `IN_ORDER`, `RESUME_ORDER`, or 0 for an operation without an ordering constraint.
-
-        Returns:
-            A function that the caller must call if it stops waiting, or None if the operation could
-            not be sent. In that case, `done` has been called with None.
-        """
-        self._number += 1
-        forward = Forward(self._number, operation, order)
-        if len(self._waiting) >= MAX_FORWARDS or not self._send(position, forward):
-            done(None)
-            return None
-        is_consume = type(operation) is Consume
-        self._waiting[position, self._number] = done, is_consume
-        return partial(self._cancel, position, self._number, is_consume)
-
-    def _cancel(self, position: int, number: int, is_consume: bool) -> None:
-        self._waiting.pop((position, number), None)
-        if is_consume:
-            self._send(position, ForwardCancel(number))
-
-    def on_response(self, position: int, number: int, response: Response | None) -> None:
-        """Handle the response to a forwarded operation. A response without a waiter is dropped."""
-        waiting = self._waiting.pop((position, number), None)
-        if waiting is not None:
-            waiting[0](response)
-
-    def peer_lost(self, position: int) -> None:
-        """Fail the operations in flight to a peer whose connection broke.
-
-        Their outcome is unknown. A consume is retried instead, because its client has received
-        nothing.
-        """
-        lost = [self._waiting.pop(key) for key in list(self._waiting) if key[0] == position]
-        for done, is_consume in lost:
-            done(None if is_consume else NO_RESPONSE)
-
-
-class ForwardHandler:
-    """The receiving side of forwarding, which runs operations for peers with `QueueNode.begin`."""
-
-    def __init__(
-        self, send: Send, begin: Callable[[int, Operation, ResponseCallback], Cancel | None]
-    ) -> None:
-        self._send = send
-        self._begin = begin
-        self._loop = asyncio.get_running_loop()
-        self._rejected: set[tuple[int, int]] = set()
-        """Each (sender, partition) for which an ordered operation was rejected."""
-        self._polling: set[tuple[int, int]] = set()
-        """The (sender, forward number) of each consume that has no response yet."""
-        self._cancels: dict[tuple[int, int], Cancel | None] = {}
-        """Cancel functions of the consumes in `_polling` and in `_undo_deadlines`."""
-        self._undo_deadlines: deque[tuple[float, tuple[int, int]]] = deque()
-        """The (undo deadline, (sender, forward number)) of each completed consume, oldest first."""
-
-    def serve(self, position: int, forward: Forward) -> None:
-        """Run an operation that a peer has forwarded, and send the response."""
-        op, partition = forward.operation, target_partition(forward.operation)
-        if type(op) is Consume:
-            key = position, forward.number
-            self._polling.add(key)
-            self._cancels[key] = self._begin(partition, op, partial(self._deliver, key))
-            return
-        target = position, partition
-        done = partial(self._respond, target, forward.number, forward.order)
-        if forward.order == RESUME_ORDER:
-            self._rejected.discard(target)
-        if forward.order and target in self._rejected:
-            done(None)
-        else:
-            self._begin(partition, op, done)
-
-    def _respond(
-        self, target: tuple[int, int], number: int, order: int, response: Response | None
-    ) -> None:
-        """Send the response to a forwarded operation. `target` is (sender, partition)."""
-        if response is None and order:
-            self._rejected.add(target)
-        self._send(target[0], ForwardResponse(number, response))
-
-    def _deliver(self, key: tuple[int, int], response: Response | None) -> None:
-        """Send the response to a forwarded consume. `key` is (sender, forward number)."""
-        self._polling.discard(key)
-        self._undo_deadlines.append((self._loop.time() + UNDO_WINDOW_S, key))
-        if not self._send(key[0], ForwardResponse(key[1], response)):
-            # The response could not be sent, so undo the leases. This is deferred, because `serve`
-            # may not have stored the cancel function yet.
-            self._loop.call_soon(self.cancel, *key)
-
-    def cancel(self, position: int, number: int) -> None:
-        """Cancel a forwarded consume whose client has disconnected, and undo its leases."""
-        self._polling.discard((position, number))
-        cancel = self._cancels.pop((position, number), None)
-        if cancel is not None:
-            cancel()
-
-    def peer_lost(self, position: int) -> None:
-        """Cancel the long polls of a peer whose connection broke."""
-        for key in [key for key in self._polling if key[0] == position]:
-            self.cancel(*key)
-
-    def tick(self, loop_s: float) -> None:
-        """Drop the cancel functions of deliveries whose undo window has passed."""
-        while self._undo_deadlines and self._undo_deadlines[0][0] <= loop_s:
-            key = self._undo_deadlines.popleft()[1]
-            # A restarted peer reuses forward numbers, so the key may belong to a new long poll.
-            if key not in self._polling:
-                self._cancels.pop(key, None)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable
 from heapq import nlargest
 from operator import attrgetter
 from typing import Any
@@ -21,6 +22,7 @@ from message_queue.core.operations import (
     Consume,
     Delivered,
     ListQueues,
+    ListTopics,
     Peek,
     Redrive,
     Response,
@@ -132,12 +134,7 @@ class NodeService:
     async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Collect the queues from all nodes, and return one page of them, sorted by name."""
         node = self._node
-        peer_requests = [
-            node.router.execute_on(position, ListQueues())
-            for position in node.addresses
-            if position != node.position
-        ]
-        responses = await asyncio.gather(node.list_queues(), *peer_requests)
+        responses = await asyncio.gather(node.list_queues(), *self._ask_peers(ListQueues()))
         stats_by_name: dict[str, dict[str, Any]] = {}
         for response in responses:
             async for texts in iter_chunks(
@@ -160,6 +157,26 @@ class NodeService:
         complete = all_responded and all(placement["owner"] for placement in placements)
         cursor = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
         return {"queues": page, "complete": complete, **cursor}
+
+    async def topics(self) -> dict[str, Any]:
+        """Collect the topics from all nodes, and return them sorted by name."""
+        responses = await asyncio.gather(self._node.list_topics(), *self._ask_peers(ListTopics()))
+        by_name = {
+            topic["topic"]: topic
+            for response in responses
+            if response.status == 200
+            for topic in msgspec.json.decode(response.body)
+        }
+        complete = all(response.status == 200 for response in responses) and all(self.owners())
+        return {"topics": [by_name[name] for name in sorted(by_name)], "complete": complete}
+
+    def _ask_peers(self, operation: ListQueues | ListTopics) -> list[Awaitable[Response]]:
+        node = self._node
+        return [
+            node.router.execute_on(position, operation)
+            for position in node.addresses
+            if position != node.position
+        ]
 
     # --- Node status ------------------------------------------------------------------------------
 
@@ -242,10 +259,9 @@ class NodeService:
         """Return the metrics in the Prometheus text format, with series for the deepest queues."""
         leaders = self._node.leaders
         queues_led = [
-            queue
+            leader.machine.queues.by_name[name]
             for leader in leaders.values()
-            for queue in leader.machine.queues.by_name.values()
-            if queue.configured or queue.used
+            for name in leader.queue_names()
         ]
         deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
         stats = [leaders[partition_of(queue.name)].queue_stats(queue.name) for queue in deepest]

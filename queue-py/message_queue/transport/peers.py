@@ -25,12 +25,12 @@ from message_queue.vendor.nodekit.peers import connections
 
 LINK_PATH = "/peer/link"
 SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - This is the header's name, not a secret.
-VERSIONS = (1, 1)
+VERSIONS = (1, 2)
 """The oldest and newest protocol versions that this release supports.
 
 Consecutive releases share at least one. Appending a field to a message needs no new version,
 because older nodes ignore it. A new message type does, so check the link's `version` before sending
-one.
+one. Version 2 added the operations in `Version2Operation`, and tags in message IDs.
 """
 MAX_PEER_URLS = 4
 """The number of candidate URLs at which a peer is tried in turn."""
@@ -105,6 +105,10 @@ class PeerTransport(Generic[M]):
         self._may_be_new = may_be_new
         self._on_incoming = on_incoming
         self._known_ids: dict[int, str] = {me.position: me.node_id}
+        self._versions: dict[int, int] = {}
+        """The protocol version of each peer's latest link."""
+        self.on_responses_lost: Callable[[int], None] = lambda position: None
+        """Called when an incoming link opens or closes, because messages may have been lost."""
         self._batching = False
         self._started = False
         self._links: connections.PeerLinks[int, Hello, M] = connections.PeerLinks(
@@ -176,6 +180,15 @@ class PeerTransport(Generic[M]):
         """The links that peers have opened to this node."""
         return list(self._links.incoming.values())
 
+    def version(self, position: int) -> int:
+        """Return the protocol version of a peer. One that never connected is assumed current."""
+        return self._versions.get(position, VERSIONS[1])
+
+    @property
+    def oldest_version(self) -> int:
+        """The lowest `version` of any peer."""
+        return min(map(self.version, self._urls), default=VERSIONS[1])
+
     def update_metrics(self, metrics: Metrics) -> None:
         """Copy the links' counters into `metrics`."""
         metrics.peer_frames_sent = self._links.frames_sent
@@ -231,11 +244,18 @@ class PeerTransport(Generic[M]):
         self._on_batch(link.key, link.hello.incarnation, messages)
 
     def _handle_link_up(self, link: connections.Link[int, Hello, M]) -> None:
-        (self._on_up if link.is_outgoing else self._on_incoming)(link.hello)
+        self._versions[link.key] = link.version
+        if link.is_outgoing:
+            self._on_up(link.hello)
+        else:
+            self._on_incoming(link.hello)
+            self.on_responses_lost(link.key)
 
     def _handle_link_down(self, link: connections.Link[int, Hello, M]) -> None:
         if link.is_outgoing:
             self._on_down(link.key)
+        else:
+            self.on_responses_lost(link.key)
 
     def _rejection_reason(self, hello: Hello) -> str | None:
         """Return the reason for rejecting a node as a peer, or None to admit it."""

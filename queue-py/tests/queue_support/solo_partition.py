@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from message_queue.core.delivery.machine import NOTE_PREFIX, SETTINGS_PREFIX, PartitionMachine
+from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.ids import parse_id, unpack_lsn
 from message_queue.core.messages import (
     Ack,
@@ -111,17 +111,15 @@ class SoloNode:
         machine = PartitionMachine(
             partition, epoch, lambda lsn: context.has(*unpack_lsn(lsn)), index_view
         )
-        settings = {k: s.value for k, s in state.records.settings.items()}
-        queues = {k: v for k, v in settings.items() if k.startswith(SETTINGS_PREFIX)}
-        assert not machine.restore_settings(queues, self.now_ms)
+        settings = {k: s.value for k, s in state.records.settings.items() if s.value}
+        assert not machine.restore_settings(settings, self.now_ms)
         for chunk in state.held.iter_chunks():
             part = index_view.describe_chunk(*chunk)
             assert not part.missing
             assert not machine.restore_chunk(part, self.now_ms)
         machine.restore_leases(b"", self.now_ms)
         leader = self.leaders[partition] = PartitionLeader(machine, self.store, self, Metrics())
-        leader.mover.resume({k: v for k, v in settings.items() if k.startswith(NOTE_PREFIX)})
-        leader.process_output()
+        leader.resume(settings)
         return leader
 
     def crash(self) -> None:

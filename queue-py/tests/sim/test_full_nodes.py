@@ -31,7 +31,7 @@ def test_nodes_lose_nothing_and_keep_stream_order(tmp_path: Path) -> None:
     total = Coverage()
     for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):
         total.update(simulate(seed, tmp_path / str(seed), SECONDS, moves=seed % 2 == 0))
-    for name in ("produce_ok", "ack_ok", "ordered_sessions", "delivered_together"):
+    for name in ("produce_ok", "ack_ok", "ordered_sessions", "delivered_together", "published"):
         total.require(name, 10 * SEEDS)
     for name in ("two_batches_in_flight", "waiting_batches", "retries_waiting", "dead_letters"):
         total.require(name, SEEDS)
@@ -49,6 +49,7 @@ def test_nodes_lose_nothing_and_keep_stream_order(tmp_path: Path) -> None:
             "fault_pause",
             "fault_stall",
             "fault_wipe",
+            "fault_blackhole",
             "join",
             "leave",
             "departed",

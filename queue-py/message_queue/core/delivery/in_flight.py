@@ -31,6 +31,7 @@ from message_queue.core.delivery.message import (
     State,
     build_entry,
 )
+from message_queue.core.operations import Ticket
 
 MAX_LEASES = 20_000
 """The maximum number of messages whose leases are shared with followers.
@@ -70,6 +71,7 @@ class InFlightBatch(Struct, eq=False, gc=False):
     bodies: list[bytes] | None = None
     settling: bool = False
     prefetched: bool = False
+    ticket: Ticket | None = None
 
     @property
     def last(self) -> int:
@@ -130,6 +132,7 @@ def batch_entries(batch: InFlightBatch) -> list[MessageEntry]:
         entry.state = batch.state
         entry.attempt, entry.epoch, entry.prefetched = 1, batch.epoch, batch.prefetched
         entry.leased_ms, entry.due_ms = batch.leased_ms, batch.due_ms
+        entry.ticket = batch.ticket
         entries.append(entry)
     return entries
 
@@ -237,6 +240,7 @@ class Lease(Struct, frozen=True, array_like=True):
     unseen: int = 0
     count: Annotated[int, Meta(ge=1, le=1024)] = 1
     prefetched: bool = False
+    ticket: Ticket | None = None
 
 
 _decoder = msgspec.msgpack.Decoder(list[Lease])
@@ -245,7 +249,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightBatch]) -> bytes:
     """Encode the leases of entries and batches, for at most `MAX_LEASES` messages."""
-    leases: list[tuple[int, ...]] = []
+    leases: list[tuple[object, ...]] = []
     messages = 0
     # Tuples have the same encoding as `Lease` and are faster to build on this frequent path.
     for batch in batches:
@@ -254,7 +258,17 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
             break
         due_ms = 0 if batch.settling else batch.due_ms
         leases.append(
-            (batch.first, batch.epoch, 1, due_ms, batch.leased_ms, 0, batch.count, batch.prefetched)
+            (
+                batch.first,
+                batch.epoch,
+                1,
+                due_ms,
+                batch.leased_ms,
+                0,
+                batch.count,
+                batch.prefetched,
+                batch.ticket,
+            )
         )
     for entry in islice(delivered, max(0, MAX_LEASES - messages)):
         due_ms = entry.due_ms if entry.state is LEASED else 0
@@ -268,6 +282,7 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
                 entry.unseen,
                 1,
                 entry.prefetched,
+                entry.ticket,
             )
         )
     return _encoder.encode(leases)

@@ -92,7 +92,7 @@ def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) 
     assert ready == bool(actual_counts[State.READY]), (
         "the ready list disagrees with the READY count"
     )
-    # Only the first message of a group can be delivered.
+    # Only the first message of a group is offered, and only while the group has no consumer.
     for name, group in queue.groups.items():
         if group.head is None:
             continue
@@ -101,7 +101,10 @@ def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) 
         assert group.head.lsn == min(entry.lsn for entry in group_entries), (
             "a group's head is not its first member"
         )
-        deliverable = [
-            entry for entry in group_entries if entry.state not in (State.BEHIND, State.SETTLING)
-        ]
-        assert deliverable in ([], [group.head])
+        offered = [entry for entry in group_entries if entry.state is State.READY]
+        assert offered in ([], [group.head])
+        states = {entry.state for entry in group_entries}
+        assert not {State.READY, State.LEASED} <= states, "a group can get a second consumer"
+        assert group.head.state is not State.BEHIND or states & {State.LEASED, State.SETTLING}, (
+            "a group is locked without a consumer"
+        )

@@ -7,12 +7,15 @@ SETTLING.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from itertools import islice, takewhile
+from operator import attrgetter
 
 from message_queue.core.delivery.in_flight import (
     Grant,
     InFlightBatch,
     Leased,
+    receipts_of,
 )
 from message_queue.core.delivery.message import (
     BEHIND,
@@ -25,15 +28,16 @@ from message_queue.core.delivery.message import (
     READY,
     SETTLING,
     MessageEntry,
+    Move,
     Receipt,
     Removal,
     Verdict,
     parse_receipt,
 )
-from message_queue.core.delivery.queue_state import QueueState, Waiter
+from message_queue.core.delivery.queue_state import Group, QueueState, Waiter
 from message_queue.core.delivery.queue_table import QueueTable
 from message_queue.core.ids import unpack_lsn
-from message_queue.core.operations import MAX_RESPONSE_BYTES
+from message_queue.core.operations import MAX_RESPONSE_BYTES, Ticket
 
 SLICE_SIZE = 1000
 """The number of entries that one step of a purge or of expiry may process.
@@ -64,19 +68,29 @@ class LeasingQueues(QueueTable):
         visibility_ms: int | None,
         now_ms: int,
         prefetch: bool = False,
+        ticket: Ticket | None = None,
+        whole_groups: bool = False,
     ) -> list[Leased]:
         """Lease up to `limit` ready messages without waiting.
 
-        If `visibility_ms` is None, the queue's setting applies.
+        If `visibility_ms` is None, the queue's setting applies. `Consume` describes the other
+        options.
         """
         queue = self.by_name.get(queue_name)
         if queue is None or queue.waiters:
             # Waiting consumers go first, and would already have received any ready message.
             return []
-        return self._take(queue, limit, visibility_ms, prefetch, now_ms)
+        return self._take(queue, limit, visibility_ms, prefetch, ticket, whole_groups, now_ms)
 
     def _take(
-        self, queue: QueueState, limit: int, visibility_ms: int | None, prefetch: bool, now_ms: int
+        self,
+        queue: QueueState,
+        limit: int,
+        visibility_ms: int | None,
+        prefetch: bool,
+        ticket: Ticket | None,
+        whole_groups: bool,
+        now_ms: int,
     ) -> list[Leased]:
         """Lease messages in delivery order, as whole batches where possible."""
         lease_ms = queue.settings.visibility_ms if visibility_ms is None else visibility_ms
@@ -89,7 +103,7 @@ class LeasingQueues(QueueTable):
                 batches := self._take_batches(queue, remaining, remaining_bytes)
             ):
                 remaining -= self._lease_batches(
-                    queue, batches, now_ms, now_ms + lease_ms, prefetch
+                    queue, batches, now_ms, now_ms + lease_ms, prefetch, ticket
                 )
                 remaining_bytes -= sum([batch.body_bytes for batch in batches])
                 leased += batches
@@ -97,21 +111,52 @@ class LeasingQueues(QueueTable):
             entry = self._next_entry(queue, remaining)
             if entry is None:
                 break
-            if queue.is_expired(entry, now_ms):
+            if entry.spent or queue.is_expired(entry, now_ms):
                 if len(self.removals) >= SLICE_SIZE or queue.name in self._expiring:
                     self._expiring[queue.name] = queue
                     break
-                self._begin_removal(queue, entry, EXPIRED)
+                self._discard(queue, entry, now_ms)
                 continue
-            entry.epoch = self.epoch
-            entry.attempt += 1
-            entry.prefetched = prefetch
-            entry.leased_ms = now_ms
-            self._lease_until(queue, entry, now_ms + lease_ms)
-            leased.append(entry)
-            remaining -= 1
-            remaining_bytes -= entry.body_bytes
+            entries = [entry]
+            if whole_groups and entry.group is not None:
+                entries += self._take_behind(
+                    queue, entry.group, remaining - 1, remaining_bytes - entry.body_bytes, now_ms
+                )
+            for entry in entries:
+                entry.epoch = self.epoch
+                entry.attempt += 1
+                entry.prefetched, entry.ticket, entry.leased_ms = prefetch, ticket, now_ms
+                self._lease_until(queue, entry, now_ms + lease_ms)
+                remaining_bytes -= entry.body_bytes
+            leased += entries
+            remaining -= len(entries)
         return leased
+
+    def _discard(self, queue: QueueState, entry: MessageEntry, now_ms: int) -> None:
+        """Start removing a READY entry that has expired or is spent, instead of delivering it."""
+        if queue.is_expired(entry, now_ms):
+            self._begin_removal(queue, entry, EXPIRED)
+            return
+        behind = queue.groups[entry.group].waiting() if entry.group is not None else ()
+        for spent in [entry, *takewhile(attrgetter("spent"), behind)]:
+            spent.spent = False
+            if queue.is_exhausted(spent):  # The limit may have been raised since.
+                self._begin_removal(queue, spent, EXHAUSTED)
+
+    def _take_behind(
+        self, queue: QueueState, group_name: str, limit: int, max_bytes: int, now_ms: int
+    ) -> list[MessageEntry]:
+        """Select the messages to lease together with a group's head, without skipping any."""
+        group = queue.groups[group_name]
+        entries: list[MessageEntry] = []
+        for entry in islice(group.waiting(), limit):
+            is_due = entry.ready_at_ms <= now_ms
+            if max_bytes <= 0 or not is_due or entry.spent or queue.is_expired(entry, now_ms):
+                break
+            max_bytes -= entry.body_bytes
+            entries.append(entry)
+        group.leased += entries
+        return entries
 
     def is_clearing(self, queue_name: str) -> bool:
         """Return whether an unfinished purge or expiry may be hiding ready messages."""
@@ -125,10 +170,12 @@ class LeasingQueues(QueueTable):
         limit: int,
         visibility_ms: int | None,
         prefetch: bool = False,
+        ticket: Ticket | None = None,
+        whole_groups: bool = False,
     ) -> None:
         """Register a waiting consumer. `drain` later returns at most one `Grant` with its token."""
         queue = self._get_or_create_queue(queue_name)
-        queue.waiters[token] = Waiter(token, limit, visibility_ms, prefetch)
+        queue.waiters[token] = Waiter(token, limit, visibility_ms, prefetch, ticket, whole_groups)
         self._queue_by_token[token] = queue
 
     def cancel(self, token: int) -> None:
@@ -152,7 +199,15 @@ class LeasingQueues(QueueTable):
         """Lease ready messages to waiting consumers in the order in which they arrived."""
         while queue.waiters and not self.paused:
             token, waiter = next(iter(queue.waiters.items()))
-            leased = self._take(queue, waiter.limit, waiter.visibility_ms, waiter.prefetch, now_ms)
+            leased = self._take(
+                queue,
+                waiter.limit,
+                waiter.visibility_ms,
+                waiter.prefetch,
+                waiter.ticket,
+                waiter.whole_groups,
+                now_ms,
+            )
             if not leased:
                 return
             del queue.waiters[token], self._queue_by_token[token]
@@ -166,6 +221,11 @@ class LeasingQueues(QueueTable):
     ) -> None:
         """Make entries READY, and only then serve waiters, so that one consumer can get several."""
         for entry in entries:
+            group = None if entry.group is None else queue.groups[entry.group]
+            if group is not None and (group.head is not entry or group.is_locked(entry)):
+                self._move_behind(queue, entry)
+                self._unlock_group(queue, group, now_ms)
+                continue
             self._transition(queue, entry, READY)
             if queue.is_expired(entry, now_ms):
                 self._begin_removal(queue, entry, EXPIRED)
@@ -173,6 +233,21 @@ class LeasingQueues(QueueTable):
                 queue.ready.push(entry)
         if queue.waiters:
             self._serve(queue, now_ms)
+
+    def _move_behind(self, queue: QueueState, entry: MessageEntry) -> None:
+        self._transition(queue, entry, BEHIND)
+        if expires_ms := queue.expires_ms(entry):  # Its first timer may have fired in vain.
+            self.timers.add(expires_ms, entry.lsn)
+
+    def _unlock_group(self, queue: QueueState, group: Group, now_ms: int) -> None:
+        """Offer a group's head to consumers, if it is waiting and the group has no consumer."""
+        head = group.head
+        if head is None or head.state is not BEHIND or group.is_locked(head):
+            return
+        if head.ready_at_ms > now_ms:
+            self._delay_until(queue, head, head.ready_at_ms)
+        else:
+            self._make_ready(queue, head, now_ms)
 
     def drain(self) -> tuple[list[Grant], list[Removal]]:
         """Return and clear the pending grants and the removals that must be made durable."""
@@ -182,18 +257,29 @@ class LeasingQueues(QueueTable):
 
     # Acks, nacks, extensions
 
-    def settle(self, lsn: int, receipt: Receipt | None) -> Verdict:
+    def settle(self, lsn: int, receipt: Receipt | None, require_lease: bool = False) -> Verdict:
         """Start acking a message. If the verdict is DONE, the message is now SETTLING.
 
         If `receipt` is None, the ack applies regardless of which consumer holds the lease.
         """
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
+            if entry is Verdict.SETTLING and lsn in self.entries:
+                self.entries[lsn].move = Move.NONE
             return entry
+        # A later receipt belongs to a lease that a previous leader did not pass on.
+        if (
+            require_lease
+            and entry.state is not LEASED
+            and receipt == Receipt(entry.epoch, entry.attempt)
+        ):
+            return Verdict.NOT_LEASED
         self._transition(self.by_name[entry.queue], entry, SETTLING)
         return DONE
 
-    def settle_span(self, first: int, last: int, receipt_text: str | None) -> list[SpanVerdict]:
+    def settle_span(
+        self, first: int, last: int, receipt_text: str | None, require_lease: bool = False
+    ) -> list[SpanVerdict]:
         """Start acking a span with one receipt, and return a verdict for each part."""
         receipt = parse_receipt(receipt_text) if receipt_text is not None else None
         verdicts: list[SpanVerdict] = []
@@ -202,7 +288,7 @@ class LeasingQueues(QueueTable):
             batch = self.in_flight.find(lsn) if lsn not in self.entries else None
             end = min(last, batch.last) if batch is not None else lsn
             if batch is None:
-                verdict = self.settle(lsn, receipt)
+                verdict = self.settle(lsn, receipt, require_lease)
             else:
                 verdict = self._settle_batch(batch, lsn, end, receipt)
             verdicts.append((lsn, end, verdict))
@@ -235,14 +321,40 @@ class LeasingQueues(QueueTable):
         if entry is None or entry.state is not SETTLING:
             return
         queue = self.by_name[entry.queue]
-        if entry.group is not None and queue.groups[entry.group].head is not entry:
-            self._transition(queue, entry, BEHIND)
-            if expires_ms := queue.expires_ms(entry):
-                self.timers.add(expires_ms, lsn)
-        elif entry.due_ms > now_ms and entry.attempt:
-            self._lease_until(queue, entry, entry.due_ms)
+        entry.move = Move.NONE
+        if entry.due_ms > now_ms and entry.attempt:
+            self._resume_lease(queue, entry, entry.due_ms)
         else:
             self._make_ready(queue, entry, now_ms)
+
+    def _resume_lease(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
+        """Restore a lease. If the message is behind its group's head, this locks the group."""
+        self._lease_until(queue, entry, due_ms)
+        group = None if entry.group is None else queue.groups[entry.group]
+        if group is not None and group.head is not None and group.head is not entry:
+            group.leased.append(entry)
+            if group.head.state is READY:
+                self._move_behind(queue, group.head)
+
+    def revoke(self, queue_name: str, is_lost: Callable[[Ticket], bool], now_ms: int) -> int:
+        """Release the leases whose ticket `is_lost`, and return their number. O(deliveries)."""
+        spans = receipts_of(
+            [
+                item
+                for item in (*self.delivered.values(), *self.in_flight)
+                if item.ticket is not None
+                and item.queue == queue_name
+                and item.state is LEASED
+                and is_lost(item.ticket)
+            ]
+        )
+        # Serve waiting consumers only at the end, so that they receive the messages in order.
+        was_paused, self.paused = self.paused, True
+        self.release_all(spans, now_ms)
+        self.paused = was_paused
+        if spans:
+            self._serve(self.by_name[queue_name], now_ms)
+        return sum([last + 1 - first for first, last, _ in spans])
 
     def release_all(self, spans: Iterable[tuple[int, int, Receipt]], now_ms: int) -> None:
         """Call `release` for every message in the (first, last, receipt) spans."""
@@ -281,6 +393,8 @@ class LeasingQueues(QueueTable):
             entry.mark_returned()
             if delay_ms > 0:
                 self._delay_until(queue, entry, now_ms + delay_ms)
+                if entry.group is not None:
+                    self._unlock_group(queue, queue.groups[entry.group], now_ms)
             elif entry.state is LEASED:
                 self._make_ready(queue, entry, now_ms)
         return DONE
@@ -314,6 +428,9 @@ class LeasingQueues(QueueTable):
             # Shorten the extension instead of rejecting it. Otherwise work could never begin under
             # a lease that already has the maximum length.
             visibility_ms = remaining_ms
+        if visibility_ms == 0 and entry.state is LEASED and entry.due_ms <= now_ms:
+            self._expire_lease(self.by_name[entry.queue], entry, now_ms)
+            return DONE
         if visibility_ms == 0:
             return self.nack(lsn, receipt, 0, now_ms)
         if entry.state is READY and entry.prefetched:
@@ -321,9 +438,16 @@ class LeasingQueues(QueueTable):
             entry.unseen -= 1
         if begun:
             entry.prefetched = False
+        entry.spent = False
         self._lease_until(self.by_name[entry.queue], entry, now_ms + visibility_ms)
         self._trim_timers()
         return DONE
+
+    def _expire_lease(self, queue: QueueState, entry: MessageEntry, now_ms: int) -> None:
+        if queue.expire_lease(entry):
+            self._begin_removal(queue, entry, EXHAUSTED)
+        else:
+            self._make_ready(queue, entry, now_ms)
 
     def _resolve(self, lsn: int, receipt: Receipt | None) -> MessageEntry | Verdict:
         """Return the entry that a consumer's request refers to, or the verdict that rejects it."""
@@ -338,7 +462,7 @@ class LeasingQueues(QueueTable):
         if entry is None:
             return Verdict.SETTLING if self.purging.has(*unpack_lsn(lsn)) else Verdict.UNKNOWN
         if entry.state is SETTLING:
-            return Verdict.SETTLING
+            return Verdict.MOVED if entry.move is Move.STARTED else Verdict.SETTLING
         is_stale = receipt is not None and self._is_stale(
             receipt, Receipt(entry.epoch, entry.attempt)
         )

@@ -22,29 +22,30 @@ meta, run and held.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import assert_never
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
+from message_queue.core.delivery.acks import AckHandler, verdict_response
 from message_queue.core.delivery.backlog import IndexChunk, IndexView
 from message_queue.core.delivery.dedupe import DedupeWindow, Mark, count_new
+from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
 from message_queue.core.delivery.leasing import SLICE_SIZE
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
-    DONE,
     EXHAUSTED,
     EXPIRED,
+    TOPIC_LOG_PREFIX,
     DedupeMark,
     MessageEntry,
     MessageMeta,
     Settings,
-    Verdict,
     build_entry,
     decode_meta,
     parse_receipt,
 )
+from message_queue.core.delivery.moved import MOVED_PREFIX
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import (
     LsnSpans,
@@ -59,8 +60,7 @@ from message_queue.core.delivery.proposals import (
 )
 from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn
 from message_queue.core.operations import (
-    ONE_ACKED,
-    AckStatuses,
+    MAX_BATCH,
     Configure,
     Extend,
     Nack,
@@ -68,7 +68,6 @@ from message_queue.core.operations import (
     Purge,
     Response,
     Settle,
-    SettledRuns,
     SettleRuns,
     error_response,
     unknown_outcome,
@@ -76,8 +75,6 @@ from message_queue.core.operations import (
 from message_queue.core.replication import Draft, SetDraft
 
 SETTINGS_PREFIX = "queue/"
-NOTE_PREFIX = "note/"
-"""The key prefix of notes: settings that record an unfinished move of messages between queues."""
 MAX_PRODUCE_BATCH_BYTES = 64 * 1024
 """Produce requests are combined up to this size.
 
@@ -103,6 +100,8 @@ class PartitionMachine:
         covers: Returns whether the replicated context covers an LSN, which means that it was
             issued.
         index_view: The index of the messages on disk, or None if all messages stay in memory.
+        tag: The random number that the IDs of this epoch carry (see `core.ids`).
+        origin: The random number that identifies the partition's bootstrap.
     """
 
     def __init__(
@@ -111,10 +110,17 @@ class PartitionMachine:
         epoch: int,
         covers: Callable[[int], bool],
         index_view: IndexView | None = None,
+        *,
+        tag: int = 0,
+        origin: int = 0,
     ) -> None:
         self.partition = partition
         self.epoch = epoch
         self.queues = PartitionQueues(epoch, index_view)
+        self.origin = origin
+        self.tags = EpochTags(epoch, tag)
+        self.changed_topics: set[str] = set()
+        """The topics whose log or subscribers have changed. The node clears this set."""
         self.keep_bodies = True
         """Whether newly stored messages keep their bodies in memory."""
         self.finished: list[tuple[int, Response | None]] = []
@@ -137,7 +143,7 @@ class PartitionMachine:
         """The total size of the bodies that are batched or proposed, used for backpressure."""
         self.last_seq = 0
         """The last sequence number that was assigned to a batch."""
-        self._covers = covers
+        self._acks = AckHandler(self.queues, self.tags, covers)
         self._metas = MetaCache()
         self._batched: list[Proposal] = []
         self._proposed: deque[tuple[int, Proposal]] = deque()
@@ -178,15 +184,18 @@ class PartitionMachine:
         return unreadable
 
     def restore_settings(self, settings: Mapping[str, bytes], now_ms: int) -> list[str]:
-        """Restore the queue settings, and describe any that are unreadable. Call this first."""
+        """Restore the settings, and describe any that are unreadable. Call this first."""
         unreadable: list[str] = []
         for key, value in settings.items():
             name = key.removeprefix(SETTINGS_PREFIX)
-            if name == key:
-                continue
             try:
-                self.queues.configure(name, _settings_decoder.decode(value), now_ms)
-            except msgspec.MsgspecError as error:
+                if name != key:
+                    self.queues.configure(name, _settings_decoder.decode(value), now_ms)
+                elif key.startswith(TAG_PREFIX):
+                    self.tags.restore_setting(key, value)
+                elif key.startswith(MOVED_PREFIX):
+                    self._acks.moved.restore_setting(key, value)
+            except (msgspec.MsgspecError, ValueError) as error:
                 unreadable.append(f"settings of {name}: {error}")
         return unreadable
 
@@ -197,6 +206,7 @@ class PartitionMachine:
         """
         unreadable: list[str] = []
         for lsn, raw, body_bytes in held:
+            self.tags.restore_epoch_of(lsn)
             try:
                 meta = decode_meta(raw)
             except msgspec.MsgspecError as error:
@@ -218,12 +228,15 @@ class PartitionMachine:
     def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
         """Restore one chunk of the index, adding plain messages to the backlog in bulk."""
         for queue, priority, bits, body_bytes in chunk.plain:
+            self.tags.restore_epoch_of(chunk.base)
             self.queues.restore_backlog(queue, chunk.base, bits, priority, body_bytes)
         return self.restore_messages(chunk.others, now_ms)
 
     def restore_leases(self, leases: bytes, now_ms: int) -> None:
         """Restore the previous leader's leases. Call this last."""
         self.dedupe_window.sort()
+        for name in self.queues.by_name:
+            self._report_if_topic_log(name)
         for lease in decode_leases(leases):
             self.queues.restore_lease(lease, now_ms)
         self.collect()
@@ -241,14 +254,16 @@ class PartitionMachine:
     def produce(self, token: int, op: Produce, now_ms: int, wall_ms: int) -> Response | None:
         """Add messages to the next batch. Return a response only if they are rejected."""
         queue = op.queue
+        if op.must_exist and not self.queues.exists(queue):
+            return error_response(404, "No such queue", queue=queue)
         limit = self.queues.settings(queue).max_length
         if limit is not None:
-            queue_length = self.queues.length(queue) + self._storing.get(queue, 0)
-            new_count = len(op.messages)
-            if queue_length + new_count > limit:
-                # Duplicates are already stored and need no extra space.
-                new_count = count_new(op, self.dedupe_window, now_ms)
-            if new_count and queue_length + new_count > limit:
+            free_slots = self.free_slots(queue)
+            # Duplicates are already stored and need no extra space.
+            if (
+                len(op.messages) > free_slots
+                and count_new(op, self.dedupe_window, now_ms) > free_slots
+            ):
                 return error_response(429, "Queue is full", 1, queue=queue, max_length=limit)
         produce_batch = self._batched[-1] if self._batched else None
         if (
@@ -267,13 +282,20 @@ class PartitionMachine:
         self.storing_bytes += size
         return None
 
+    def free_slots(self, queue: str) -> int:
+        """Return the number of messages that one more produce may add to a queue."""
+        limit = self.queues.settings(queue).max_length
+        if limit is None:
+            return MAX_BATCH
+        return max(0, limit - self.queues.length(queue) - self._storing.get(queue, 0))
+
     def settle(self, token: int, op: Settle | SettleRuns) -> Response | None:
         """Acknowledge messages. Return the response now if nothing needs to be stored.
 
         The response body is `AckStatuses` for a `Settle` and `SettledRuns` for a `SettleRuns`.
         """
         response, settling = (
-            self._settle_messages(op) if type(op) is Settle else self._settle_runs(op)
+            self._acks.settle_messages(op) if type(op) is Settle else self._acks.settle_runs(op)
         )
         if not settling:
             return response
@@ -281,63 +303,22 @@ class PartitionMachine:
         self.batched += len(settling) - 1  # One operation may combine several clients' acks.
         return None
 
-    def _settle_messages(self, op: Settle) -> tuple[Response, list[tuple[int, int]]]:
-        """Ack individual messages. Return the response and the spans that are now SETTLING."""
-        lsn = op.lsns[0]
-        if len(op.lsns) == len(op.receipts) == 1 and lsn in self.queues.entries:  # The common case.
-            text = op.receipts[0]
-            if self.queues.settle(lsn, None if text is None else parse_receipt(text)) is DONE:
-                return ONE_ACKED, [(lsn, lsn)]
-        statuses: list[int] = []
-        settling: list[tuple[int, int]] = []
-        for first, last, receipt in _group_by_receipt(op.lsns, op.receipts):
-            for low, high, verdict in self.queues.settle_span(first, last, receipt):
-                match verdict:
-                    case Verdict.DONE | Verdict.SETTLING:
-                        # A message that is already SETTLING is acked again, so that this response
-                        # also waits for a commit.
-                        statuses += [200] * (high - low + 1)
-                        settling.append((low, high))
-                    case Verdict.OVERTAKEN:
-                        statuses += [409] * (high - low + 1)
-                    case _:
-                        lsns = range(low, high + 1)
-                        statuses += [200 if self._covers(lsn) else 404 for lsn in lsns]
-        return Response(200, _msgpack.encode(AckStatuses(tuple(statuses)))), settling
-
-    def _settle_runs(self, op: SettleRuns) -> tuple[Response, list[tuple[int, int]]]:
-        """Ack whole deliveries. Return the response and the spans that are now SETTLING."""
-        overtaken: list[int] = []
-        unknown: list[int] = []
-        settling: list[tuple[int, int]] = []
-        for run in op.runs:
-            last = run.first + run.count - 1
-            for low, high, verdict in self.queues.settle_span(run.first, last, run.receipt):
-                match verdict:
-                    case Verdict.DONE | Verdict.SETTLING:
-                        settling.append((low, high))
-                    case Verdict.OVERTAKEN:
-                        overtaken += range(low, high + 1)
-                    case _:
-                        unknown += [lsn for lsn in range(low, high + 1) if not self._covers(lsn)]
-        acknowledged = sum(run.count for run in op.runs) - len(overtaken) - len(unknown)
-        body = _msgpack.encode(SettledRuns(acknowledged, tuple(overtaken), tuple(unknown)))
-        return Response(200, body), settling
-
     def nack(self, op: Nack, now_ms: int) -> Response:
         """Return a leased message to its queue."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
+        lsn = self._acks.resolve(op.lsn, op.queues)
         if op.unseen and receipt is not None:
-            verdict = self.queues.release(op.lsn, receipt, now_ms)
+            verdict = self.queues.release(lsn, receipt, now_ms)
         else:
-            verdict = self.queues.nack(op.lsn, receipt, op.delay_ms, now_ms)
+            verdict = self.queues.nack(lsn, receipt, op.delay_ms, now_ms)
         self.collect()
         return verdict_response(self.partition, op.lsn, verdict, "returned")
 
     def extend(self, op: Extend, now_ms: int) -> Response:
         """Extend a lease."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
-        verdict = self.queues.extend(op.lsn, receipt, op.visibility_ms, now_ms, op.begun)
+        lsn = self._acks.resolve(op.lsn, op.queues)
+        verdict = self.queues.extend(lsn, receipt, op.visibility_ms, now_ms, op.begun)
         self.collect()
         return verdict_response(self.partition, op.lsn, verdict, "extended")
 
@@ -362,8 +343,8 @@ class PartitionMachine:
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
         """Start removing a queue's messages and dedupe IDs, and its settings if `op.delete`."""
         self.queues.begin_purge(op.queue)
-        upto = pack_lsn(self.epoch, self._committed_seq)
-        self._purge_slice(PurgeProgress(token, op, upto, self.dedupe_window.keys()), now_ms)
+        progress = PurgeProgress(token, op, self.committed_lsn, self.dedupe_window.keys())
+        self._purge_slice(progress, now_ms)
 
     def _purge_slice(self, progress: PurgeProgress, now_ms: int) -> None:
         """Batch the next slice of a purge. The last slice also carries the response."""
@@ -395,12 +376,34 @@ class PartitionMachine:
     def remove(self, lsns: Sequence[int], note: str | None = None) -> None:
         """Remove messages that were moved to another queue, and the note about the move."""
         self._add_removal(0, single_spans(lsns), None)
+        for draft in self._acks.moved.add(lsns):
+            self.change_setting(0, Response(200), draft)
         if note is not None:
             self.store_note(0, note, b"")
 
+    def trim(self, queue: str, upto: int) -> bool:
+        """Remove a slice of a topic's log up to an LSN. Return False if nothing is left to do."""
+        spans, backlog, _ = self.queues.purge(queue, upto, SLICE_SIZE)
+        if spans or backlog is not None:
+            self._add(RemovalBatch(spans, purged=backlog))
+        state = self.queues.by_name.get(queue)
+        return state is not None and state.backlog.purging > 0
+
+    def change_setting(
+        self,
+        token: int,
+        response: Response,
+        draft: SetDraft,
+        *,
+        on_commit: Callable[[], object] | None = None,
+        on_reject: Callable[[], object] | None = None,
+    ) -> None:
+        """Store a setting in the same atomic batch as the change that was made just before it."""
+        self._add(SettingChange(token, response, draft, on_commit=on_commit, on_reject=on_reject))
+
     def store_note(self, token: int, key: str, value: bytes) -> None:
         """Store a note for future leaders of the partition. An empty value deletes the note."""
-        self._add(SettingChange(token, Response(200), SetDraft(key, value)))
+        self.change_setting(token, Response(200), SetDraft(key, value))
 
     def _add(self, item: Proposal) -> None:
         self._batched.append(item)
@@ -465,6 +468,11 @@ class PartitionMachine:
         """An upper bound for the LSN of every stored message."""
         return pack_lsn(self.epoch, self.last_seq)
 
+    @property
+    def committed_lsn(self) -> int:
+        """The LSN of the last committed record."""
+        return pack_lsn(self.epoch, self._committed_seq)
+
     def leases(self) -> bytes | None:
         """Return the encoded consumer leases, or None if unchanged since the last call."""
         if self.queues.deliveries_changed == self._leases_sent:
@@ -487,15 +495,22 @@ class PartitionMachine:
         drafts: list[Draft] = []
         size = count = 0
         for item in self._batched:
-            item_bytes = item.body_bytes if type(item) is ProduceBatch else 0
-            if count and size + item_bytes > max_bytes:
-                break
+            if type(item) is ProduceBatch:
+                if count and size + item.body_bytes > max_bytes:
+                    break
+                size += item.body_bytes
             drafts += item.drafts()
-            size += item_bytes
             count += 1
         batched, self._batched = self._batched[:count], self._batched[count:]
         self.batched = len(self._batched)
         self.batched_bytes -= size
+        if not self.tags.is_proposed and any(type(item) is ProduceBatch for item in batched):
+            self.tags.is_proposed = True
+            for draft in self.tags.drafts():
+                drafts.append(draft)
+                batched.append(
+                    SettingChange(0, Response(200), draft, on_reject=self.tags.on_reject)
+                )
         return tuple(drafts), batched
 
     def on_proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
@@ -525,6 +540,8 @@ class PartitionMachine:
                     self.queues.restore_purged(item.purged, now_ms)
                 if item.purging is not None:
                     self.queues.end_purge(item.purging.op.queue, now_ms)
+            elif item.on_reject is not None:
+                item.on_reject()
             self._finish(item, None)
 
     def on_committed(self, upto: int, now_ms: int) -> None:
@@ -550,6 +567,8 @@ class PartitionMachine:
                     self.queues.configure(item.queue, item.settings, now_ms)
                 elif item.queue is not None:
                     self.queues.forget_queue(item.queue, now_ms)
+                elif item.on_commit is not None:
+                    item.on_commit()
                 self._finish(item, item.response)
         self.collect()
 
@@ -560,15 +579,21 @@ class PartitionMachine:
         for run in produce_batch.runs:
             self.queues.put_run(lsn, run.meta, run.bodies, self.keep_bodies, now_ms)
             lsn += len(run.bodies)
-        ids, queue = (
-            ids_of(self.partition, first, produce_batch.messages),
-            _json.encode(produce_batch.queue),
-        )
+        self._report_if_topic_log(produce_batch.queue)
+        ids = ids_of(self.partition, self.tags.tagged(first), produce_batch.messages)
+        queue = _json.encode(produce_batch.queue)
         for request in produce_batch.requests:
             if request.token:
                 self.finished.append(
-                    (request.token, produce_response(self.partition, queue, request, ids))
+                    (
+                        request.token,
+                        produce_response(self.partition, self.tags, queue, request, ids),
+                    )
                 )
+
+    def _report_if_topic_log(self, queue: str) -> None:
+        if queue.startswith(TOPIC_LOG_PREFIX):
+            self.changed_topics.add(queue.removeprefix(TOPIC_LOG_PREFIX))
 
     def _release_storing(self, produce_batch: ProduceBatch) -> None:
         """Stop counting a batch's messages as being stored."""
@@ -618,26 +643,11 @@ class PartitionMachine:
             ]
 
 
-def _group_by_receipt(
-    lsns: Sequence[int], receipts: Sequence[str | None]
-) -> Iterator[tuple[int, int, str | None]]:
-    """Yield (first, last, receipt) for each run of consecutive LSNs with the same receipt."""
-    first, last, receipt = -1, -2, None  # No run has started, and no LSN can follow -2.
-    for lsn, next_receipt in zip(lsns, receipts, strict=False):
-        if lsn != last + 1 or next_receipt != receipt:
-            if first >= 0:
-                yield first, last, receipt
-            first, receipt = lsn, next_receipt
-        last = lsn
-    if first >= 0:
-        yield first, last, receipt
-
-
 # Responses
 
 
 def produce_response(
-    partition: int, queue: bytes, request: ProduceRequest, batch_ids: list[bytes]
+    partition: int, tags: EpochTags, queue: bytes, request: ProduceRequest, batch_ids: list[bytes]
 ) -> Response:
     """Build the response to a committed produce request.
 
@@ -650,7 +660,7 @@ def produce_response(
     ids = batch_ids[request.offset : request.offset + new_count]
     if request.duplicates:
         for position, mark in request.duplicates.items():
-            ids.insert(position, id_bytes(partition, mark.message_lsn))
+            ids.insert(position, id_bytes(partition, tags.tagged(mark.message_lsn)))
         if request.batch:
             extra_fields = b',"duplicates":' + _json.encode(list(request.duplicates))
         extra_fields += b',"duplicate":false' if new_count else b',"duplicate":true'
@@ -663,27 +673,3 @@ def produce_response(
     else:
         text = _CREATED % (ids[0], queue, extra_fields)
     return Response(201 if new_count else 200, text, 0, new_count)
-
-
-def verdict_response(partition: int, lsn: int, verdict: Verdict, status: str) -> Response:
-    """Build the response to a nack or an extension. `status` is reported on success."""
-    match verdict:
-        case Verdict.DONE:
-            return Response(200, b'{"status":"%b"}' % status.encode())
-        case Verdict.OVERTAKEN:
-            return error_response(409, "Receipt overtaken by another delivery")
-        case Verdict.NOT_LEASED:
-            return error_response(409, "Message is not leased")
-        case Verdict.TOO_LONG:
-            return error_response(
-                400,
-                "Invalid field",
-                field="visibility_ms",
-                detail="a lease cannot exceed 12 h in total",
-            )
-        case Verdict.SETTLING:
-            return error_response(409, "Message is being settled")
-        case Verdict.UNKNOWN:
-            return error_response(404, "Message not found", id=message_id(partition, lsn))
-        case _:
-            assert_never(verdict)

@@ -10,6 +10,10 @@
 A message starts in BEHIND if an earlier message of its group is still held. Otherwise it starts in
 DELAYED if it has a delay, and in READY if it has none.
 
+A consumer may lease the messages behind a group's first message together with it. Such a message
+goes from BEHIND to LEASED, and back when its lease ends. The first message waits in BEHIND too
+while any of the others is still leased, so that a group never has two consumers.
+
 An ack, expiry or purge moves a message to SETTLING from any earlier state. It becomes GONE when its
 removal commits, or returns to its previous state if the removal is rejected. `TRANSITIONS` lists
 every allowed change.
@@ -28,7 +32,7 @@ from typing import Final, final
 import msgspec
 from msgspec import Struct
 
-from message_queue.core.operations import NewMessage
+from message_queue.core.operations import NewMessage, Ticket
 from message_queue.core.placement.ring import stable_hash
 
 MAX_LEASE_MS = 12 * 3600 * 1000
@@ -38,6 +42,8 @@ MIN_PREFETCH_LEASE_MS = 100
 DEFAULT_VISIBILITY_MS = 30_000
 DEFAULT_MAX_DELIVERIES = 5
 DEAD_SUFFIX = ".dead"
+TOPIC_LOG_PREFIX = "\0"
+"""The start of the name of a topic's log, which is an internal queue. Clients cannot use NUL."""
 MAX_NAME_BYTES = 256
 PRIORITIES = 10
 DEDUPE_WINDOW_MS = 5 * 60 * 1000
@@ -47,7 +53,7 @@ class State(IntEnum):
     """The delivery state of a message. It exists only in the leader's memory."""
 
     BEHIND = 0
-    """An earlier message of the same group is still held."""
+    """An earlier message of the same group is still held, or a later one is still leased."""
     DELAYED = 1
     """The message's delay, or the delay of a nack, has not ended yet."""
     READY = 2
@@ -65,14 +71,24 @@ class State(IntEnum):
 BEHIND, DELAYED, READY, LEASED, SETTLING, GONE = State
 
 TRANSITIONS: dict[State, frozenset[State]] = {
-    BEHIND: frozenset({DELAYED, READY, SETTLING}),
-    DELAYED: frozenset({DELAYED, READY, SETTLING}),
-    READY: frozenset({DELAYED, LEASED, SETTLING}),
-    LEASED: frozenset({LEASED, DELAYED, READY, SETTLING}),
+    BEHIND: frozenset({DELAYED, READY, LEASED, SETTLING}),
+    DELAYED: frozenset({BEHIND, DELAYED, READY, SETTLING}),
+    READY: frozenset({BEHIND, DELAYED, LEASED, SETTLING}),
+    LEASED: frozenset({BEHIND, LEASED, DELAYED, READY, SETTLING}),
     SETTLING: frozenset({READY, LEASED, DELAYED, BEHIND, GONE}),
     GONE: frozenset(),
 }
 """The states that may follow each state. Every removal passes through SETTLING."""
+
+
+class Move(IntEnum):
+    """The progress of moving a SETTLING message to another queue."""
+
+    NONE = 0
+    PLANNED = 1
+    """The other queue certainly does not have the message yet, so an ack cancels the move."""
+    STARTED = 2
+    """The other queue may have the message, so an ack is rejected."""
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
@@ -88,6 +104,11 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     max_length: int | None = None
     sqs: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     """The attributes and tags set through the SQS API. The core does not interpret them."""
+
+    @property
+    def follows_sqs(self) -> bool:
+        """Whether the queue was created or configured through the SQS API, and has its rules."""
+        return self.sqs is not msgspec.UNSET
 
 
 def default_settings(queue: str) -> Settings:
@@ -159,6 +180,11 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     In READY, it is when the last lease ended, or 0 if the consumer returned the message and
     therefore cannot resume the lease.
     """
+    ticket: Ticket | None = None
+    """The label of the last delivery."""
+    spent: bool = False
+    """Whether the last allowed lease has expired, so that the next consume dead-letters it."""
+    move: Move = Move.NONE
 
     @property
     def counted_attempts(self) -> int:
@@ -204,6 +230,8 @@ class Verdict(StrEnum):
     """The message is not held. Only the replication layer knows whether it ever existed."""
     SETTLING = "settling"
     """The message is already being removed."""
+    MOVED = "moved"
+    """The message was moved to another queue, or may have been."""
     OVERTAKEN = "overtaken"
     """The message was delivered again, so this receipt is no longer valid."""
     NOT_LEASED = "not leased"
@@ -353,6 +381,7 @@ def have_same_meta(first: NewMessage, second: NewMessage) -> bool:
         and first.ttl_ms == second.ttl_ms
         and first.group_id == second.group_id
         and first.origin == second.origin
+        and first.wall_ms == second.wall_ms
     )
 
 
@@ -361,7 +390,7 @@ def build_meta(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> Me
     return MessageMeta(
         queue=queue,
         enqueued_ms=now_ms,
-        wall_ms=wall_ms,
+        wall_ms=message.wall_ms or wall_ms,
         headers=message.headers,
         group=message.group_id,
         priority=message.priority,

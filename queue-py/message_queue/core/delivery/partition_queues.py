@@ -39,8 +39,10 @@ from message_queue.core.delivery.message import (
     MAX_LEASE_MS,
     READY,
     SETTLING,
+    TOPIC_LOG_PREFIX,
     MessageEntry,
     MessageMeta,
+    Move,
     Settings,
     build_entry,
     default_settings,
@@ -113,11 +115,14 @@ class PartitionQueues(LeasingQueues):
 
         `keep_bodies` is True if the bodies fit in RAM. Plain messages go to the backlog, where
         many cost little more than one. A single message gets an entry instead if it is likely to be
-        delivered next.
+        delivered next. A topic's log has no consumers and uses only the backlog.
         """
         queue = self._get_or_create_queue(meta.queue)
         deliver_next = (
-            len(bodies) == 1 and keep_bodies and (queue.waiters or not queue.backlog.count)
+            len(bodies) == 1
+            and keep_bodies
+            and (queue.waiters or not queue.backlog.count)
+            and not meta.queue.startswith(TOPIC_LOG_PREFIX)
         )
         if (
             deliver_next
@@ -186,6 +191,7 @@ class PartitionQueues(LeasingQueues):
         group = queue.groups[name]
         if group.head is not removed:
             group.record_removal()
+            self._unlock_group(queue, group, now_ms)
             return
         while group.behind:
             head = group.behind.popleft()
@@ -193,12 +199,7 @@ class PartitionQueues(LeasingQueues):
                 group.gone -= 1
                 continue
             group.head = head
-            if head.state is SETTLING:
-                return
-            if head.ready_at_ms > now_ms:
-                self._delay_until(queue, head, head.ready_at_ms)
-            else:
-                self._make_ready(queue, head, now_ms)
+            self._unlock_group(queue, group, now_ms)
             return
         del queue.groups[name]
 
@@ -253,36 +254,44 @@ class PartitionQueues(LeasingQueues):
         due_ms = min(lease.due_ms, leased_ms + MAX_LEASE_MS)
         while first <= last:
             batch = self.waiting_batches.take_batch(queue.name, index_entry.priority, first, last)
-            self._lease_batches(queue, [batch], leased_ms, due_ms, lease.prefetched)
+            self._lease_batches(queue, [batch], leased_ms, due_ms, lease.prefetched, lease.ticket)
             batch.epoch = lease.epoch
             first += batch.count
         return True
 
     def _restore_one(self, lsn: int, lease: Lease, now_ms: int) -> None:
         entry = self._get_entry(lsn)
-        if entry is None or entry.state is not READY:
+        if entry is None or entry.state not in (READY, BEHIND):
             return
         queue = self.by_name[entry.queue]
         entry.epoch, entry.attempt, entry.unseen = lease.epoch, lease.attempt, lease.unseen
         self.delivered[entry.lsn] = entry
-        entry.prefetched = lease.prefetched
+        entry.prefetched, entry.ticket = lease.prefetched, lease.ticket
         # Record the lease even if it has expired, because its holder may still extend it.
         entry.leased_ms = entry.due_ms = min(lease.leased_ms, now_ms)
         if lease.due_ms > now_ms:
             due_ms = min(lease.due_ms, entry.leased_ms + MAX_LEASE_MS)
-            self._lease_until(queue, entry, due_ms)
+            self._resume_lease(queue, entry, due_ms)
         # A `due_ms` of 0 means that the lease had already ended under the previous leader.
-        elif queue.expire_lease(entry) if lease.due_ms else queue.is_exhausted(entry):
+        elif (
+            queue.expire_lease(entry)
+            if lease.due_ms
+            else queue.is_exhausted(entry) and queue.spend(entry)
+        ):
             self._begin_removal(queue, entry, EXHAUSTED)
 
     def exhaust(self, lsn: int, attempts: int) -> None:
-        """Mark a message for dead-lettering, because it has already used all its deliveries."""
+        """Resume dead-lettering a message that the previous leader may already have copied."""
         entry = self._get_entry(lsn)
-        if entry is not None and entry.state in (READY, DELAYED, LEASED):
+        if entry is None:
+            return
+        if entry.state is not SETTLING:
             entry.attempt = max(entry.attempt, attempts)
             self.delivered[lsn] = entry  # A later leader needs the attempt count too.
             self.deliveries_changed += 1
             self._begin_removal(self.by_name[entry.queue], entry, EXHAUSTED)
+        if entry.move is Move.PLANNED:
+            entry.move = Move.STARTED
 
     # Purges
 
@@ -410,10 +419,7 @@ class PartitionQueues(LeasingQueues):
                 entry.due_ms = 0
                 self._make_ready(queue, entry, now_ms)
             elif entry.state is LEASED and entry.due_ms <= now_ms:
-                if queue.expire_lease(entry):
-                    self._begin_removal(queue, entry, EXHAUSTED)
-                else:
-                    self._make_ready(queue, entry, now_ms)
+                self._expire_lease(queue, entry, now_ms)
             # A LEASED message may still be acked, and a SETTLING one is already being removed.
             elif entry.state not in (LEASED, SETTLING) and queue.is_expired(entry, now_ms):
                 self._begin_removal(queue, entry, EXPIRED)

@@ -11,7 +11,7 @@ use. An LSN is a log sequence number, which identifies a stored record.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, final
 
 import msgspec
@@ -217,7 +217,7 @@ class RemovalBatch(Struct, eq=False):
 
 
 class SettingChange(Struct, frozen=True):
-    """A change to a queue's settings, or to a note that records an unfinished move of messages.
+    """A change to a queue's settings or to another setting of the partition, such as a note.
 
     `token` is 0 if no client awaits a response.
     """
@@ -228,6 +228,8 @@ class SettingChange(Struct, frozen=True):
     queue: str | None = None
     settings: Settings | None = None
     """The new settings, or None if the queue is being deleted."""
+    on_commit: Callable[[], object] | None = None
+    on_reject: Callable[[], object] | None = None
 
     def drafts(self) -> list[Draft]:
         """Return the single draft that stores the setting."""

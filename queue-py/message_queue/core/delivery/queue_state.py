@@ -12,11 +12,15 @@ from message_queue.core.delivery.backlog import (
     ReadyList,
 )
 from message_queue.core.delivery.message import (
+    BEHIND,
     GONE,
+    LEASED,
+    SETTLING,
     MessageEntry,
     State,
     default_settings,
 )
+from message_queue.core.operations import Ticket
 
 
 class Waiter(NamedTuple):
@@ -26,18 +30,37 @@ class Waiter(NamedTuple):
     limit: int
     visibility_ms: int | None
     prefetch: bool
+    ticket: Ticket | None
+    whole_groups: bool
 
 
 class Group:
-    """The messages of one message group in order. Only `head` may be delivered."""
+    """The messages of one message group in order. A delivery always starts at `head`."""
 
-    __slots__ = ("behind", "gone", "head")
+    __slots__ = ("behind", "gone", "head", "leased")
 
     def __init__(self) -> None:
         self.head: MessageEntry | None = None
         self.behind: deque[MessageEntry] = deque()
         self.gone = 0
         """The number of entries in `behind` that were removed before they became the head."""
+        self.leased: list[MessageEntry] = []
+        """The entries that were leased while they were in `behind`. Some may have returned."""
+
+    def is_locked(self, head: MessageEntry) -> bool:
+        """Return whether a consumer still has a message other than `head`. Amortized O(1)."""
+        leased = self.leased
+        while leased and (leased[-1] is head or leased[-1].state not in (LEASED, SETTLING)):
+            leased.pop()
+        return bool(leased)
+
+    def waiting(self) -> Iterator[MessageEntry]:
+        """Yield the entries that directly follow the head and are in the state BEHIND."""
+        for entry in self.behind:
+            if entry.state is BEHIND:
+                yield entry
+            elif entry.state is not GONE:
+                return
 
     def record_removal(self) -> None:
         """Count a removed entry in `behind`, and compact the deque in amortized O(1).
@@ -129,13 +152,21 @@ class QueueState:
         )
 
     def expire_lease(self, entry: MessageEntry) -> bool:
-        """Record that an entry's lease expired. Return True if it must be dead-lettered."""
+        """Record that an entry's lease expired. Return True if it must be dead-lettered now."""
         if entry.prefetched:
             entry.unseen += 1
         if self.is_exhausted(entry):
-            return True
+            return self.spend(entry)
         entry.suspect = self.is_exhausted(entry, 1)
         return False
+
+    def spend(self, entry: MessageEntry) -> bool:
+        """Handle the expiry of an entry's last lease. Return True to dead-letter the entry now.
+
+        SQS moves a message only at the next receive, so that a slow consumer can still delete it.
+        """
+        entry.spent = self.settings.follows_sqs
+        return not entry.spent
 
     def expires_ms(self, entry: MessageEntry) -> int:
         """Return when an entry expires by its TTL or the queue's retention, or 0 for never."""

@@ -29,14 +29,17 @@ from message_queue.core.delivery.in_flight import (
 from message_queue.core.delivery.message import (
     BEHIND,
     DELAYED,
+    EXHAUSTED,
     LEASED,
     PRIORITIES,
     READY,
     SETTLING,
+    TOPIC_LOG_PREFIX,
     TRANSITIONS,
     Counts,
     MessageEntry,
     MessageMeta,
+    Move,
     Removal,
     RemovalReason,
     Settings,
@@ -45,6 +48,7 @@ from message_queue.core.delivery.message import (
     is_plain,
 )
 from message_queue.core.delivery.queue_state import QueueState, precedes
+from message_queue.core.operations import Ticket
 from message_queue.core.sequence_sets import SequenceSet
 
 ENTRY_BYTES = 640
@@ -108,7 +112,16 @@ class QueueTable:
 
     def queue_names(self) -> list[str]:
         """Return the queues that are configured or have held a message in this epoch."""
-        return [queue.name for queue in self.by_name.values() if queue.configured or queue.used]
+        return [
+            name
+            for name, queue in self.by_name.items()
+            if (queue.configured or queue.used) and not name.startswith(TOPIC_LOG_PREFIX)
+        ]
+
+    def queue_of(self, lsn: int) -> str | None:
+        """Return the queue that holds a message, or None if the message is not held."""
+        item = self.entries.get(lsn) or self.in_flight.find(lsn) or self.waiting_batches.entry(lsn)
+        return item.queue if item is not None else None
 
     def exists(self, queue_name: str) -> bool:
         """Return whether a queue is in `queue_names`. O(1)."""
@@ -197,6 +210,8 @@ class QueueTable:
 
     def _begin_removal(self, queue: QueueState, entry: MessageEntry, reason: RemovalReason) -> None:
         self._transition(queue, entry, SETTLING)
+        if reason is EXHAUSTED:
+            entry.move = Move.PLANNED
         self.removals.append(Removal(entry, reason))
 
     def _set_settling(self, batch: InFlightBatch, settling: bool) -> None:
@@ -308,6 +323,21 @@ class QueueTable:
                 return entries
             self._activate_first(queue, head[0], limit)
 
+    def browse_behind(
+        self, queue_name: str, heads: Iterable[MessageEntry], limit: int
+    ) -> list[MessageEntry]:
+        """Return messages that wait behind one of `heads` or behind a SETTLING head. O(groups)."""
+        queue = self.by_name.get(queue_name)
+        head_lsns = {head.lsn for head in heads}
+        waiting = (
+            entry
+            for group in (queue.groups.values() if queue is not None else ())
+            if group.head and (group.head.state is SETTLING or group.head.lsn in head_lsns)
+            for entry in group.behind
+            if entry.state is BEHIND
+        )
+        return list(islice(waiting, limit))
+
     def browse_held(self, queue_name: str, states: Collection[State], limit: int) -> list[Leased]:
         """Return messages in the given states in no particular order. O(active messages).
 
@@ -363,12 +393,13 @@ class QueueTable:
         now_ms: int,
         due_ms: int,
         prefetch: bool,
+        ticket: Ticket | None,
     ) -> int:
         """Lease batches that come straight from the backlog, and return the number of messages."""
         messages = size = 0
         for batch in batches:
             batch.epoch, batch.leased_ms, batch.due_ms = self.epoch, now_ms, due_ms
-            batch.prefetched = prefetch
+            batch.prefetched, batch.ticket = prefetch, ticket
             messages += batch.count
             size += batch.body_bytes
             if batch.bodies is not None:
@@ -471,6 +502,13 @@ class QueueTable:
                 spans.append((first, min(last, end - 1)))
                 first = end
         return spans
+
+    def backlog_count_after(self, queue_name: str, lsn: int) -> int:
+        """Return the number of backlog messages that follow `lsn`. O(chunks)."""
+        queue = self.by_name.get(queue_name)
+        if queue is None:
+            return 0
+        return queue.backlog.count - sum(bits.bit_count() for *_, bits in queue.backlog.chunks(lsn))
 
     def cache_bodies(
         self, queue_name: str, first: int, meta: MessageMeta, bodies: list[bytes]

@@ -42,7 +42,7 @@ from message_queue.storage import log as log_module
 from message_queue.storage import segments
 from message_queue.storage import store as store_module
 from message_queue.storage.data_dir import Identity, open_data_dir
-from message_queue.transport.peers import Hello
+from message_queue.transport.peers import VERSIONS, Hello
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
 from testkit.sim.coverage import Coverage
@@ -68,6 +68,11 @@ class SimTransport:
         self.up: dict[int, int] = {}
         """The connection number of each established outgoing link, by position."""
         self._batched: list[tuple[int, AnyMessage]] | None = None
+        self.oldest_version = VERSIONS[1]
+        self.on_responses_lost: Callable[[int], None] = lambda _: None
+
+    def version(self, _: int) -> int:
+        return VERSIONS[1]
 
     @property
     def connected(self) -> frozenset[int]:
@@ -332,11 +337,17 @@ class SimCluster:
         self._connections += 1
         source.links.up[position] = self._connections
         source.run(source.node.on_up, target.hello())
+        target.run(target.links.on_responses_lost, source.position)
 
     def _break(self, source: Machine, position: int) -> None:
         """Break the link from `source` to a position, losing its frames, and reconnect later."""
         if source.node is not None and source.links.up.pop(position, None) is not None:
             source.run(source.node.on_down, position)
+            if (target := self.machine_at(position)) and (
+                source.index,
+                target.index,
+            ) not in self._stalled:
+                target.run(target.links.on_responses_lost, source.position)
             self.connect_soon(source, position)
 
     def disconnect(self, machine: Machine, position: int) -> None:
@@ -405,6 +416,13 @@ class SimCluster:
     def stall(self, a: Machine, b: Machine) -> None:
         """Stall the link from `a` to `b` without notifying either side."""
         self._stalled.setdefault((a.index, b.index), [])
+
+    def blackhole(self, machine: Machine) -> None:
+        """Stall all links to and from a machine."""
+        for peer in self.machines:
+            if peer is not machine:
+                self.stall(machine, peer)
+                self.stall(peer, machine)
 
     def heal(self) -> None:
         """Restore all links and deliver the stalled frames."""

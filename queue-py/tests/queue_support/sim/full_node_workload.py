@@ -2,6 +2,7 @@
 
 The final checks verify that every message is accounted for, that every redelivery has a cause, that
 streams keep their order, and that dead-lettering and redrives neither lose nor duplicate a message.
+`topic_checker.py` checks what the subscribers of a topic receive.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from message_queue.core.ids import parse_id
+from message_queue.core.ids import parse_id, untag_lsn
 from message_queue.core.operations import (
     ChangeRing,
     Configure,
@@ -26,18 +27,24 @@ from message_queue.core.operations import (
     NewMessage,
     Operation,
     Produce,
+    Publication,
+    Publish,
     Redrive,
     Response,
     Run,
     Settle,
     SettleRuns,
+    Subscribe,
+    Subscription,
     ack_statuses_decoder,
+    has_unknown_outcome,
     settled_runs_decoder,
 )
 from message_queue.core.placement.membership import is_changing
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.node.service import NodeService
 from queue_support.sim.full_node import INITIAL_NODES, Machine, SimCluster, simulated_environment
+from queue_support.sim.topic_checker import check_subscriber
 from testkit.checkers import total_queue
 from testkit.history import History
 from testkit.history import Operation as HistoryOperation
@@ -46,6 +53,9 @@ from testkit.sim.virtual_loop import VirtualLoop, run_virtually
 
 QUEUES: Final = ("alpha", "beta")
 POISON_QUEUE, DEAD_QUEUE = "poison", "poison.dead"
+TOPIC: Final = "news"
+SUBSCRIBERS: Final = {"news.all": None, "news.full": None, "news.odd": {"odd": True}}
+"""The filter of each subscriber. The queue `news.full` has no space until the final check."""
 VISIBILITY_MS: Final = 700
 SLACK_MS: Final = 50
 REQUEST_TIMEOUT_S: Final = 3.0
@@ -70,6 +80,8 @@ class FullNodeWorkload:
         self.stopped = False
         self.poison_outcomes: dict[str, str] = {}
         """The outcome of each poison message's produce, by body: "ok", "fail" or "unknown"."""
+        self.publish_outcomes: dict[int, str] = {}
+        """The same for published messages, whose bodies are consecutive numbers."""
 
     # Requests
 
@@ -162,7 +174,7 @@ class FullNodeWorkload:
                 for message_id in operation.result:
                     parsed = parse_id(message_id)
                     assert parsed is not None
-                    stored.append((parsed.lsn, message_id))
+                    stored.append((untag_lsn(parsed.lsn)[0], message_id))
         if all_known:
             # The order must hold despite rejections and changes of leader.
             assert stored == sorted(stored), f"order lost: {stored}"
@@ -193,7 +205,8 @@ class FullNodeWorkload:
         while not self.stopped:
             queue = rng.choice(QUEUES)
             limit = rng.choice((1, 5, 20, 40))
-            op = Consume(queue, limit, True, rng.choice((0, 300)), VISIBILITY_MS)
+            wait_ms, whole_groups = rng.choice((0, 300)), rng.random() < 0.5
+            op = Consume(queue, limit, True, wait_ms, VISIBILITY_MS, whole_groups=whole_groups)
             delivery = await self.consume(client_name, op)
             if delivery is None:
                 continue
@@ -256,7 +269,7 @@ class FullNodeWorkload:
             result = settled_runs_decoder.decode(response.body)
             self.coverage.hit("acked_as_a_run")
             assert not result.unknown, "an issued message is unknown"
-            statuses = [409 if lsn in result.overtaken else 200 for lsn in lsns]
+            statuses = [409 if lsn in result.overtaken_lsns() else 200 for lsn in lsns]
         else:
             statuses = list(ack_statuses_decoder.decode(response.body).statuses)
         assert set(statuses) <= {200, 409}, f"an issued message is unknown: {statuses}"
@@ -308,12 +321,7 @@ class FullNodeWorkload:
             op = Produce(
                 POISON_QUEUE, tuple(NewMessage(_json(body)) for body in bodies), batch=True
             )
-            response = await self.request(op)
-            status = "unknown"
-            if response is not None and response.status == 201:
-                status = "ok"
-            elif response is not None and b'"definite":false' not in response.body:
-                status = "fail"
+            status = _outcome(await self.request(op))
             self.poison_outcomes.update(dict.fromkeys(bodies, status))
             await self.request(Consume(POISON_QUEUE, 20, True, 0, 0))
             if rng.random() < 0.3:
@@ -321,6 +329,39 @@ class FullNodeWorkload:
                 if redriven is not None and redriven.status == 200:
                     self.coverage.hit("redriven", json.loads(redriven.body)["messages"])
             await self.cluster.sleep(rng.uniform(0, 0.3))
+
+    # Topics
+
+    async def publisher(self) -> None:
+        while not self.stopped:
+            first = len(self.publish_outcomes)
+            numbers = range(first, first + self.rng.choice((1, 1, 10)))
+            messages = [NewMessage(b"%d" % n, _json({"odd": n % 2 == 1})) for n in numbers]
+            response = await self.request(Publish(TOPIC, tuple(map(Publication, messages))))
+            self.publish_outcomes.update(dict.fromkeys(numbers, _outcome(response)))
+            await self.cluster.sleep(self.rng.uniform(0, 0.05))
+
+    async def check_subscribers(self) -> None:
+        """Check each subscriber. The others must be complete while `news.full` is still full."""
+        received = {
+            queue: [message["body"] for message in await self.drain(queue)]
+            for queue in ("news.all", "news.odd")
+        }
+        await self.configure("news.full", max_length=None)
+        received["news.full"] = [message["body"] for message in await self.drain("news.full")]
+        for queue, numbers in received.items():
+            check_subscriber(
+                {
+                    n: outcome
+                    for n, outcome in self.publish_outcomes.items()
+                    if n % 2 or not SUBSCRIBERS[queue]
+                },
+                numbers,
+            )
+        # A publish with an unknown outcome reaches all subscribers or none.
+        assert received["news.full"] == received["news.all"]
+        assert received["news.odd"] == [n for n in received["news.all"] if n % 2]
+        self.coverage.hit("published", len(received["news.all"]))
 
     # Faults
 
@@ -346,6 +387,7 @@ class FullNodeWorkload:
                     "cut",
                     "stall",
                     "isolate",
+                    "blackhole",
                     "wipe",
                 )
             )
@@ -377,7 +419,10 @@ class FullNodeWorkload:
                     action(victim, peer)
                     if rng.random() < 0.5:
                         action(peer, victim)
-                    self.loop.call_later(duration_s, cluster.heal)
+                    self.loop.call_later(2 * duration_s, cluster.heal)
+                case "blackhole":
+                    cluster.blackhole(victim)
+                    self.loop.call_later(2 * duration_s, cluster.heal)
                 case "isolate":
                     for machine in cluster.machines:
                         if machine is not victim:
@@ -461,9 +506,12 @@ class FullNodeWorkload:
         for queue in QUEUES:
             await self.configure(queue, max_deliveries=None)
         await self.configure(POISON_QUEUE, max_deliveries=1)
+        await self.configure("news.full", max_length=3)
+        for queue, conditions in SUBSCRIBERS.items():
+            await self.request_with_retries(Subscribe(TOPIC, queue, Subscription(conditions)))
         coroutines = [self.stream(f"p{n}") for n in range(3)]
         coroutines += [self.consumer(f"c{n}") for n in range(3)]
-        coroutines.append(self.poison_producer())
+        coroutines += [self.poison_producer(), self.publisher()]
         if not self.calm:
             coroutines.append(self.inject_faults())
         if self.moves:
@@ -474,6 +522,7 @@ class FullNodeWorkload:
         await asyncio.gather(*tasks)
         await self.recover()
         await self.check_history()
+        await self.check_subscribers()
         self.coverage.hit("runs")
         return self.coverage
 
@@ -531,7 +580,13 @@ class FullNodeWorkload:
             assert set(ack_statuses_decoder.decode(ack_response.body).statuses) == {200}
 
 
-def _json(body: str) -> bytes:
+def _outcome(response: Response | None) -> str:
+    if response is None or has_unknown_outcome(response):
+        return "unknown"
+    return "ok" if response.status == 201 else "fail"
+
+
+def _json(body: object) -> bytes:
     return msgspec.json.encode(body)
 
 

@@ -37,13 +37,12 @@ from message_queue.core.replication import (
     LeadershipAcquired,
     LeadershipLost,
     PartitionState,
-    RunDraft,
 )
 from message_queue.node import node as node_module
 from message_queue.node.node import QueueNode
 from message_queue.node.partition_leader import PartitionLeader
 from queue_support.isolated_node import isolated_node
-from queue_support.solo_partition import perform
+from queue_support.solo_partition import perform, to_log_entries
 
 QUEUE = "jobs"
 PARTITION = partition_of(QUEUE)
@@ -98,11 +97,9 @@ class FakeReplicator:
     def propose(self, partition: int, drafts: tuple[Draft, ...], _: int) -> Accepted:
         epoch = self.epochs[partition]
         first = self.state(partition).records.context.last(epoch) + 1
-        (draft,) = drafts
-        assert isinstance(draft, RunDraft)
-        run = put_entry(first, draft.meta, draft.bodies)
-        self.append(AppendRecord(partition, epoch, (run,)))
-        self.proposed.append(last_seq(run))
+        entries = to_log_entries(drafts, first)
+        self.append(AppendRecord(partition, epoch, entries))
+        self.proposed.append(last_seq(entries[-1]))
         return Accepted(epoch, first, Effects())
 
 
@@ -110,6 +107,7 @@ class FakeTransport:
     """A peer transport that sends nothing."""
 
     batching = staticmethod(nullcontext)
+    oldest_version = 2
 
 
 @pytest_asyncio.fixture

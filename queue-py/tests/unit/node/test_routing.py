@@ -22,9 +22,11 @@ from message_queue.core.operations import (
     Purge,
     Response,
     ResponseCallback,
+    Revoke,
 )
 from message_queue.metrics import Metrics
-from message_queue.node.routing import ForwardHandler, Router
+from message_queue.node.forwarding import ForwardHandler
+from message_queue.node.routing import Router
 
 LOCAL, REMOTE = 0, 1  # Node positions.
 
@@ -52,6 +54,8 @@ class FakeLeader:
         elif isinstance(op, Consume):
             self.polls.append((op, done))
             return lambda: self.canceled.append(op)
+        elif isinstance(op, Revoke):
+            done(Response(200))
         else:
             assert isinstance(op, Produce)
             self.stored.append(int(op.messages[0].body))
@@ -73,14 +77,24 @@ class FakeCluster:
         self.statuses: dict[int, int] = {}
         """The response status of each produce, by message number."""
         self.position, self.addresses, self.metrics = LOCAL, {REMOTE: "there:1"}, Metrics()
+        self.incarnation, self.silent_peers = 1, frozenset[int]()
         self.begin = self.local.begin
         self.router = Router(self)
-        self.handler = ForwardHandler(self.send, self.remote.begin)
+        self.handler = ForwardHandler(self.send, self.remote.begin, self.router.relay)
         self.tasks: list[asyncio.Task[None]] = []
         self.produced = 0
 
     def leader(self, _: int) -> int | None:
         return self.owner
+
+    def protocol_version(self, _: int) -> int:
+        return 2
+
+    def find_relay(self, _: int) -> int | None:
+        return None
+
+    def is_cut_off(self) -> bool:
+        return False
 
     def rejection_reason(self) -> str | None:
         return self.rejection

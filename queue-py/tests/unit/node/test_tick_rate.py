@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
@@ -26,6 +27,7 @@ class FakeCore:
     def __init__(self) -> None:
         self.ticked = asyncio.Event()
         self.ticks = 0
+        self.reachability = SimpleNamespace(silent=frozenset())
 
     def tick(self, _: int) -> Effects:
         self.ticks += 1

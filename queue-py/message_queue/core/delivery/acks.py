@@ -1,0 +1,169 @@
+"""The evaluation of acks, nacks and extensions: which message an ID means, and what to respond."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from fnmatch import fnmatchcase
+from typing import assert_never
+
+import msgspec
+
+from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, EpochTags
+from message_queue.core.delivery.message import DONE, Verdict, parse_receipt
+from message_queue.core.delivery.moved import MovedMessages
+from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.ids import message_id, untag_lsn
+from message_queue.core.operations import (
+    ONE_ACKED,
+    AckStatuses,
+    QueuePatterns,
+    Response,
+    Settle,
+    SettledRuns,
+    SettleRuns,
+    error_response,
+)
+
+AckResult = tuple[Response, list[tuple[int, int]]]
+"""The response to an ack, and the (first, last) spans of the messages that are now SETTLING."""
+_msgpack = msgspec.msgpack.Encoder()
+
+
+class AckHandler:
+    """The part of the delivery machine that decides the outcome of each ack.
+
+    `covers` returns whether an LSN was ever issued.
+    """
+
+    def __init__(
+        self, queues: PartitionQueues, tags: EpochTags, covers: Callable[[int], bool]
+    ) -> None:
+        self.moved = MovedMessages()
+        self._queues = queues
+        self._tags = tags
+        self._covers = covers
+
+    def resolve(self, tagged_lsn: int, patterns: QueuePatterns) -> int:
+        """Return the LSN that an ID refers to, or an unused LSN if the caller may not use it."""
+        lsn = self._tags.resolve(tagged_lsn)
+        if patterns is None:
+            return lsn
+        queue = self._queues.queue_of(lsn)
+        return lsn if queue is None or _matches_any(queue, patterns) else lsn + NEVER_ISSUED
+
+    def settle_messages(self, op: Settle) -> AckResult:
+        """Ack individual messages. The response body is `AckStatuses`."""
+        queues = self._queues
+        lsns = [self.resolve(lsn, op.queues) for lsn in op.lsns]
+        lsn = lsns[0]
+        if len(lsns) == len(op.receipts) == 1 and lsn in queues.entries and not op.require_lease:
+            text = op.receipts[0]  # This is the common case.
+            if queues.settle(lsn, None if text is None else parse_receipt(text)) is DONE:
+                return ONE_ACKED, [(lsn, lsn)]
+        statuses: list[int] = []
+        moved: list[int] = []
+        settling: list[tuple[int, int]] = []
+        for first, last, receipt in _group_by_receipt(lsns, op.receipts):
+            for low, high, verdict in queues.settle_span(first, last, receipt, op.require_lease):
+                match self._refine(low, verdict):
+                    case Verdict.DONE | Verdict.SETTLING:
+                        # A message that is already SETTLING is acked again, so that this response
+                        # also waits for a commit.
+                        statuses += [200] * (high - low + 1)
+                        settling.append((low, high))
+                    case Verdict.MOVED:
+                        moved.append(len(statuses))
+                        statuses.append(409)
+                    case Verdict.UNKNOWN:
+                        statuses.append(200 if self._covers(low) else 404)
+                    case _:
+                        statuses += [409] * (high - low + 1)
+        return Response(200, _msgpack.encode(AckStatuses(tuple(statuses), tuple(moved)))), settling
+
+    def settle_runs(self, op: SettleRuns) -> AckResult:
+        """Ack whole deliveries. The response body is `SettledRuns`."""
+        overtaken: list[int] = []
+        unknown: list[int] = []
+        settling: list[tuple[int, int]] = []
+        for run in op.runs:
+            first = self._tags.resolve(run.first)
+            if op.queues is not None and any(
+                self.resolve(run.first + offset, op.queues) != first + offset
+                for offset in range(run.count)
+            ):
+                first += NEVER_ISSUED
+            to_tagged = run.first - first
+            last = first + run.count - 1
+            for low, high, verdict in self._queues.settle_span(first, last, run.receipt):
+                match self._refine(low, verdict):
+                    case Verdict.DONE | Verdict.SETTLING:
+                        settling.append((low, high))
+                    case Verdict.UNKNOWN:
+                        unknown += [] if self._covers(low) else [low + to_tagged]
+                    case _:
+                        overtaken += range(low + to_tagged, high + to_tagged + 1)
+        failed = [untag_lsn(lsn) for lsn in overtaken + unknown]
+        lsns = tuple([lsn for lsn, _ in failed])
+        result = SettledRuns(
+            sum([run.count for run in op.runs]) - len(failed),
+            lsns[: len(overtaken)],
+            lsns[len(overtaken) :],
+            tuple([tag for _, tag in failed]),
+        )
+        return Response(200, _msgpack.encode(result)), settling
+
+    def _refine(self, lsn: int, verdict: Verdict) -> Verdict:
+        """Distinguish moved messages from others that are not held.
+
+        Both of these verdicts always apply to a single message instead of a span.
+        """
+        return Verdict.MOVED if verdict is Verdict.UNKNOWN and lsn in self.moved else verdict
+
+
+def _matches_any(queue: str, patterns: Sequence[str]) -> bool:
+    # Only `*` is a wildcard, so the other special characters of `fnmatch` are escaped.
+    return any(fnmatchcase(queue, re.sub(r"[?[]", r"[\g<0>]", pattern)) for pattern in patterns)
+
+
+def _group_by_receipt(
+    lsns: Sequence[int], receipts: Sequence[str | None]
+) -> Iterator[tuple[int, int, str | None]]:
+    """Yield (first, last, receipt) for each run of consecutive LSNs with the same receipt."""
+    first, last, receipt = -1, -2, None  # No run has started, and no LSN can follow -2.
+    for lsn, next_receipt in zip(lsns, receipts, strict=False):
+        if lsn != last + 1 or next_receipt != receipt:
+            if first >= 0:
+                yield first, last, receipt
+            first, receipt = lsn, next_receipt
+        last = lsn
+    if first >= 0:
+        yield first, last, receipt
+
+
+def verdict_response(partition: int, lsn: int, verdict: Verdict, status: str) -> Response:
+    """Build the response to a nack or an extension. `status` is reported on success."""
+    match verdict:
+        case Verdict.DONE:
+            return Response(200, b'{"status":"%b"}' % status.encode())
+        case Verdict.OVERTAKEN:
+            return error_response(409, "Receipt overtaken by another delivery")
+        case Verdict.NOT_LEASED:
+            return error_response(409, "Message is not leased")
+        case Verdict.TOO_LONG:
+            return error_response(
+                400,
+                "Invalid field",
+                field="visibility_ms",
+                detail="a lease cannot exceed 12 h in total",
+            )
+        case Verdict.SETTLING:
+            return error_response(409, "Message is being settled")
+        case Verdict.MOVED:
+            return error_response(
+                409, "Message is being settled", detail="It is moving to another queue"
+            )
+        case Verdict.UNKNOWN:
+            return error_response(404, "Message not found", id=message_id(partition, lsn))
+        case _:
+            assert_never(verdict)

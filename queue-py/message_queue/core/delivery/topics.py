@@ -1,0 +1,352 @@
+"""Topics, which deliver each published message to every subscribed queue.
+
+```
+Publish ──▶ the topic's log ──Transfer──▶ queue A
+            (one copy)      ──Transfer──▶ queue B
+```
+
+A topic belongs to the partition of its name. A publish stores each message once, in the topic's
+*log*, together with the names of the queues whose filters match it. It is therefore atomic, and as
+durable as a produce. The log is an internal queue that clients cannot name.
+
+The leader then sends the log to each subscriber separately (see `node/fanout.py`). The subscriber's
+leader stores the messages together with the *position* of the last one, which is its LSN in the
+log. It skips everything up to that position, so a transfer can be repeated after any failure. A
+message leaves the log when all subscribers have it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
+from message_queue.core.operations import (
+    ConfigureTopic,
+    DeleteTopic,
+    NewMessage,
+    Produce,
+    Publication,
+    Publish,
+    Purge,
+    Response,
+    Subscribe,
+    Subscription,
+    Transfer,
+    Unsubscribe,
+    definite_failure,
+    error_response,
+)
+from message_queue.core.replication import SetDraft
+from message_queue.core.topic_filter import Filter, parse_filter
+
+TOPIC_PREFIX: Final = "topic/"
+"""The key prefix of a topic's attributes. Its subscriptions add `SEPARATOR` and the queue."""
+POSITION_PREFIX: Final = "position/"
+"""The key prefix of a queue's position in a topic, followed by queue, `SEPARATOR` and topic."""
+SEPARATOR: Final = "\0"
+"""A character that no name contains."""
+MAX_SUBSCRIPTIONS: Final = 1000
+_json = msgspec.json.Encoder()
+_msgpack = msgspec.msgpack.Encoder()
+
+
+class LoggedMessage(Struct, frozen=True, array_like=True):
+    """The body of an entry in a topic's log."""
+
+    targets: str
+    """The queues that receive the message, each enclosed in `SEPARATOR`."""
+    published_ms: int
+    """The cluster time from which the message's delay and TTL count."""
+    message: NewMessage
+    envelope: NewMessage | None = None
+
+    def copy_for(self, subscriber: Subscriber, topic: str, now_ms: int) -> NewMessage | None:
+        """Return a subscriber's copy, or None if it is not a target or the message has expired."""
+        if f"{SEPARATOR}{subscriber.queue}{SEPARATOR}" not in self.targets:
+            return None
+        message = self.envelope if subscriber.options.envelope and self.envelope else self.message
+        age_ms = max(0, now_ms - self.published_ms)
+        if 0 < message.ttl_ms <= age_ms:
+            return None
+        return replace(
+            message,
+            delay_ms=max(0, message.delay_ms - age_ms),
+            ttl_ms=max(0, message.ttl_ms - age_ms),
+            dedupe_id=None,
+            origin=b'"topic":' + _json.encode(topic),
+        )
+
+
+class _StoredSubscription(Struct, frozen=True):
+    options: Subscription
+    since: int
+    """The last LSN before the subscription existed."""
+
+
+class Subscriber(Struct, eq=False):
+    """The state of one subscription at the topic's leader."""
+
+    queue: str
+    options: Subscription
+    filter: Filter | None
+    since: int
+    position: int
+    """The queue is known to have all of its messages up to this LSN."""
+    is_sending: bool = False
+    is_stalled: bool = False
+    """Whether the last transfer failed, for example because the queue is full."""
+
+
+class Topic(Struct, eq=False):
+    """A topic and its subscribers, by queue."""
+
+    name: str
+    attributes: dict[str, str] = {}
+    subscribers: dict[str, Subscriber] = {}
+
+
+logged_message_decoder: Final = msgspec.msgpack.Decoder(LoggedMessage)
+position_decoder: Final = msgspec.msgpack.Decoder(int)
+_subscription_decoder = msgspec.json.Decoder(_StoredSubscription)
+_attributes_decoder = msgspec.json.Decoder(dict[str, str])
+_headers_decoder = msgspec.json.Decoder(dict[str, Any])
+
+
+class PartitionTopics:
+    """The topics of one partition. Changes take effect when they commit.
+
+    As in `PartitionMachine`, an operation returns its response, or None if the response will appear
+    in `finished` under the operation's token.
+    """
+
+    def __init__(self, machine: PartitionMachine) -> None:
+        self.by_name: dict[str, Topic] = {}
+        self._machine = machine
+
+    def restore(self, settings: Mapping[str, bytes]) -> list[str]:
+        """Restore the topics from a partition's settings, and describe any that are unreadable."""
+        unreadable: list[str] = []
+        for key, value in settings.items():
+            if key.startswith(TOPIC_PREFIX) and value:
+                try:
+                    self._apply(key, value)
+                except (msgspec.MsgspecError, ValueError) as error:
+                    unreadable.append(f"the setting {key!r}: {error}")
+        return unreadable
+
+    def _apply(self, key: str, value: bytes) -> None:
+        """Apply a committed setting. A subscription implies that its topic exists."""
+        name, _, queue = key.removeprefix(TOPIC_PREFIX).partition(SEPARATOR)
+        topic = self.by_name.setdefault(name, Topic(name))
+        if not queue:
+            topic.attributes = _attributes_decoder.decode(value)
+            return
+        stored = _subscription_decoder.decode(value)
+        options = stored.options
+        message_filter = None if options.filter is None else parse_filter(options.filter)
+        subscriber = topic.subscribers.setdefault(
+            queue, Subscriber(queue, options, message_filter, stored.since, stored.since)
+        )
+        subscriber.options, subscriber.filter = options, message_filter
+
+    # Changes
+
+    def configure(self, token: int, op: ConfigureTopic) -> None:
+        """Create a topic if necessary, and merge its attributes."""
+        topic = self.by_name.get(op.topic) or Topic(op.topic)
+        merged = {**topic.attributes, **op.attributes}
+        attributes = {name: text for name, text in merged.items() if text is not None}
+        body = _json.encode(self.describe(replace(topic, attributes=attributes)))
+        self._store(token, Response(200, body), _key(op.topic), _json.encode(attributes))
+
+    def subscribe(self, token: int, op: Subscribe) -> Response | None:
+        """Add or replace a subscription."""
+        try:
+            if op.subscription.filter is not None:
+                parse_filter(op.subscription.filter)
+        except ValueError as error:
+            return error_response(400, "Invalid field", field="filter", detail=str(error))
+        topic = self.by_name.get(op.topic)
+        if topic is None:
+            if not op.create_topic:
+                return no_such_topic(op.topic)
+            topic = Topic(op.topic)
+            self._store(0, Response(200), _key(op.topic), b"{}")
+        existing = topic.subscribers.get(op.queue)
+        if existing is None and len(topic.subscribers) >= MAX_SUBSCRIPTIONS:
+            return error_response(409, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
+        since = self._machine.last_lsn if existing is None else existing.since
+        value = _json.encode(_StoredSubscription(op.subscription, since))
+        response = _status_response("subscribed", topic=op.topic, queue=op.queue)
+        self._store(token, response, _key(op.topic, op.queue), value)
+        return None
+
+    def _store(self, token: int, response: Response, key: str, value: bytes) -> None:
+        self._machine.change_setting(
+            token, response, SetDraft(key, value), on_commit=partial(self._apply, key, value)
+        )
+
+    def unsubscribe(self, token: int, op: Unsubscribe) -> None:
+        """Remove a subscription, if it exists."""
+
+        def remove() -> None:
+            if op.topic in self.by_name:
+                self.by_name[op.topic].subscribers.pop(op.queue, None)
+                self._machine.changed_topics.add(op.topic)
+
+        response = _status_response("unsubscribed", topic=op.topic, queue=op.queue)
+        draft = SetDraft(_key(op.topic, op.queue), b"")
+        self._machine.change_setting(token, response, draft, on_commit=remove)
+
+    def delete(self, token: int, op: DeleteTopic) -> None:
+        """Remove a topic with its subscriptions, its log and its dedupe IDs."""
+        machine = self._machine
+        topic = self.by_name.get(op.topic) or Topic(op.topic)
+        for queue in topic.subscribers:
+            self.unsubscribe(0, Unsubscribe(op.topic, queue))
+
+        def remove() -> None:
+            # A concurrent request may have added a subscription, which keeps the topic alive.
+            if op.topic in self.by_name and self.by_name[op.topic].subscribers:
+                self.by_name[op.topic].attributes = {}
+                return
+            self.by_name.pop(op.topic, None)
+            machine.purge(0, Purge(TOPIC_LOG_PREFIX + op.topic, delete=True), 0)
+
+        response = _status_response("deleted", topic=op.topic)
+        machine.change_setting(token, response, SetDraft(_key(op.topic), b""), on_commit=remove)
+
+    # Messages
+
+    def log_entries(self, op: Publish, now_ms: int) -> list[tuple[NewMessage, int]] | None:
+        """Return the log entry and the number of copies for each message that has a subscriber.
+
+        Return None if the topic does not exist.
+        """
+        topic = self.by_name.get(op.topic)
+        if topic is None:
+            return None
+        entries: list[tuple[NewMessage, int]] = []
+        for publication in op.messages:
+            if queues := _matching_queues(topic, publication):
+                targets = SEPARATOR.join(["", *queues, ""])
+                logged = LoggedMessage(targets, now_ms, publication.message, publication.envelope)
+                entry = NewMessage(_msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
+                entries.append((entry, len(queues)))
+        return entries
+
+    def show(self, name: str) -> Response:
+        """Return the response to a `ShowTopic`."""
+        topic = self.by_name.get(name)
+        return Response(200, _json.encode(self.describe(topic))) if topic else no_such_topic(name)
+
+    def describe(self, topic: Topic) -> dict[str, object]:
+        """Return a topic in the format of `GET /topics/{topic}`."""
+        queues, log_name = self._machine.queues, TOPIC_LOG_PREFIX + topic.name
+        subscriptions = [
+            {
+                "queue": queue,
+                **asdict(subscriber.options),
+                "pending": queues.backlog_count_after(log_name, subscriber.position),
+            }
+            for queue, subscriber in sorted(topic.subscribers.items())
+        ]
+        return {"topic": topic.name, "attributes": topic.attributes, "subscriptions": subscriptions}
+
+
+class TopicInbox:
+    """The receiving side of transfers: the position of each queue in each of its topics."""
+
+    def __init__(self, machine: PartitionMachine) -> None:
+        self._machine = machine
+        self._positions: dict[str, tuple[int, int]] = {}
+        """The committed (origin, position) pairs, by the key of their setting."""
+        self._uncommitted: set[str] = set()
+
+    def restore(self, settings: Mapping[str, bytes]) -> list[str]:
+        """Restore the positions from a partition's settings, and describe any unreadable ones."""
+        unreadable: list[str] = []
+        for key, value in settings.items():
+            if key.startswith(POSITION_PREFIX) and value:
+                try:
+                    self._positions[key] = msgspec.msgpack.decode(value, type=tuple[int, int])
+                except msgspec.MsgspecError as error:
+                    unreadable.append(f"the setting {key!r}: {error}")
+        return unreadable
+
+    def accept(self, token: int, op: Transfer, now_ms: int, wall_ms: int) -> Response | None:
+        """Store as many of the new messages as fit into the queue, together with their position."""
+        machine, key = self._machine, f"{POSITION_PREFIX}{op.queue}{SEPARATOR}{op.topic}"
+        if len(op.positions) != len(op.messages):
+            return error_response(400, "Invalid field", field="positions")
+        if key in self._uncommitted:
+            return definite_failure("An earlier transfer has not committed yet")
+        origin, position = self._positions.get(key, (op.origin, 0))
+        start = bisect_right(op.positions, position) if origin == op.origin else 0
+        if start == len(op.messages):
+            return Response(200, _msgpack.encode(position))
+        # If the queue is full, offer it one message, so that `produce` builds the error response.
+        count = max(1, min(len(op.messages) - start, machine.free_slots(op.queue)))
+        produce = Produce(op.queue, op.messages[start : start + count], True, op.must_exist)
+        if (rejection := machine.produce(0, produce, now_ms, wall_ms)) is not None:
+            return rejection
+        position = op.positions[start + count - 1]
+
+        def commit() -> None:
+            self._uncommitted.discard(key)
+            self._positions[key] = op.origin, position
+
+        self._uncommitted.add(key)
+        machine.change_setting(
+            token,
+            Response(201, _msgpack.encode(position), messages=count),
+            SetDraft(key, _msgpack.encode((op.origin, position))),
+            on_commit=commit,
+            on_reject=partial(self._uncommitted.discard, key),
+        )
+        return None
+
+    def forget(self, queue: str) -> None:
+        """Delete the positions of a queue that is being deleted."""
+        prefix = f"{POSITION_PREFIX}{queue}{SEPARATOR}"
+        for key in [key for key in self._positions if key.startswith(prefix)]:
+            forget = partial(self._positions.pop, key, None)
+            self._machine.change_setting(0, Response(200), SetDraft(key, b""), on_commit=forget)
+
+
+def no_such_topic(topic: str) -> Response:
+    """Build the response for a topic that does not exist."""
+    return error_response(404, "No such topic", topic=topic)
+
+
+def _key(topic: str, queue: str = "") -> str:
+    return f"{TOPIC_PREFIX}{topic}{SEPARATOR}{queue}" if queue else TOPIC_PREFIX + topic
+
+
+def _status_response(status: str, **fields: str) -> Response:
+    return Response(200, _json.encode({"status": status, **fields}))
+
+
+def _matching_queues(topic: Topic, publication: Publication) -> Sequence[str]:
+    subscribers = topic.subscribers.values()
+    if all(subscriber.filter is None for subscriber in subscribers):
+        return list(topic.subscribers)
+    try:
+        headers = _headers_decoder.decode(
+            publication.attributes or publication.message.headers or b"{}"
+        )
+    except msgspec.MsgspecError:  # A header holds a number that does not fit in a float.
+        headers = {}
+    return [
+        subscriber.queue
+        for subscriber in subscribers
+        if subscriber.filter is None or subscriber.filter.matches(headers)
+    ]

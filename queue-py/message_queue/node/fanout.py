@@ -1,0 +1,225 @@
+"""Delivery of published messages from a topic's log to the subscribed queues.
+
+`core/delivery/topics.py` describes the protocol. Each subscriber has its own task and its own
+position in the log, so a queue that is full or unreachable delays no other queue. The positions are
+kept only in memory. A new leader starts at the beginning of the log, and each subscriber's first
+response moves it to where its predecessor stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
+from message_queue.core.delivery.topics import (
+    PartitionTopics,
+    Subscriber,
+    Topic,
+    logged_message_decoder,
+    position_decoder,
+)
+from message_queue.core.operations import (
+    MAX_BATCH,
+    NewMessage,
+    Response,
+    ResponseCallback,
+    Transfer,
+)
+from message_queue.node.dead_letters import MovingLeader, MovingNode, next_pause_s
+
+log = logging.getLogger(__name__)
+
+MAX_TRANSFER_BYTES: Final = 1 << 20
+FIRST_RETRY_S: Final = 0.1
+MAX_RETRY_S: Final = 1.0
+"""A queue that has space again receives its pending messages within this time."""
+DELIVERY_WAIT_S: Final = 0.2
+"""How long the response to a stored publish waits for the subscribers to have the messages.
+
+In a healthy cluster, a consume that follows a publish therefore finds the message.
+"""
+TRIM_INTERVAL_S: Final = 0.05
+
+
+class _WaitingPublish(NamedTuple):
+    position: int
+    respond: partial[None]
+    timer: asyncio.TimerHandle
+
+
+class Fanout:
+    """The transfers from all topics of one `PartitionLeader`."""
+
+    def __init__(self, leader: MovingLeader, node: MovingNode) -> None:
+        self.topics = PartitionTopics(leader.machine)
+        self._leader = leader
+        self._node = node
+        self._waiting: dict[str, deque[_WaitingPublish]] = {}
+        """For each topic, the stored publishes that have no response yet, oldest first."""
+        self._trimming: set[str] = set()
+
+    def confirm(
+        self,
+        topic: str,
+        message_count: int,
+        copies: list[int],
+        done: ResponseCallback,
+        stored: Response | None,
+    ) -> None:
+        """Respond to a publish, given the response to storing its entries in the log.
+
+        `copies` holds the number of subscribers of each entry.
+        """
+        if stored is None or stored.status >= 400:
+            done(stored)
+            return
+        body: dict[str, Any] = {"status": "published", "topic": topic, "messages": message_count}
+        if stored.messages < len(copies):
+            duplicates = set(msgspec.json.decode(stored.body)["duplicates"])
+            copies = [count for index, count in enumerate(copies) if index not in duplicates]
+            body["duplicate"] = not copies
+        encoded = msgspec.json.encode({**body, "copies": sum(copies)})
+        respond = partial(done, Response(stored.status, encoded))
+        if not copies or self._leader.ended:
+            respond()
+            return
+        self._leader.metrics.published += len(copies)
+        position = self._leader.machine.committed_lsn
+        timer = asyncio.get_running_loop().call_later(
+            DELIVERY_WAIT_S, self._respond_upto, topic, position
+        )
+        self._waiting.setdefault(topic, deque()).append(_WaitingPublish(position, respond, timer))
+
+    def _respond_upto(self, topic: str, position: int) -> None:
+        waiting = self._waiting.get(topic)
+        while waiting and waiting[0].position <= position:
+            publish = waiting.popleft()
+            publish.timer.cancel()
+            publish.respond()
+        if not self._waiting.get(topic):
+            self._waiting.pop(topic, None)
+
+    def end(self) -> None:
+        """Respond to all stored publishes. The next leader delivers their messages."""
+        for topic in list(self._waiting):
+            self._respond_upto(topic, self._leader.machine.committed_lsn)
+
+    def on_topic_changed(self, name: str) -> None:
+        """Start sending a topic's new messages, and removing those that are no longer needed."""
+        topic = self.topics.by_name.get(name) or Topic(name)
+        for subscriber in topic.subscribers.values():
+            if not subscriber.is_sending:
+                subscriber.is_sending = True
+                self._node.spawn(self._send_all(topic, subscriber))
+        self._on_progress(topic)
+
+    def _on_progress(self, topic: Topic) -> None:
+        if topic.name in self._waiting:
+            positions = [
+                subscriber.position
+                for subscriber in topic.subscribers.values()
+                if not subscriber.is_stalled
+            ]
+            self._respond_upto(
+                topic.name, min(positions, default=self._leader.machine.committed_lsn)
+            )
+        if topic.name not in self._trimming:
+            self._trimming.add(topic.name)
+            self._node.spawn(self._trim(topic.name))
+
+    async def _send_all(self, topic: Topic, subscriber: Subscriber) -> None:
+        """Transfer the log to one subscriber, until it has every message or unsubscribes."""
+        leader, pause_s = self._leader, FIRST_RETRY_S
+        while not leader.ended and topic.subscribers.get(subscriber.queue) is subscriber:
+            lsns = self._next_entries(topic, subscriber)
+            if not lsns:
+                subscriber.position = leader.machine.committed_lsn
+                break
+            status = await self._transfer(topic, subscriber, lsns)
+            was_stalled, subscriber.is_stalled = subscriber.is_stalled, status >= 400
+            self._on_progress(topic)
+            if not subscriber.is_stalled:
+                pause_s = FIRST_RETRY_S
+                await asyncio.sleep(0)  # A run of filtered messages must not block the event loop.
+                continue
+            if not was_stalled:
+                log.warning(
+                    "topic %s: cannot deliver to %s (status %d), will retry",
+                    topic.name,
+                    subscriber.queue,
+                    status,
+                )
+            await asyncio.sleep(pause_s)
+            pause_s = min(next_pause_s(pause_s, status), MAX_RETRY_S)
+        subscriber.is_sending = False
+        self._on_progress(topic)
+
+    def _next_entries(self, topic: Topic, subscriber: Subscriber) -> list[int]:
+        """Return the LSNs that follow a subscriber's position, up to the limits of a transfer."""
+        queues = self._leader.machine.queues
+        spans = queues.backlog_spans_after(
+            TOPIC_LOG_PREFIX + topic.name, 0, subscriber.position, MAX_BATCH
+        )
+        lsns: list[int] = []
+        size = 0
+        for first, last in spans:
+            for lsn in range(first, last + 1):
+                entry = queues.waiting_batches.entry(lsn)
+                size += entry.body_bytes if entry is not None else 0
+                if lsns and size > MAX_TRANSFER_BYTES:
+                    return lsns
+                lsns.append(lsn)
+        return lsns
+
+    async def _transfer(self, topic: Topic, subscriber: Subscriber, lsns: list[int]) -> int:
+        """Send the subscriber its copies of some entries, advance it, and return the status."""
+        leader = self._leader
+        bodies = await leader.reader.backlog_bodies(lsns)
+        if bodies is None or leader.ended:
+            return 503
+        now_ms = self._node.cluster_ms()
+        copies: dict[int, NewMessage] = {}
+        for lsn, body in zip(lsns, bodies, strict=True):
+            copy = logged_message_decoder.decode(body).copy_for(subscriber, topic.name, now_ms)
+            if copy is not None:
+                copies[lsn] = copy
+        position = lsns[-1]
+        if copies:
+            response = await self._node.execute(
+                Transfer(
+                    subscriber.queue,
+                    topic.name,
+                    leader.machine.origin,
+                    tuple(copies),
+                    tuple(copies.values()),
+                    subscriber.options.must_exist,
+                )
+            )
+            # 404 means that the queue was deleted and must stay deleted, so its copies are dropped.
+            if response.status not in (200, 201, 404):
+                return response.status
+            if response.status != 404:
+                position = position_decoder.decode(response.body)
+        subscriber.position = position
+        return 200
+
+    async def _trim(self, name: str) -> None:
+        """Remove the entries that all subscribers have from a topic's log, a slice at a time."""
+        leader = self._leader
+        while True:
+            await asyncio.sleep(TRIM_INTERVAL_S)
+            subscribers = (self.topics.by_name.get(name) or Topic(name)).subscribers.values()
+            upto = min(
+                [subscriber.position for subscriber in subscribers],
+                default=leader.machine.committed_lsn,
+            )
+            if leader.ended or not leader.machine.trim(TOPIC_LOG_PREFIX + name, upto):
+                break
+            leader.process_output()
+        self._trimming.discard(name)

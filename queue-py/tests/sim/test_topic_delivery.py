@@ -1,0 +1,133 @@
+"""Scripted simulations of topics. `test_full_nodes.py` covers them under random faults."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from message_queue.core.operations import (
+    ConfigureTopic,
+    DeleteTopic,
+    NewMessage,
+    Publication,
+    Publish,
+    Purge,
+    ShowQueue,
+    ShowTopic,
+    Subscribe,
+    Subscription,
+    Unsubscribe,
+)
+from message_queue.node.service import NodeService
+from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+
+def publish(*values: object, **fields: Any) -> Publish:
+    messages = [NewMessage(json.dumps(value).encode(), **fields) for value in values]
+    return Publish("orders", tuple(map(Publication, messages)))
+
+
+async def pending(cluster: ScriptedCluster) -> dict[str, int]:
+    topic = await cluster.call(ShowTopic("orders"))
+    return {item["queue"]: item["pending"] for item in topic["subscriptions"]}
+
+
+def held_messages(cluster: ScriptedCluster) -> int:
+    nodes = [machine.node for machine in cluster.machines if machine.node]
+    return sum(leader.machine.queues.held for node in nodes for leader in node.leaders.values())
+
+
+def test_subscribers_receive_matching_messages_with_their_properties(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        assert (await cluster.request(publish(0))).status == 404
+        await cluster.call(Subscribe("orders", "all"))
+        await cluster.call(Subscribe("orders", "eu", Subscription({"region": "eu"})))
+        await cluster.call(Subscribe("orders", "sns", Subscription(envelope=True)))
+        message = NewMessage(b"1", b'{"region":"eu"}', group_id="g", dedupe_id="once")
+        op = Publish("orders", (Publication(message, NewMessage(b'"wrapped"')),))
+        assert (await cluster.call(op))["copies"] == 3
+        [copy] = await cluster.consume("eu")
+        assert (copy["topic"], copy["headers"], copy["group_id"]) == (
+            "orders",
+            {"region": "eu"},
+            "g",
+        )
+        assert (await cluster.call(op))["duplicate"]
+        assert (await cluster.call(publish(2, priority=9)))["copies"] == 2
+        await cluster.call(publish(3, delay_ms=1000))
+        assert bodies(await cluster.consume("all")) == [2, 1]
+        assert bodies(await cluster.consume("sns")) == [2, "wrapped"]
+        assert bodies(await cluster.consume("all", wait_ms=2000)) == [3]
+        assert await cluster.consume("eu") == []
+        queues = await cluster.spawn(lambda node: NodeService(node).queues())
+        assert [stats["queue"] for stats in queues["queues"]] == ["all", "eu", "sns"]
+
+    run_script(tmp_path, script)
+
+
+def test_full_subscriber_blocks_no_other_and_catches_up_after_a_power_cut(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await cluster.configure("slow", max_length=7)
+        for queue in ("fast", "slow"):
+            await cluster.call(Subscribe("orders", queue))
+        await cluster.call(publish(*range(20)))
+        await cluster.call(publish("expires", ttl_ms=500))
+        await cluster.call(publish(20))
+        assert bodies(await cluster.consume("fast", visibility_ms=0)) == [*range(20), "expires", 20]
+        assert await pending(cluster) == {"fast": 0, "slow": 15}
+        cluster.power_cut()
+        await cluster.start_all()
+        for queue in ("fast", "slow"):
+            received = []
+            while messages := await cluster.consume(queue, wait_ms=1500):
+                received += bodies(messages)
+                for message in messages:
+                    await cluster.ack(message["id"])
+            assert received == list(range(21))
+        assert held_messages(cluster) == 0
+
+    run_script(tmp_path, script)
+
+
+def test_unsubscribe_and_delete_discard_pending_messages(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for queue in ("a", "b"):
+            await cluster.configure(queue, max_length=1)
+            await cluster.call(Subscribe("orders", queue))
+        await cluster.call(publish(1, 2))
+        await cluster.call(Unsubscribe("orders", "a"))
+        await cluster.call(Subscribe("orders", "a"))
+        await cluster.configure("a", max_length=None)
+        await cluster.call(publish(3))
+        assert bodies(await cluster.consume("a")) == [1, 3]
+        await cluster.call(DeleteTopic("orders"))
+        await cluster.sleep(0.5)
+        assert held_messages(cluster) == 3
+        await cluster.call(ConfigureTopic("other", {"owner": "shop"}))
+        cluster.power_cut()
+        await cluster.start_all()
+        assert await cluster.spawn(lambda node: NodeService(node).topics()) == {
+            "topics": [{"topic": "other", "attributes": {"owner": "shop"}, "subscriptions": []}],
+            "complete": True,
+        }
+
+    run_script(tmp_path, script)
+
+
+def test_deleted_queue_stays_deleted_if_it_must_exist(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await cluster.configure("inbox")
+        await cluster.call(Subscribe("orders", "inbox", Subscription(must_exist=True)))
+        await cluster.call(Purge("inbox", delete=True))
+        await cluster.call(publish(1))
+        assert (await cluster.request(ShowQueue("inbox"))).status == 404
+        assert await pending(cluster) == {"inbox": 0}
+        invalid = Subscribe("orders", "inbox", Subscription({"kind": {"unknown": 1}}))
+        assert (await cluster.request(invalid)).status == 400
+
+    run_script(tmp_path, script)
