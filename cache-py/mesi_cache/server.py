@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from mesi_cache import config
 from mesi_cache.node.member import Member, MemberResources, open_member
+from mesi_cache.vendor.nodekit.config.reloading import accept_reload_signal
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.system import process
 
@@ -26,7 +27,7 @@ def main(argv: Sequence[str]) -> int:
 def run(argv: Sequence[str]) -> int:
     """Parse `argv`, open the node's resources and serve. Return the exit status."""
     node_config = config.read(argv)
-    node_config.check_tokens("--addr", node_config.addr)
+    accept_reload_signal(node_config)
     logs.configure(node_config.node_id, node_config.log_format, node_config.log_level)
     config.warn(node_config)
     max_connections = process.raise_descriptor_limit()

@@ -140,7 +140,13 @@ class Member:
                 SERVER_NAME,
                 (
                     *health.with_common_routes(
-                        node, hub, _DASHBOARD_FILES, all_routes, "Coherent cache", __version__
+                        node,
+                        hub,
+                        _DASHBOARD_FILES,
+                        all_routes,
+                        "Coherent cache",
+                        __version__,
+                        warnings=config.token_warnings(config.addr),
                     ),
                     *handlers.peer_routes(),
                     Route(

@@ -408,7 +408,7 @@ class NodeDriver:
 
     def warnings(self) -> Sequence[str]:
         """Return descriptions of problems that do not prevent the node from serving."""
-        return self._memory.warnings
+        return [*self._config.token_warnings(self._config.addr), *self._memory.warnings]
 
     def _conflict_reason(self) -> str | None:
         if not self.conflicts:
