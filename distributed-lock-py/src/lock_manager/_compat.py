@@ -1,6 +1,6 @@
 """Earlier spellings of public names, kept so that existing programs continue to work.
 
-`Held`, the former name of `LockHandle`, is defined next to that class in `client.locks` and
+`Held`, the former name of `LockHandle`, is defined next to that class in `client.handles` and
 `blocking`. Defining it here would make the server import the client.
 """
 

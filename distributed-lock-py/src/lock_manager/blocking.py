@@ -3,11 +3,12 @@
 Example:
     from lock_manager.blocking import LockClient
 
-    client = LockClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"])
-    with client.lock("jobs", ttl_ms=5_000) as held:
+    client = LockClient("127.0.0.1:8000,127.0.0.1:8001")
+    with client.lock("jobs", ttl=5) as held:
         write(token=held.fencing_token)
 
-The client can be used from any thread. In a forked child, it acts as a separate client.
+The client can be used from any thread or greenlet, and from `atexit` handlers. In a forked child,
+it acts as a separate client.
 
 Synchronous code cannot be canceled. When a lock is lost, `held.lost` becomes true immediately, but
 `LeaseLost` is raised only at the end of the block. Check `held.lost` before an important write, and
@@ -16,89 +17,138 @@ have the protected resource check the fencing token.
 
 from __future__ import annotations
 
-from typing import Any
+import threading
+from collections.abc import Generator
+from types import TracebackType
+from typing import Self
 
 from lock_manager import client
 from lock_manager.client import (
     DeadlockDetected,
+    Holder,
+    InvalidArgument,
     LeaseLost,
     LockError,
     LockHeld,
     LockTimeout,
+    Misconfigured,
+    NestedLock,
     Refused,
     Unavailable,
+    Untrusted,
+    WrongService,
 )
-from lock_manager.vendor.nodekit.client.blocking import (
-    Blocking,
-    Wrapped,
-    signature_of,
-    wrap_context_manager,
-    wrap_coroutine,
-)
+from lock_manager.client.base import BaseClient, SpecSource
+from lock_manager.client.blocking_locks import Lock, LockHandle
+from lock_manager.client.blocking_session import BlockingSession
+from lock_manager.client.identity import derive_client_id
+from lock_manager.client.protocol import RELEASE_TIMEOUT_S
+from lock_manager.vendor.nodekit.client.blocking import Blocking, iterate_inline
+from lock_manager.vendor.nodekit.client.socket_transport import run_inline
 
 __all__ = [
     "DeadlockDetected",
     "Held",
+    "Holder",
+    "InvalidArgument",
     "LeaseLost",
+    "Lock",
     "LockClient",
     "LockError",
     "LockHandle",
     "LockHeld",
     "LockTimeout",
+    "Misconfigured",
+    "NestedLock",
     "Refused",
     "Unavailable",
+    "Untrusted",
+    "WrongService",
 ]
-
-
-class LockHandle(Wrapped[client.LockHandle]):
-    """A handle to one or more locks that the client holds.
-
-    Attributes:
-        names: The names of the locks, in sorted order.
-        fencing_token: The token to pass to the protected resource.
-        ttl_ms: The duration of the lease, or `None` if the locks do not expire.
-    """
-
-    def __init__(self, inner: client.LockHandle) -> None:
-        self._inner = inner
-        self.names = inner.names
-        self.fencing_token = inner.fencing_token
-        self.ttl_ms = inner.ttl_ms
-
-    def inner(self) -> client.LockHandle:
-        """Return the underlying asynchronous handle."""
-        return self._inner
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lock has been lost, so that another client may hold it now."""
-        return self._inner.lost
-
-    wait_lost = wrap_coroutine(client.LockHandle.wait_lost)
-
 
 Held = LockHandle
 """The former name of `LockHandle`, kept for backward compatibility."""
 
 
-class LockClient(Blocking[client.LockClient]):
+class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     """A synchronous client for a lock manager cluster.
 
-    Create one client and share it across the application. It takes the same arguments as
-    `lock_manager.client.LockClient`.
+    Create one client and share it across the application. A `with` block around it is optional,
+    because the client releases its locks at interpreter exit. `inner` returns an asyncio client for
+    the same cluster, which has its own ID.
+
+    Attributes:
+        client_id: The ID under which the cluster knows this client.
     """
 
-    @signature_of(client.LockClient)
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        # Create the async client once, because it switches to a new ID after a fork. A client newly
-        # created in the child would use the given `client_id` again and share the parent's locks.
-        inner = self._inner = client.LockClient(*args, **kwargs)
-        super().__init__(lambda: inner)
+    def holders(self, name: str) -> list[Holder]:
+        """Read who holds a lock. See `lock_manager.LockClient.holders`."""
+        return run_inline(self._get_session().protocol.holders(name))
 
-    lock = wrap_context_manager(client.LockClient.lock, LockHandle)
-    locks = wrap_context_manager(client.LockClient.locks, LockHandle)
+    def leader(self, name: str) -> Holder | None:
+        """Read the current leader of an election. See `lock_manager.LockClient.leader`."""
+        return run_inline(self._get_session().protocol.leader(name))
 
-    @property
-    def client_id(self) -> str:
-        """The ID under which the cluster knows this client."""
-        return self._inner.client_id
+    def observe(self, name: str) -> Generator[Holder | None, None, None]:
+        """Follow the leader of an election. See `lock_manager.LockClient.observe`."""
+        return iterate_inline(self._get_session().protocol.observe(name))
+
+    def close(self, within_s: float | None = None) -> None:
+        """Release all locks, including those of other threads, and disconnect.
+
+        The handles of these locks report them as lost. The client reconnects if it is used again.
+
+        Args:
+            within_s: How long to wait for the releases, in seconds. The default and maximum is 5.
+        """
+        timeout_s = RELEASE_TIMEOUT_S if within_s is None else min(within_s, RELEASE_TIMEOUT_S)
+        for session in list(self._sessions.values()):
+            session.close(timeout_s, lambda _: True)
+        super().close(within_s)
+
+    def __enter__(self) -> Self:
+        self._open_blocks.append(None)
+        return self
+
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """Release what this thread has acquired without a `with` block. Other holds continue."""
+        if self._open_blocks:  # A forked child also exits the blocks that its parent entered.
+            self._open_blocks.pop()
+        if not self._open_blocks:
+            caller = threading.get_ident()
+            for session in list(self._sessions.values()):
+                session.close(
+                    RELEASE_TIMEOUT_S, lambda claim: claim.caller == caller and not claim.is_block
+                )
+
+    def _create_lock(self, source: SpecSource) -> Lock:
+        return Lock(self._get_session, self._create_async_lock, source)
+
+    def _create_async_lock(self, source: SpecSource) -> client.Lock:
+        return client.Lock(lambda: self.inner()._get_session(), source)
+
+    def _create_async_client(self) -> client.LockClient:
+        client_id = derive_client_id(self.client_id)
+        return client.LockClient(client_id=client_id, **self._connection_arguments())
+
+    def _reset(self) -> None:
+        Blocking.__init__(self, self._create_async_client)
+        self._open_blocks: list[None] = []
+        # A dict with at most one session, because `setdefault` is atomic without a lock.
+        self._sessions: dict[None, BlockingSession] = {}
+
+    def _detach_after_fork(self) -> None:
+        for session in self._sessions.values():
+            session.detach_after_fork()
+        self._reset()
+
+    def _get_session(self) -> BlockingSession:
+        return self._sessions.get(None) or self._sessions.setdefault(
+            None,
+            BlockingSession(self._settings, client_id=self.client_id, timeout_s=self._timeout_s),
+        )

@@ -19,7 +19,6 @@ from lock_manager.client import (
     LockTimeout,
     Unavailable,
 )
-from lock_manager.client.background import SOCKETS
 from lock_support.cluster import LockCluster, make_cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -126,24 +125,23 @@ async def _check_other_loops_and_processes(cluster: LockCluster) -> None:
         for context in (client, nullcontext()):
             child = fork.Process(target=_try_in_child, args=(client, context, results))
             child.start()
-            assert await asyncio.to_thread(results.get) == (True, "LockHeld")
+            assert await asyncio.to_thread(results.get) == "LockHeld"
             child.join()
         assert await holders(cluster, "o") == [client.client_id]
         assert not held.lost
 
 
 def _try_in_child(client: LockClient, context: Any, results: Any) -> None:
-    """Try to acquire lock `o`, and put `(sockets closed, token or error name)` in `results`."""
+    """Try to acquire lock `o`, and put the token or the error's name in `results`."""
 
     async def hold() -> int:
         async with context:
             return await _use_lock(client, "o", wait_ms=0)
 
-    sockets_closed = not SOCKETS  # The child must have closed its copies of the parent's sockets.
     try:
-        results.put((sockets_closed, asyncio.run(hold())))
+        results.put(asyncio.run(hold()))
     except (LockHeld, RuntimeError) as error:
-        results.put((sockets_closed, type(error).__name__))
+        results.put(type(error).__name__)
 
 
 async def _check_leader_failure(cluster: LockCluster, ann: LockClient, bob: LockClient) -> None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from lock_manager.client import LeaseLost, LockClient, LockHeld, LockTimeout, Unavailable
-from lock_manager.client.background import lease_time
+from lock_manager.client.leases import lease_time
 from lock_support.cluster import LockCluster, RecordingClient
 from testkit.cluster import NoReply, Reply
 from testkit.history import History
@@ -25,6 +25,8 @@ SEMAPHORE = "s"
 LEASED_LOCKS = ("l0", "l1")
 TTL_MS = 1_500
 SEMAPHORE_LIMIT = 3
+JOB_LOCK = "job"  # This lock has a value and a minimum hold time, and is watched.
+MIN_HOLD_MS = 100
 
 
 class ChaosClient(RecordingClient):
@@ -33,8 +35,10 @@ class ChaosClient(RecordingClient):
     retry_timeout_s = 120.0
     response_timeout_s = 3.0
 
-    def __init__(self, cluster: LockCluster, name: str, history: History, seed: int) -> None:
-        super().__init__(cluster, name, history)
+    def __init__(
+        self, cluster: LockCluster, name: str, history: History, seed: int, *, forward: bool = False
+    ) -> None:
+        super().__init__(cluster, name, history, {"X-Forward": "true"} if forward else None)
         self.rng = random.Random(f"{seed}/{name}")
         self.counts: dict[str, int] = {}
 
@@ -50,6 +54,7 @@ class ChaosClient(RecordingClient):
             self.use_semaphore,
             self.use_lease,
             self.use_upgrade,
+            self.run_short_job,
         )
         while not stop.is_set():
             await self.rng.choice(actions)()
@@ -106,6 +111,13 @@ class ChaosClient(RecordingClient):
             self.count("upgrades")
         await self.release_and_check(name)
 
+    async def run_short_job(self) -> None:
+        request = {"lock_name": JOB_LOCK, "lock_type": "exclusive"}
+        if await self.try_acquire([request | {"value": self.name, "min_hold_ms": MIN_HOLD_MS}]):
+            self.count("jobs")
+            await asyncio.sleep(self.rng.uniform(0, 0.02))
+            await self.release_and_check(JOB_LOCK)
+
     async def use_lease(self) -> None:
         name = self.rng.choice(LEASED_LOCKS)
         lease_start_s = time.monotonic()
@@ -158,7 +170,11 @@ class ChaosClient(RecordingClient):
                 "type": request["lock_type"],
                 "together": f"{self.name}/{self._request_count}",
             }
-            argument |= {key: request[key] for key in ("permits", "limit") if key in request}
+            argument |= {
+                key: request[key]
+                for key in ("permits", "limit", "value", "min_hold_ms")
+                if key in request
+            }
             if ttl_ms is not None:
                 argument["ttl_ms"] = ttl_ms
             name = request["lock_name"]
@@ -217,6 +233,23 @@ class ChaosClient(RecordingClient):
             )
             self.count("reads")
             await asyncio.sleep(self.rng.uniform(0, 0.03))
+        self.close()
+
+    async def watch_repeatedly(self, stop: asyncio.Event) -> None:
+        """Follow the holders of `JOB_LOCK` until `stop` is set."""
+        version = ""
+        while not stop.is_set():
+            operation = self.history.invoke(self.name, "watch", JOB_LOCK)
+            view = (
+                await self.read(f"/watch?lock_name={JOB_LOCK}&version={version}&wait_ms=500")
+            ).json
+            version = view["version"]
+            holders = [
+                (item["client_id"], item["fencing_token"], item["value"])
+                for item in view["holders"]
+            ]
+            self.history.ok(operation, holders)
+            self.count("watches")
         self.close()
 
     async def _send_with_retries(

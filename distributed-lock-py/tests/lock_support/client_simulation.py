@@ -26,10 +26,13 @@ from unittest import mock
 from lock_manager.client import (
     LeaseLost,
     LockClient,
+    LockHandle,
     LockHeld,
     LockTimeout,
     Unavailable,
-    locks,
+    leases,
+    lock_client,
+    protocol,
     session,
 )
 from lock_manager.client.background import CallbackQueue
@@ -82,7 +85,7 @@ class SimulatedThread:
         pass
 
 
-class RecordingLease(session.Lease):
+class RecordingLease(leases.Lease):
     """A lease that records when it was marked as lost."""
 
     lost_s = float("inf")
@@ -96,8 +99,8 @@ class RecordingLease(session.Lease):
 def simulated_threads() -> Iterator[None]:
     """Make every `LockClient` opened in this context use a `SimulatedThread`."""
     with (
-        mock.patch.object(locks, "BackgroundLoop", SimulatedThread),
-        mock.patch.object(session, "Lease", RecordingLease),
+        mock.patch.object(lock_client, "ClientThread", SimulatedThread),
+        mock.patch.object(protocol, "Lease", RecordingLease),
     ):
         yield
 
@@ -226,7 +229,7 @@ class ClientSimulation:
             operation.argument["ttl_ms"] = max(0.0, duration_us / 1e3)
             self.history.invoke(holder_id, "release", operation.key)
 
-    async def run_block(self, client: LockClient, held: locks.LockHandle) -> None:
+    async def run_block(self, client: LockClient, held: LockHandle) -> None:
         """Spend some time in a block. Occasionally block the event loop or outlast the lease."""
         rng = self.rng
         roll = rng.random()
@@ -298,11 +301,11 @@ class ClientSimulation:
         # A client that is closed while no node responds abandons its locks. Abandoned locks without
         # a lease may stay held.
         abandoned = {
-            (name, claim.identity.client_id)
+            (name, claim.client_id)
             for client_session in self.sessions
             for claim in client_session.unsettled
-            if claim.abandoned and claim.ttl_ms is None
-            for name in claim.names
+            if claim.abandoned and claim.spec.options.ttl_ms is None
+            for name in claim.spec.names
         }
         for name, holders in list(remaining.items()):
             if holders and all((name, holder) in abandoned for holder in holders):

@@ -1,43 +1,28 @@
-"""The client's background thread, and communication between event loops.
+"""The asyncio client's background thread, and communication with the application's event loops.
 
 Connections and lease renewals run in a thread with its own event loop. They therefore keep working
 if the application blocks its loop with `time.sleep`, or calls `asyncio.run` twice.
-
-A forked child inherits the client's memory and sockets, but not the thread. Closing `SOCKETS` in
-the child and avoiding epoll keep the two processes from interfering with each other.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
-import selectors
-import socket
-import threading
-import time
-import weakref
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any
 
-SOCKETS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-"""The sockets of all clients in this process.
-
-A forked child closes its copies immediately. Otherwise the server would not notice the parent's
-death, and the child's cleanup would shut down the parent's TLS sessions.
-"""
+from lock_manager.client.leases import lease_time
+from lock_manager.vendor.nodekit.client.background import BackgroundLoop
 
 
-_BOOTTIME_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", None)
+class ClientThread(BackgroundLoop):
+    """The background thread of one open client, and its clock. Simulations replace this class."""
 
+    now = staticmethod(lease_time)
 
-def lease_time() -> float:
-    """Return the time in seconds for measuring leases.
-
-    Where the platform supports it, this clock keeps running while the system is suspended.
-    """
-    return time.monotonic() if _BOOTTIME_CLOCK is None else time.clock_gettime(_BOOTTIME_CLOCK)
+    def __init__(self) -> None:
+        super().__init__("lock client")
 
 
 class CallbackQueue:
@@ -78,63 +63,8 @@ class CallbackQueue:
                 self._wake_loop()
 
 
-class BackgroundLoop:
-    """A daemon thread that runs an event loop until `stop` is called."""
-
-    def __init__(self) -> None:
-        self._loop = _new_loop()
-        self._callbacks = CallbackQueue(self._loop, Context())
-        self._thread = threading.Thread(target=self._run, name="lock client", daemon=True)
-        self._thread.start()
-
-    def now(self) -> float:
-        """Return the current time on the lease clock."""
-        return lease_time()
-
-    def call_soon(self, function: Callable[..., object], *args: Any) -> None:
-        """Schedule a callback from any thread. Do nothing if the loop has stopped."""
-        self._callbacks.call_soon(function, *args)
-
-    def stop(self) -> None:
-        """Stop the loop and abandon its pending work. Call this from the loop itself."""
-        self._loop.stop()
-
-    def join(self) -> None:
-        """Wait for the thread to exit."""
-        self._thread.join()
-
-    def _run(self) -> None:
-        asyncio.set_event_loop(self._loop)
-        try:
-            self._loop.run_forever()
-        finally:
-            self._loop.close()
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    if hasattr(os, "fork"):
-        # Avoid epoll. A forked child would share the epoll instance, and could unregister the
-        # parent's sockets from it.
-        return asyncio.SelectorEventLoop(selectors.PollSelector())
-    return asyncio.new_event_loop()
-
-
 class CallerLoop(CallbackQueue):
     """A callback queue for the event loop and context in which it is created."""
 
     def __init__(self) -> None:
         super().__init__(asyncio.get_running_loop(), copy_context())
-
-
-def new_socket(address_info: tuple[Any, ...]) -> socket.socket:
-    """Create a socket for a `getaddrinfo` result and add it to `SOCKETS`."""
-    sock = socket.socket(*address_info[:3])
-    SOCKETS.add(sock)
-    return sock
-
-
-def close_inherited_sockets() -> None:
-    """Close the sockets that a forked child inherited, without shutting them down."""
-    for sock in list(SOCKETS):
-        sock.close()
-    SOCKETS.clear()

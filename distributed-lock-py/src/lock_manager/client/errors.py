@@ -17,7 +17,7 @@ class LockError(Exception):
 
 
 class LockHeld(LockError):
-    """The lock is held by another client, and `wait_ms` was 0.
+    """The lock is held by another client, and the caller chose not to wait.
 
     Attributes:
         holders: The current holders, as listed in the HTTP response.
@@ -29,7 +29,7 @@ class LockHeld(LockError):
 
 
 class LockTimeout(LockError):
-    """The lock did not become available within `wait_ms`."""
+    """The lock did not become available in time."""
 
 
 class DeadlockDetected(LockError):
@@ -42,6 +42,21 @@ class DeadlockDetected(LockError):
     def __init__(self, cycle: list[str]) -> None:
         super().__init__(f"deadlock: {' -> '.join(cycle)}")
         self.cycle = cycle
+
+
+class NestedLock(DeadlockDetected, LockTimeout):
+    """A thread or task requested a lock inside a block in which it already holds that lock.
+
+    The request could only time out. Pass `reentrant=True` to allow nesting.
+    """
+
+    def __init__(self, name: str, client_id: str) -> None:
+        LockError.__init__(
+            self,
+            f"{name!r} is already held by an enclosing block of the caller. Pass reentrant=True "
+            "to nest blocks that request the same lock in the same way",
+        )
+        self.cycle = [client_id]
 
 
 class LeaseLost(LockError):
@@ -57,11 +72,18 @@ class Refused(LockError):
     """
 
     def __init__(self, status: int, body: dict[str, Any]) -> None:
-        super().__init__(f"{status}: {body.get('error', 'refused')}")
-        if "field" in body:  # Notes appear in tracebacks.
-            self.add_note(f"{body['field']}: {body.get('detail', 'see docs/http.md')}")
+        parts = (status, body.get("error", "refused"), body.get("field"), body.get("detail"))
+        super().__init__(": ".join(str(part) for part in parts if part))
         self.status = status
         self.body = body
+
+
+class InvalidArgument(Refused, TypeError, ValueError):
+    """An argument is invalid. The client raises this error without contacting the cluster."""
+
+    def __init__(self, field: str, detail: str) -> None:
+        super().__init__(400, {"error": "Invalid field", "field": field, "detail": detail})
+        self.args = (f"{field}: {detail}",)
 
 
 class Unavailable(LockError):
@@ -77,6 +99,23 @@ class Unavailable(LockError):
         self.definite = definite
 
 
+class Misconfigured(Unavailable):
+    """The client's settings do not match the server, so a retry cannot succeed."""
+
+
+class Untrusted(Misconfigured):
+    """The server's certificate could not be verified. The request and token were not sent."""
+
+
+class WrongService(Misconfigured):
+    """The server at the URL is not a lock manager node."""
+
+
+def lease_lost(names: tuple[str, ...]) -> LeaseLost:
+    """Return the error for locks that were lost."""
+    return LeaseLost(f"lost the lease on {', '.join(names)}")
+
+
 def raise_for_response(status: int, body: dict[str, Any]) -> Never:
     """Raise the exception that corresponds to an error response."""
     match body.get("status"):
@@ -88,6 +127,6 @@ def raise_for_response(status: int, body: dict[str, Any]) -> Never:
             raise DeadlockDetected(body.get("cycle", []))
         # A keepalive response, which has "locks", is handled by the caller instead.
         case "lost" if "locks" not in body:
-            raise LeaseLost(f"lost the lease on {', '.join(body.get('lost', ()))}")
+            raise lease_lost(tuple(body.get("lost", ())))
         case _:
             raise Refused(status, body)

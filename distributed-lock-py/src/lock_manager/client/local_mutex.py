@@ -33,13 +33,13 @@ class LocalMutexes:
         """Return whether no task holds or awaits any of these names."""
         return not any(name in self._locks for name in names)
 
-    async def acquire(self, names: Sequence[str], timeout_s: float) -> MutexGuard:
+    async def acquire(self, names: Sequence[str], timeout_s: float | None) -> MutexGuard:
         """Acquire the mutexes for `names`, which must be sorted to avoid deadlocks.
 
         Raises:
-            TimeoutError: They were not all available within `timeout_s`, which may be 0.
+            TimeoutError: They were not all available within `timeout_s`, which may be 0 or None.
         """
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
+        deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         guard = MutexGuard()
         try:
             for name in names:

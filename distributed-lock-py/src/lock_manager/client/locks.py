@@ -1,205 +1,156 @@
-"""The public API of the asyncio client: `LockClient` and `LockHandle`."""
+"""`Lock`, the asyncio client's counterpart of `asyncio.Lock`."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import secrets
-import ssl
-import threading
-import weakref
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+import functools
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import aclosing
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, TypeVar, cast
 
-import msgspec
+from lock_manager.client.base import SpecSource, require_spec
+from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
+from lock_manager.client.handles import LockHandle, create_handle
+from lock_manager.client.holds import Hold, acquire_wait_ms, find_reentered, select_hold
+from lock_manager.client.session import Claim, Session
+from lock_manager.client.specs import LockSpec
+from lock_manager.vendor.nodekit.client.arguments import Duration
 
-from lock_manager.client.background import BackgroundLoop, close_inherited_sockets
-from lock_manager.client.errors import LeaseLost
-from lock_manager.client.session import RELEASE_TIMEOUT_S, Claim, Lease, Session, derive_client_id
+F = TypeVar("F", bound=Callable[..., Any])
 
-
-class LockHandle:
-    """A handle to one or more locks that the client holds.
-
-    `LockClient.lock` and `LockClient.locks` yield a handle. Tests can also create one directly, in
-    which case it is never lost.
-
-    Args:
-        names: The names of the locks.
-        token: The fencing token.
-        ttl_ms: The duration of the lease.
-
-    Attributes:
-        names: The names of the locks, in sorted order.
-        fencing_token: The token to pass to the protected resource. Later grants have higher tokens.
-        ttl_ms: The duration of the lease, or `None` if the locks do not expire.
-    """
-
-    def __init__(self, names: tuple[str, ...], token: int, ttl_ms: int | None) -> None:
-        self.names = names
-        self.fencing_token = token
-        self.ttl_ms = ttl_ms
-        # LockClient sets these after the grant.
-        self._lease: Lease | None = None
-        self._lost_future: asyncio.Future[None] | None = None
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lock has been lost, so that another client may hold it now.
-
-        This reads the clock, so it is accurate even while the event loop is blocked.
-        """
-        return self._lease is not None and self._lease.lost
-
-    async def wait_lost(self) -> None:
-        """Wait until the lock is lost.
-
-        Use this to react to a loss from outside the `async with` block, which is itself canceled.
-        """
-        await asyncio.wait((self._lost_future or asyncio.Future(),))
+_enclosing_claims: ContextVar[tuple[Claim, ...]] = ContextVar("claims", default=())
+"""The claims of the running task and of its parent tasks. Some may have ended."""
 
 
-Held = LockHandle
-"""The former name of `LockHandle`, kept for backward compatibility."""
+class _TaskHold(Hold[Claim, LockHandle]):
+    """A hold by a task. If it belongs to a block, the task is canceled when the lock is lost."""
 
-
-class _Block:
-    """A running `async with` block, whose task is canceled if the lock is lost.
-
-    `claim` is the block's request for locks, which `session` carries out in the background.
-    """
-
-    def __init__(self, session: Session, claim: Claim) -> None:
-        self.session = session
-        self.claim = claim
-        self.is_running = True
+    def __init__(self, claim: Claim, handle: LockHandle, *, is_block: bool) -> None:
         self._task = asyncio.current_task()
+        super().__init__(claim, handle, self._task, is_block=is_block)
         self._initial_cancel_count = self._task.cancelling() if self._task is not None else 0
         self._cancelled = False
-        claim.lost.add_done_callback(self._cancel)
+        if is_block:
+            claim.lost.add_done_callback(self._cancel)
+        self._is_running = True
 
     def _cancel(self, _: asyncio.Future[None]) -> None:
-        if self.is_running and self._task is not None:
+        if self._is_running and self._task is not None:
             self._cancelled = True
             self._task.cancel()
 
     def exit(self) -> bool:
-        """Mark the block as finished.
+        """Mark the hold as finished.
 
         Return true if the task was canceled because the lock was lost, and for no other reason.
         """
-        self.is_running = False
+        self._is_running = False
+        self.claim.lost.remove_done_callback(self._cancel)
         if not self._cancelled or self._task is None:
             return False
         self._cancelled = False
         return self._task.uncancel() <= self._initial_cancel_count
 
 
-_enclosing_blocks: ContextVar[tuple[_Block, ...]] = ContextVar("blocks", default=())
-"""The blocks that enclose the running code, including those of parent tasks."""
+class _Release:
+    """A release that has started. Awaiting it is optional."""
+
+    def __init__(self, hold: _TaskHold) -> None:
+        self._hold = hold
+        claim = hold.claim
+        claim.hold_count -= 1
+        self._needs_wait = not claim.hold_count and not hold.handle.lost
+        if not claim.hold_count:
+            if claim.lease is not None:
+                claim.lease.block_ended = True
+            claim.session.end(claim)
+
+    async def wait(self) -> None:
+        """Wait for the cluster, unless the lock was lost or an enclosing hold keeps it."""
+        if self._needs_wait:
+            await self._hold.claim.wait_settled()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from self.wait().__await__()
+        if self._hold.handle.lost:
+            raise lease_lost(self._hold.handle.names)
 
 
-class LockClient:
-    """An asyncio client for a lock manager cluster.
+class Lock:
+    """A distributed lock with the interface of `asyncio.Lock`. `LockClient.lock` creates it.
 
-    Open the client with `async with`. It can be used from any event loop in the process, including
-    several at once.
+    Use it in an `async with` statement, as a decorator, or through `acquire` and `release`. It may
+    be used repeatedly, and by several tasks.
 
-    A copy of a client, whether made by forking or by pickling, is a separate client. It has its own
-    ID and holds no locks.
-
-    Args:
-        urls: The HTTP addresses of one or more nodes. The others are discovered automatically.
-        client_id: The ID under which locks are held. The default is random. Two clients must never
-            use the same ID.
-        persist_s: How long to keep retrying a request while no node can serve it.
-        ssl: The TLS context for `https` URLs. The default uses the system's trusted certificates.
-        token: The bearer token, if the nodes require authentication.
-
-    Attributes:
-        client_id: The ID under which the cluster knows this client.
-
-    Raises:
-        ValueError: `urls` is empty or invalid, or `token` is not a valid token.
+    `async with` yields a `LockHandle`. If the lock is lost, the block is canceled and raises
+    `LeaseLost`. Entering the block raises `LockHeld`, `LockTimeout`, `DeadlockDetected`, `Refused` or
+    `Unavailable` if the lock cannot be acquired, and `RuntimeError` if the client is not open.
     """
 
-    def __init__(
+    def __init__(self, get_session: Callable[[], Session], source: SpecSource) -> None:
+        self._get_session = get_session
+        self._source = source
+        self._holds: list[_TaskHold] = []
+
+    @property
+    def held(self) -> LockHandle | None:
+        """The handle of the current hold, with its fencing token, or None if there is no hold."""
+        hold = select_hold(self._holds, asyncio.current_task())
+        return None if hold is None else hold.handle
+
+    def locked(self) -> bool:
+        """Return whether this object holds the lock. `LockClient.holders` queries the cluster."""
+        return any(not hold.handle.lost for hold in self._holds)
+
+    async def acquire(
         self,
-        urls: Sequence[str],
-        *,
-        client_id: str | None = None,
-        persist_s: float = 30.0,
-        ssl: ssl.SSLContext | None = None,
-        token: str | None = None,
-    ) -> None:
-        self._urls = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
-        if not self._urls:
-            raise ValueError("at least one URL is required")
-        for url in self._urls:
-            if not url.startswith(("http://", "https://")):
-                raise ValueError(f"not the URL of a node: {url!r}; expected http://host:port")
-        self.client_id = client_id or f"py-{secrets.token_hex(8)}"
-        self._persist_s = persist_s
-        self._ssl = ssl
-        if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
-            raise ValueError("the token must be a non-empty string of printable ASCII characters")
-        self._token = token
-        self._reset()
-        _clients.add(self)
+        blocking: bool = True,
+        timeout: Duration | None = None,  # noqa: ASYNC109 - the cluster ends the wait
+    ) -> bool:
+        """Acquire the lock, and keep it until `release` is called.
 
-    def _reset(self) -> None:
-        self._open_lock = threading.Lock()
-        self._open_count = 0
-        self._reopen_on_use = False  # Set in a forked child if the client was open in the parent.
-        self._session: Session | None = None
-        # Closed, but it may still have requests in flight.
-        self._previous_session: Session | None = None
+        The task is not canceled if the lock is lost. Check `held.lost`, or await `held.wait_lost()`.
 
-    def _reset_after_fork(self) -> None:
-        """Discard the parent's session in a forked child."""
-        if self._session is not None:
-            self._session.detach_after_fork()
-            _inherited_sessions.append(self._session)
-        was_open = self._session is not None or self._reopen_on_use
-        self._reset()
-        self._reopen_on_use = was_open
-        self._change_id()
+        Args:
+            blocking: If false, do not wait for the lock.
+            timeout: How long to wait. The default is the lock's `wait` if that was given, and
+                otherwise there is no limit.
 
-    def _change_id(self) -> None:
-        """Switch to a new ID, so that in-flight requests with the old ID cannot interfere."""
-        self.client_id = derive_client_id(self.client_id)
+        Returns:
+            Whether the lock was acquired.
 
-    def __reduce__(self) -> tuple[Callable[..., LockClient], tuple[object, ...]]:
-        return _unpickle_client, (
-            self._urls,
-            self.client_id,
-            self._persist_s,
-            self._ssl,
-            self._token,
-        )
+        Raises:
+            DeadlockDetected: Waiting would have caused a deadlock.
+            Refused: The server rejected the request.
+            Unavailable: No node responded in time.
+        """
+        spec = require_spec(self._source)
+        try:
+            await self._acquire(spec, acquire_wait_ms(spec, blocking, timeout), is_block=False)
+        except NestedLock:
+            raise
+        except (LockHeld, LockTimeout):
+            return False
+        return True
 
-    async def __aenter__(self) -> Self:
-        with self._open_lock:
-            self._open()
-        return self
+    def release(self) -> Awaitable[None]:
+        """Start releasing the lock.
 
-    def _open(self) -> None:
-        if self._session is None:
-            if self._previous_session is not None and self._previous_session.unsettled:
-                self._change_id()
-            self._session = Session(
-                BackgroundLoop(),
-                self._urls,
-                client_id=self.client_id,
-                retry_timeout_s=self._persist_s,
-                ssl=self._ssl,
-                token=self._token,
-            )
-        self._open_count += 1
-        self._reopen_on_use = False
+        Returns:
+            An awaitable that finishes when the cluster has released the lock. It raises `LeaseLost`
+            if the lock had been lost. The release also completes if the result is not awaited.
+
+        Raises:
+            RuntimeError: The lock is not held.
+        """
+        return self._end(self._current_hold())[0]
+
+    async def __aenter__(self) -> LockHandle:
+        spec = require_spec(self._source)
+        return (await self._acquire(spec, spec.options.wait_ms, is_block=True)).handle
 
     async def __aexit__(
         self,
@@ -207,185 +158,94 @@ class LockClient:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        with self._open_lock:
-            # A forked child may exit a block that its parent entered.
-            self._open_count = max(0, self._open_count - 1)
-            self._reopen_on_use = False
-            if self._open_count or self._session is None:
-                return
-            session = self._previous_session = self._session
-            self._session = None
-        await session.close()
+        blocks = [hold for hold in self._holds if hold.is_block]
+        task = asyncio.current_task()
+        # Another task exits the block if it closes an asynchronous generator or an exit stack.
+        hold = next((hold for hold in reversed(blocks) if hold.caller is task), None)
+        hold = hold or (blocks[0] if blocks else self._current_hold())
+        release, was_canceled_by_loss = self._end(hold)
+        await release.wait()
+        is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)
+        if is_own_cancellation or (error is None and hold.handle.lost):
+            raise lease_lost(hold.handle.names) from None
 
-    def lock(
-        self,
-        name: str,
-        *,
-        lock_type: str = "exclusive",
-        permits: int | None = None,
-        limit: int | None = None,
-        wait_ms: int = 10_000,
-        ttl_ms: int | None = 10_000,
-    ) -> AbstractAsyncContextManager[LockHandle]:
-        """Hold a lock for the duration of an `async with` block.
+    def __call__(self, function: F) -> F:
+        """Decorate a coroutine function or an asynchronous generator, so that it holds the lock.
 
-        The lease is renewed automatically. If the lock is lost anyway, the block is canceled and
-        raises `LeaseLost`.
-
-        Args:
-            name: The name of the lock.
-            lock_type: `"exclusive"`, `"shared"` or `"semaphore"`.
-            permits: For a semaphore, the number of permits to take. The default is 1.
-            limit: For a semaphore, its total number of permits.
-            wait_ms: How long to wait for the lock. With 0, fail immediately if it is held.
-            ttl_ms: The duration of the lease. With `None` there is no lease, so the lock stays held
-                if this process dies.
-
-        Returns:
-            A context manager that yields a `LockHandle`.
-
-        Raises:
-            LockHeld: The lock is held and `wait_ms` is 0.
-            LockTimeout: The lock did not become available within `wait_ms`.
-            DeadlockDetected: Waiting would have caused a deadlock.
-            LeaseLost: The lock was lost before the block ended.
-            Refused: The server rejected the request.
-            Unavailable: No node responded in time.
-            RuntimeError: The client is not open.
+        A generator holds the lock from its first step until it ends or is closed. If the lock is
+        lost, its next step raises `LeaseLost`.
         """
-        fields: dict[str, Any] = {"lock_name": name, "lock_type": lock_type}
-        fields |= {
-            key: value
-            for key, value in (("permits", permits), ("limit", limit))
-            if value is not None
-        }
-        return self._hold([fields], fields, wait_ms, ttl_ms)
+        if inspect.isgeneratorfunction(function):
+            raise TypeError("use lock_manager.blocking.LockClient to guard a synchronous generator")
 
-    def locks(
-        self,
-        asks: Sequence[str | Mapping[str, Any]],
-        *,
-        wait_ms: int = 10_000,
-        ttl_ms: int | None = 10_000,
-    ) -> AbstractAsyncContextManager[LockHandle]:
-        """Hold several locks, acquired atomically, for the duration of an `async with` block.
+        def new_lock(*args: Any, **kwargs: Any) -> Lock:
+            source = self._source
+            spec = source if isinstance(source, LockSpec) else source(*args, **kwargs)
+            return Lock(self._get_session, spec)
 
-        Args:
-            asks: The locks to acquire. Each is either a name, for an exclusive lock, or a mapping
-                with `lock_name` and optionally `lock_type`, `permits` and `limit`.
-            wait_ms: How long to wait for the locks. With 0, fail immediately if any is held.
-            ttl_ms: The duration of the lease, or `None` for no lease.
+        async def guarded(*args: Any, **kwargs: Any) -> Any:
+            async with new_lock(*args, **kwargs):
+                return await function(*args, **kwargs)
 
-        Returns:
-            A context manager that yields one `LockHandle` for all the locks.
+        async def guarded_generator(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
+            # `async with` would cancel the consumer while the generator is suspended.
+            lock = new_lock(*args, **kwargs)
+            spec = require_spec(lock._source)
+            hold = await lock._acquire(spec, spec.options.wait_ms, is_block=False)
+            try:
+                async with aclosing(function(*args, **kwargs)) as generator:
+                    step = functools.partial(generator.asend, None)
+                    while not hold.handle.lost:
+                        try:
+                            item = await step()
+                        except StopAsyncIteration:
+                            break
+                        try:
+                            step = functools.partial(generator.asend, (yield item))
+                        except Exception as error:  # noqa: BLE001 - thrown into the generator
+                            step = functools.partial(generator.athrow, error)
+            finally:
+                await lock._end(hold)[0].wait()
+            if hold.handle.lost:
+                raise lease_lost(spec.names)
 
-        Raises:
-            LockError: As described for `lock`.
-            RuntimeError: The client is not open.
-        """
-        requests = [{"lock_name": item} if isinstance(item, str) else dict(item) for item in asks]
-        return self._hold(requests, {"locks": requests}, wait_ms, ttl_ms)
+        wrapper = guarded_generator if inspect.isasyncgenfunction(function) else guarded
+        return cast("F", functools.wraps(function)(wrapper))
 
-    @asynccontextmanager
-    async def _hold(
-        self,
-        requests: list[dict[str, Any]],
-        fields: dict[str, Any],
-        wait_ms: int,
-        ttl_ms: int | None,
-    ) -> AsyncIterator[LockHandle]:
-        """Acquire the locks, run the caller's block, and release the locks.
-
-        `requests` describes each lock. `fields` describes the same locks in the form that the body
-        of `POST /acquire` expects.
-        """
-        if self._session is None:
-            with self._open_lock:
-                if self._reopen_on_use:
-                    self._open()
-        session = self._session
-        if session is None:
-            raise RuntimeError("this LockClient is not open: open it with `async with`")
-        enclosing_blocks = [block for block in _enclosing_blocks.get() if block.is_running]
-        # A nested block uses the client ID of the outermost block, so that the cluster can detect
-        # deadlocks that involve both.
-        identities = [
-            block.claim.identity for block in enclosing_blocks if block.session is session
-        ]
-        # Normalize the names as JSON encoding will, so that a UUID and its string are one lock.
-        names = tuple(sorted([msgspec.to_builtins(request["lock_name"]) for request in requests]))
-        claim = Claim(
-            names,
-            fields,
-            wait_ms,
-            ttl_ms,
-            identity=identities[0] if identities else session.identity,
-            is_shareable=any(
-                request.get("lock_type") in ("shared", "semaphore") for request in requests
-            ),
-            holds_other_locks=bool(enclosing_blocks),
-            caller=session.caller_loop(),
-        )
-        session.begin(claim)
+    async def _acquire(self, spec: LockSpec, wait_ms: int | None, *, is_block: bool) -> _TaskHold:
+        session, task = self._get_session(), asyncio.current_task()
+        enclosing = [claim for claim in _enclosing_claims.get() if claim.hold_count]
+        own_claims = (each for each in enclosing if each.caller is task and each.session is session)
+        claim = find_reentered(own_claims, spec, wait_ms)
+        if claim is None:
+            claim = Claim(session, spec, wait_ms, enclosing, is_block=is_block)
+            session.begin(claim)
+            _enclosing_claims.set((*enclosing, claim))
         try:
             lease = await claim.granted
         except asyncio.CancelledError:
             if claim.granted.done() and not claim.granted.cancelled():
                 claim.granted.exception()  # Mark any exception as retrieved.
-            await self._release(session, claim)
+            session.end(claim)
+            await claim.wait_settled()
             raise
-        handle, block = LockHandle(names, lease.token, ttl_ms), _Block(session, claim)
-        handle._lease, handle._lost_future = lease, claim.lost
-        _enclosing_blocks.set((*enclosing_blocks, block))
-        try:
-            if not handle.lost:
-                yield handle
-        except asyncio.CancelledError:
-            if block.exit():
-                raise LeaseLost(f"lost the lease on {', '.join(names)}") from None
-            raise
-        finally:
-            block.exit()
-            was_lost = handle.lost
-            lease.block_ended = True
-            if was_lost:
-                session.end(claim)
-            else:
-                await self._release(session, claim)
-        if handle.lost:  # The block finished without being canceled.
-            raise LeaseLost(f"lost the lease on {', '.join(names)}")
+        handle = create_handle(spec.names, lease, claim.spec.options.ttl_ms, claim.lost)
+        hold = _TaskHold(claim, handle, is_block=is_block)
+        claim.hold_count += 1
+        self._holds.append(hold)
+        if handle.lost:
+            self._end(hold)
+            raise lease_lost(spec.names)
+        return hold
 
-    @staticmethod
-    async def _release(session: Session, claim: Claim) -> None:
-        """Release the locks of a claim, or abort its acquire, and wait for the result.
+    def _current_hold(self) -> _TaskHold:
+        hold = select_hold(self._holds, asyncio.current_task())
+        if hold is None:
+            raise RuntimeError("cannot release a lock that is not held")
+        return cast("_TaskHold", hold)
 
-        After `RELEASE_TIMEOUT_S`, stop waiting and let the release continue in the background.
-        """
-        session.end(claim)
-        await claim.wait_settled(timeout_s=RELEASE_TIMEOUT_S)
-
-
-_clients: weakref.WeakSet[LockClient] = weakref.WeakSet()
-_inherited_sessions: list[Session] = []
-"""The sessions that a forked child inherited.
-
-They stay referenced so that their finalizers do not run.
-"""
-
-
-def _unpickle_client(
-    urls: Sequence[str], client_id: str, persist_s: float, ssl: Any, token: str | None
-) -> LockClient:
-    client = LockClient(urls, client_id=client_id, persist_s=persist_s, ssl=ssl, token=token)
-    client._change_id()
-    return client
-
-
-def _after_fork_in_child() -> None:
-    close_inherited_sockets()
-    for client in list(_clients):
-        client._reset_after_fork()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork_in_child)
+    def _end(self, hold: _TaskHold) -> tuple[_Release, bool]:
+        """Start releasing a hold. Also return whether its loss alone has canceled the task."""
+        self._holds.remove(hold)
+        was_canceled_by_loss = hold.exit()
+        return _Release(hold), was_canceled_by_loss

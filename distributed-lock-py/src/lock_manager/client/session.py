@@ -1,9 +1,8 @@
-"""The locks and leases of one open client.
+"""The locks and leases of one open asyncio client.
 
-Each `async with client.lock(...)` creates a claim, which represents that block's request for locks.
-A task in the background thread handles the claim from start to finish: it takes the local mutex,
-acquires the lock, waits for the block to end and releases the lock. The local mutex keeps tasks
-that share a client ID from holding the same lock together.
+Each acquisition creates a claim. A task in the background thread handles the claim from start to
+finish: it takes the local mutex, acquires the lock, waits for the claim to end and releases the
+lock. The local mutex keeps tasks that share a client ID from holding the same lock together.
 
 A claim is settled once none of its requests can still take effect and its locks are released. The
 caller may be canceled at any time. The task still settles the claim, and only then releases the
@@ -18,155 +17,88 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import secrets
-import ssl
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from itertools import count, groupby
-from typing import Any, NamedTuple, TypeVar
+from functools import partial
+from typing import TypeVar
 
-from lock_manager.client.background import BackgroundLoop, CallerLoop
-from lock_manager.client.cluster import MAX_BACKOFF_S, MIN_BACKOFF_S, Cluster, Reply
-from lock_manager.client.errors import (
-    LeaseLost,
-    LockError,
-    LockHeld,
-    LockTimeout,
-    Unavailable,
-    raise_for_response,
-)
+from lock_manager.client.background import CallerLoop, ClientThread
+from lock_manager.client.cluster import Cluster
+from lock_manager.client.errors import LockError, LockHeld, LockTimeout, Unavailable
+from lock_manager.client.identity import derive_client_id
+from lock_manager.client.leases import Lease
 from lock_manager.client.local_mutex import LocalMutexes, MutexGuard
+from lock_manager.client.protocol import RELEASE_TIMEOUT_S, Acquisition, LockProtocol
+from lock_manager.client.renewal import Renewer
+from lock_manager.client.specs import LockSpec
+from lock_manager.vendor.nodekit.client.arguments import Settings
+from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 
-KEEPALIVES_PER_LEASE = 3
-# The bounds on how long one keepalive is retried. The upper bound is low because leases that are
-# granted in the meantime are not renewed until the next keepalive.
-MIN_KEEPALIVE_TIMEOUT_S = 0.05
-MAX_KEEPALIVE_TIMEOUT_S = 1.0
-# Even locks without a lease are checked this often, because an operator may release them.
-MAX_KEEPALIVE_INTERVAL_S = 10.0
-RELEASE_TIMEOUT_S = 5.0
 # How long `close` waits for releases if all remaining locks are already lost.
 LOST_RELEASE_TIMEOUT_S = 0.5
-MAX_KEEPALIVE_TOKENS = 500  # This keeps a keepalive below 1 MiB, even with the longest names.
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class ClientIdentity(NamedTuple):
-    """A client ID, with the local mutexes that serialize the claims made under it."""
-
-    client_id: str
-    mutexes: LocalMutexes
-
-
-class Lease:
-    """A grant, and the time until which it is certainly valid.
-
-    The background thread updates the lease, and any thread may read it. `lost` reads the clock, so
-    it is accurate even before the caller has been notified.
-    """
-
-    def __init__(
-        self,
-        owner: str,
-        grant: Mapping[str, Any],
-        ttl_ms: int | None,
-        clock: Callable[[], float],
-    ) -> None:
-        self.owner = owner  # The client ID under which the locks are held.
-        self.token: int = grant["fencing_token"]
-        self.tokens = _tokens_by_name(grant)
-        self.duration_s = math.inf if ttl_ms is None else ttl_ms / 1000
-        self.expires_s = math.inf
-        self.renew_at_s = 0.0
-        self.block_ended = False  # Once the caller's block has ended, expiry is no longer a loss.
-        self._clock = clock
-        self._lost = False
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lease has expired or was reported as lost."""
-        if self._clock() >= self.expires_s:
-            self.mark_lost()  # A late keepalive response must not revive it.
-        return self._lost
-
-    def mark_lost(self) -> None:
-        """Mark the lease as lost, unless the block has already ended."""
-        if not self.block_ended:
-            self._lost = True
-
-    def mark_not_held(self) -> None:
-        """Record that the cluster rejected the release because the lock was not held.
-
-        If the lease had not expired, an operator must have released the lock without the block
-        noticing, so this counts as a loss.
-        """
-        if self._clock() < self.expires_s:
-            self._lost = True
-
-    def extend(self, sent_s: float, remaining_s: float) -> None:
-        """Record that `remaining_s` was left on the lease at some time after `sent_s`."""
-        if not self.lost:
-            self.expires_s = sent_s + remaining_s
-            self.renew_at_s = sent_s + min(
-                self.duration_s / KEEPALIVES_PER_LEASE, MAX_KEEPALIVE_INTERVAL_S
-            )
-
-
-class Claim:
-    """One `async with` block's request for locks, and the futures that report its progress.
+class Claim(Acquisition):
+    """One task's request for locks, and the futures that report its progress.
 
     A claim is created on the caller's event loop, to which its futures belong.
+
+    Args:
+        session: The session that carries out the claim.
+        spec: The locks to acquire.
+        wait_ms: How long to wait for them, or None for no limit.
+        enclosing: The claims that the caller and its parent tasks hold, outermost first.
+        is_block: Whether the claim belongs to an `async with` block.
     """
 
     def __init__(
         self,
-        names: tuple[str, ...],
-        fields: Mapping[str, Any],
-        wait_ms: int,
-        ttl_ms: int | None,
+        session: Session,
+        spec: LockSpec,
+        wait_ms: int | None,
+        enclosing: list[Claim],
         *,
-        identity: ClientIdentity,
-        is_shareable: bool,
-        holds_other_locks: bool,
-        caller: CallerLoop,
+        is_block: bool,
     ) -> None:
-        self.names = names
-        self.fields = fields  # The part of the acquire request that describes the locks.
+        # A nested claim uses the client ID of the outermost one, so that the cluster can detect
+        # deadlocks that involve both.
+        outer = next((claim for claim in enclosing if claim.session is session), session)
+        super().__init__(spec, outer.client_id, holds_other_locks=bool(enclosing))
+        self.mutexes: LocalMutexes = outer.mutexes  # They serialize the claims under `client_id`.
+        self.session: Session = session
         self.wait_ms = wait_ms
-        self.ttl_ms = ttl_ms
-        self.identity = identity
-        # Whether other tasks may hold one of its locks at the same time.
-        self.is_shareable = is_shareable
-        # Whether the caller holds a lock while it waits for this one.
-        self.holds_other_locks = holds_other_locks
+        self.is_block = is_block
+        self.caller: object = asyncio.current_task()
+        self.hold_count = 0  # More than 1 if the lock was reentered.
         loop = asyncio.get_running_loop()
         self.granted: asyncio.Future[Lease] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
         self.settled: asyncio.Future[None] = loop.create_future()
-        self._caller = caller
+        self._caller_loop = session.caller_loop()
         # The remaining attributes belong to the background thread.
         self.task: asyncio.Task[None] | None = None
-        self.lease: Lease | None = None
         self.timer: asyncio.TimerHandle | None = None
         self.is_acquiring = True
+        self.is_tracked = False  # Whether the lease is being renewed and watched.
         self.loss_reported = False
         self.abandoned = False  # Set if the client closed before it could release the locks.
         self.ended = asyncio.Event()
 
     def resolve(self, future: asyncio.Future[T], result: T) -> None:
         """Set the result of one of this claim's futures from the background thread."""
-        self._caller.call_soon(_resolve, future, result, None)
+        self._caller_loop.call_soon(_resolve, future, result, None)
 
     def fail(self, error: Exception) -> None:
         """Fail `granted` from the background thread."""
-        self._caller.call_soon(_resolve, self.granted, None, error)
+        self._caller_loop.call_soon(_resolve, self.granted, None, error)
 
-    async def wait_settled(self, timeout_s: float) -> None:
-        """Wait on the caller's loop until the claim is settled or the timeout expires."""
+    async def wait_settled(self) -> None:
+        """Wait until the claim is settled. After `RELEASE_TIMEOUT_S`, let it finish unattended."""
         loop = asyncio.get_running_loop()
-        timer = loop.call_later(timeout_s, _resolve, self.settled, None, None)
+        if loop is not self.settled.get_loop():
+            return
+        timer = loop.call_later(RELEASE_TIMEOUT_S, _resolve, self.settled, None, None)
         try:
             await self.settled
         finally:
@@ -181,29 +113,20 @@ class Session:
     """
 
     def __init__(
-        self,
-        background: BackgroundLoop,
-        urls: Sequence[str],
-        *,
-        client_id: str,
-        retry_timeout_s: float,
-        ssl: ssl.SSLContext | None,
-        token: str | None,
+        self, background: ClientThread, settings: Settings, *, client_id: str, timeout_s: float
     ) -> None:
-        self.identity = ClientIdentity(client_id, LocalMutexes())
+        self.client_id = client_id
+        self.mutexes = LocalMutexes()
         self.closed = False
         self.unsettled: set[Claim] = set()
         """The claims that may still have a request in flight, even after `close`."""
         self._background = background
-        self._cluster = Cluster(urls, background.now, ssl, token)
-        self._retry_timeout_s = retry_timeout_s
-        self._request_counter = count(1)
-        self._id = secrets.token_hex(8)  # Makes request IDs unique across sessions.
+        self._protocol = LockProtocol(
+            Cluster(settings, AsyncioTransport(background.now)), timeout_s
+        )
+        self._renewer = Renewer(self._protocol, background.call_soon)
         # An ordered set, so that simulations are deterministic.
         self._claims: dict[Claim, None] = {}
-        self._keepalive_task: asyncio.Task[None] | None = None
-        self._next_keepalive_s = math.inf
-        self._new_lease = asyncio.Event()  # Set if a new lease needs an earlier keepalive.
         self._closing: asyncio.Task[None] | None = None
         self._caller: CallerLoop | None = None  # Cached for the most recent caller.
 
@@ -244,6 +167,7 @@ class Session:
     def detach_after_fork(self) -> None:
         """Mark all leases as lost, because a forked child holds none of its parent's locks."""
         self.closed = True
+        self._background.disconnect_after_fork()
         for claim in list(self._claims):
             if claim.lease is not None:
                 claim.lease.mark_lost()
@@ -257,7 +181,7 @@ class Session:
             claim.resolve(claim.settled, None)
             return
         self._claims[claim] = None
-        claim.task = asyncio.create_task(self._run_claim(claim), name=f"lock {claim.names}")
+        claim.task = asyncio.create_task(self._run_claim(claim), name=f"lock {claim.spec.names}")
         claim.task.add_done_callback(lambda task: self._on_settled(claim, task))
 
     def _on_settled(self, claim: Claim, task: asyncio.Task[None]) -> None:
@@ -284,17 +208,19 @@ class Session:
         try:
             guard = await self._acquire_mutexes(claim)
             try:
-                waited_ms = int((self._background.now() - started_s) * 1000)
-                # Do not let the remaining wait drop to 0, which would turn LockTimeout into
-                # LockHeld.
-                remaining_wait_ms = max(1, claim.wait_ms - waited_ms) if claim.wait_ms else 0
-                lease = await self._acquire(claim, remaining_wait_ms)
-                self._track_lease(claim, lease)
+                wait_ms = claim.wait_ms
+                if wait_ms:
+                    # Do not let the remaining wait drop to 0, which would turn LockTimeout into
+                    # LockHeld.
+                    wait_ms = max(1, wait_ms - int((self._background.now() - started_s) * 1000))
+                lease = await self._acquire(claim, wait_ms)
+                claim.is_tracked = True
+                self._renewer.add(lease, partial(self._check_lease, claim, lease))
+                self._check_lease(claim, lease)
                 claim.resolve(claim.granted, lease)
                 await claim.ended.wait()
-                self._untrack_lease(claim)
-                if not await self._release_tokens(lease.owner, lease.tokens):
-                    lease.mark_not_held()
+                self._untrack_lease(claim, lease)
+                await self._protocol.release(lease)
             finally:
                 guard.release()
         except LockError as error:
@@ -302,173 +228,36 @@ class Session:
 
     async def _acquire_mutexes(self, claim: Claim) -> MutexGuard:
         """Take the local mutexes for a claim, or switch a shareable claim to a new client ID."""
-        if claim.is_shareable and not claim.identity.mutexes.are_free(claim.names):
-            claim.identity = ClientIdentity(
-                derive_client_id(self.identity.client_id), LocalMutexes()
-            )
+        names = claim.spec.names
+        if claim.spec.is_shareable and not claim.mutexes.are_free(names):
+            claim.client_id, claim.mutexes = derive_client_id(self.client_id), LocalMutexes()
         try:
-            return await claim.identity.mutexes.acquire(claim.names, claim.wait_ms / 1000)
+            timeout_s = None if claim.wait_ms is None else claim.wait_ms / 1000
+            return await claim.mutexes.acquire(names, timeout_s)
         except TimeoutError:
             if not claim.wait_ms:
                 raise LockHeld([]) from None
-            raise LockTimeout(f"another task of this client holds {claim.names}") from None
+            raise LockTimeout(f"another task of this client holds {', '.join(names)}") from None
 
-    def _new_request_id(self) -> str:
-        """Return a new request ID, which all retries of the request must use."""
-        return f"{self._id}.{next(self._request_counter)}"
-
-    async def _acquire(self, claim: Claim, wait_ms: int) -> Lease:
-        """Send the acquire request and return the lease. Clean up on the cluster if it fails."""
-        started_s = self._background.now()
-        acquire_body = {
-            **claim.fields,
-            "client_id": claim.identity.client_id,
-            "request_id": self._new_request_id(),
-            "wait_ms": wait_ms,
-        }
-        if claim.ttl_ms is not None:
-            acquire_body["ttl_ms"] = claim.ttl_ms
+    async def _acquire(self, claim: Claim, wait_ms: int | None) -> Lease:
+        """Acquire the locks and return the lease. Clean up on the cluster if that fails."""
         try:
-            reply = await self._cluster.request(
-                "/acquire",
-                acquire_body,
-                wait_s=wait_ms / 1000,
-                retry_timeout_s=self._retry_timeout_s,
-            )
-            lease = await self._begin_lease(claim, reply) if reply.status == 200 else None
-        except asyncio.CancelledError:
-            await self._abort_acquire(claim.names, acquire_body)
-            raise
-        except Unavailable as error:
+            lease = await self._protocol.acquire(claim, wait_ms)
+        except (asyncio.CancelledError, LockError) as error:
             claim.is_acquiring = False
-            claim.fail(error)  # Report it now, because aborting may take a long time.
-            if not error.definite:
-                await self._abort_acquire(claim.names, acquire_body)
+            if isinstance(error, Unavailable):
+                claim.fail(error)  # Report it now, because cleaning up may take a long time.
+            await self._protocol.clean_up(claim)
             raise
-        if reply.body.get("status") == "deadlock" and not claim.holds_other_locks:
-            # The cluster treats all tasks that share a client ID as one client. This task holds no
-            # locks, so the cycle involves locks of other tasks and is not a real deadlock. Retry
-            # under a separate client ID.
-            claim.identity = ClientIdentity(
-                derive_client_id(self.identity.client_id), claim.identity.mutexes
-            )
-            claim.holds_other_locks = True  # Do not retry a second time.
-            waited_ms = (self._background.now() - started_s) * 1000
-            return await self._acquire(claim, max(1, wait_ms - int(waited_ms)))
         claim.is_acquiring = False
-        if lease is None:
-            await self._release_remaining(claim.names, acquire_body, reply)
-            raise_for_response(reply.status, reply.body)
-        if lease.lost:
-            await self._release_tokens(lease.owner, lease.tokens)
-            raise LeaseLost(f"lost the lease on {', '.join(claim.names)}")
         return lease
-
-    async def _begin_lease(self, claim: Claim, reply: Reply) -> Lease:
-        """Create the lease for a grant.
-
-        The lease started at some point between the request and the response, so the client counts
-        it from the request. After a long wait, that would leave little or no time, so the lease is
-        renewed first. If the renewal fails, the lease is marked as lost.
-        """
-        clock = self._background.now
-        lease = Lease(claim.identity.client_id, reply.body, claim.ttl_ms, clock)
-        remaining_ms = reply.body["expires_in_ms"]
-        remaining_s = math.inf if remaining_ms is None else remaining_ms / 1000
-        if clock() - reply.sent_s < remaining_s / 2:
-            lease.extend(reply.sent_s, remaining_s)
-            return lease
-        try:
-            await self._renew([lease], retry_timeout_s=min(lease.duration_s, self._retry_timeout_s))
-        except LockError as error:
-            log.warning("keepalive failed: %s", error)
-            lease.mark_lost()
-        return lease
-
-    # Releasing
-
-    async def _release_tokens(self, owner: str, tokens: Mapping[str, int]) -> bool:
-        """Release the locks in `tokens`, and return whether all of them were still held.
-
-        Each release includes its fencing token, so a delayed release cannot affect a later grant of
-        the same lock.
-        """
-        all_held = True
-        for name, token in tokens.items():
-            reply = await self._release(owner, name, fencing_token=token)
-            all_held = all_held and reply.status != 409
-        return all_held
-
-    async def _release_remaining(
-        self, names: tuple[str, ...], acquire_body: Mapping[str, Any], rejection: Reply
-    ) -> None:
-        """Release the rest of a multi-lock grant if part of it was lost before it was delivered."""
-        if rejection.body.get("status") == "lost":
-            for name in sorted(set(names).difference(rejection.body.get("lost", ()))):
-                await self._release(acquire_body["client_id"], name)
-
-    async def _abort_acquire(self, names: tuple[str, ...], acquire_body: dict[str, Any]) -> None:
-        """Abort an acquire whose outcome is unknown.
-
-        First send a release with the acquire's own request ID. This consumes the ID, so any copy of
-        the acquire that arrives later has no effect.
-
-        If the acquire arrived first, the release fails with 422 (request ID reused). The acquire
-        then either has a result, or keeps waiting until the leader notices that its connections are
-        closed. Resend the acquire to get its result, and release whatever was granted.
-        """
-        owner, request_id = acquire_body["client_id"], acquire_body["request_id"]
-        timeout_s = MIN_BACKOFF_S
-        while (reply := await self._release(owner, names[0], request_id)).status == 422:
-            try:
-                acquire_reply = await self._cluster.request(
-                    "/acquire", acquire_body, retry_timeout_s=timeout_s
-                )
-            except Unavailable:
-                timeout_s = min(timeout_s * 2, MAX_BACKOFF_S)
-                continue
-            if acquire_reply.status == 200:
-                await self._release_tokens(owner, _tokens_by_name(acquire_reply.body))
-            await self._release_remaining(names, acquire_body, acquire_reply)
-            return
-        if reply.status == 200:
-            # The acquire succeeded so long ago that its request ID has expired. Release the
-            # remaining locks as well.
-            for name in names[1:]:
-                await self._release(owner, name)
-
-    async def _release(self, owner: str, name: str, request_id: str = "", **extra: int) -> Reply:
-        """Release a lock, and retry for as long as the outcome is unknown."""
-        request_id = request_id or self._new_request_id()
-        release_body = {"lock_name": name, "client_id": owner, "request_id": request_id, **extra}
-        while True:
-            try:
-                reply = await self._cluster.request(
-                    "/release", release_body, retry_timeout_s=RELEASE_TIMEOUT_S
-                )
-            except Unavailable as error:
-                log.warning("could not release %s, retrying: %s", name, error)
-                continue
-            # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
-            if reply.status not in (200, 409, 422):
-                log.warning("could not release %s: %s", name, reply.body.get("error"))
-            return reply
 
     # Leases
-
-    def _track_lease(self, claim: Claim, lease: Lease) -> None:
-        """Start renewing a lease and watching for its loss."""
-        claim.lease = lease
-        self._check_lease(claim, lease)
-        if lease.renew_at_s < self._next_keepalive_s:
-            self._new_lease.set()
-        if self._keepalive_task is None:
-            self._keepalive_task = asyncio.create_task(self._keep_alive(), name="lock keepalive")
 
     def _check_lease(self, claim: Claim, lease: Lease) -> None:
         """Report the lease if it is lost, or else check it again at its expiry time."""
         if lease.lost:
-            self._untrack_lease(claim)
+            self._untrack_lease(claim, lease)
             claim.loss_reported = True
             claim.resolve(claim.lost, None)
         elif lease.expires_s < math.inf:
@@ -476,63 +265,11 @@ class Session:
             loop = asyncio.get_running_loop()
             claim.timer = loop.call_later(remaining_s, self._check_lease, claim, lease)
 
-    def _untrack_lease(self, claim: Claim) -> None:
-        claim.lease = None
+    def _untrack_lease(self, claim: Claim, lease: Lease) -> None:
+        claim.is_tracked = False
+        self._renewer.remove(lease)
         if claim.timer is not None:
             claim.timer.cancel()
-
-    async def _keep_alive(self) -> None:
-        """Renew all leases together whenever the earliest one is due."""
-        while True:
-            leases = [claim.lease for claim in self._claims if claim.lease is not None]
-            self._next_keepalive_s = min((lease.renew_at_s for lease in leases), default=math.inf)
-            pause_s = self._next_keepalive_s - self._background.now()
-            if pause_s > 0:
-                self._new_lease.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(None if pause_s == math.inf else pause_s):
-                        await self._new_lease.wait()
-                continue
-            interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE
-            retry_timeout_s = min(max(interval_s, MIN_KEEPALIVE_TIMEOUT_S), MAX_KEEPALIVE_TIMEOUT_S)
-            try:
-                async with asyncio.TaskGroup() as keepalives:
-                    for group in _keepalive_groups(leases):
-                        keepalives.create_task(self._renew(group, retry_timeout_s=retry_timeout_s))
-            except* Unavailable as errors:  # Retry immediately, because the leases are running out.
-                log.warning("keepalive failed: %s", errors.exceptions[0])
-            except* LockError as errors:
-                log.warning("keepalive failed: %s", errors.exceptions[0])
-                await asyncio.sleep(MAX_BACKOFF_S)
-            for claim in self._claims:
-                if claim.lease is not None and claim.lease.lost:
-                    self._check_lease(claim, claim.lease)
-
-    async def _renew(self, leases: Sequence[Lease], *, retry_timeout_s: float) -> None:
-        """Renew leases that have the same owner, and mark those that were lost.
-
-        The request lists the fencing tokens. The response therefore concerns exactly these holds,
-        regardless of what else the client acquired or lost, or how long it was suspended.
-        """
-        tokens = {name: token for lease in leases for name, token in lease.tokens.items()}
-        keepalive_body = {"client_id": leases[0].owner}
-        reply = await self._cluster.request(
-            "/keepalive",
-            {**keepalive_body, "fencing_tokens": tokens},
-            retry_timeout_s=retry_timeout_s,
-        )
-        if reply.status == 400:  # Nodes of the first release reject fencing_tokens, so omit it.
-            reply = await self._cluster.request(
-                "/keepalive", keepalive_body, retry_timeout_s=retry_timeout_s
-            )
-        if reply.status not in (200, 409):
-            raise_for_response(reply.status, reply.body)
-        lost_names = set(reply.body.get("lost", ()))
-        for lease in leases:
-            if lost_names.intersection(lease.tokens):
-                lease.mark_lost()
-            else:
-                lease.extend(reply.sent_s, lease.duration_s)
 
     # Closing
 
@@ -545,7 +282,7 @@ class Session:
                 claim.fail(RuntimeError("this LockClient was closed"))
                 self._end(claim)
             # The lease will no longer be renewed, so report it as lost.
-            if claim.lease is not None:
+            if claim.is_tracked and claim.lease is not None:
                 claim.lease.mark_lost()
                 self._check_lease(claim, claim.lease)
         tasks = [claim.task for claim in self._claims if claim.task is not None]
@@ -563,10 +300,8 @@ class Session:
                 )
                 task.cancel()
             await asyncio.wait(tasks)
-        if self._keepalive_task is not None:
-            self._keepalive_task.cancel()
-            await asyncio.gather(self._keepalive_task, return_exceptions=True)
-        await self._cluster.close()
+        await self._renewer.close()
+        await self._protocol.cluster.close()
 
 
 def _resolve(future: asyncio.Future[T], result: T, error: Exception | None) -> None:
@@ -575,30 +310,3 @@ def _resolve(future: asyncio.Future[T], result: T, error: Exception | None) -> N
             future.set_exception(error)
         else:
             future.set_result(result)
-
-
-def _tokens_by_name(body: Mapping[str, Any]) -> dict[str, int]:
-    """Return the fencing tokens in an acquire response, by lock name."""
-    return {grant["lock_name"]: grant["fencing_token"] for grant in body.get("locks", (body,))}
-
-
-def _keepalive_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
-    """Split leases into groups that have one owner and fit in one keepalive."""
-    by_owner = sorted(leases, key=lambda lease: lease.owner)
-    for _, owner_leases in groupby(by_owner, lambda lease: lease.owner):
-        group: list[Lease] = []
-        token_count = 0
-        for lease in owner_leases:
-            if token_count + len(lease.tokens) > MAX_KEEPALIVE_TOKENS:
-                yield group
-                group, token_count = [], 0
-            group.append(lease)
-            token_count += len(lease.tokens)
-        yield group
-
-
-def derive_client_id(client_id: str) -> str:
-    """Return a new client ID with `client_id` as its prefix, within the length limit."""
-    # IDs are limited to 256 bytes, so leave space for the suffix.
-    prefix = client_id.encode()[:200].decode(errors="ignore")
-    return f"{prefix}.{secrets.token_hex(4)}"

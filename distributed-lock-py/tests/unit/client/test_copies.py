@@ -50,7 +50,7 @@ def test_pickled_or_copied_client_gets_new_id() -> None:
     assert all(len(clone.client_id.encode()) <= 256 for clone in copies)
 
 
-@pytest.mark.parametrize("urls", [[], ["127.0.0.1:8000"], [""]])
+@pytest.mark.parametrize("urls", [[], ["ftp://127.0.0.1:8000"], [""]])
 def test_invalid_urls_are_rejected(urls: list[str]) -> None:
     with pytest.raises(ValueError, match="URL"):
         LockClient(urls)

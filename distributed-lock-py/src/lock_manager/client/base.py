@@ -1,0 +1,259 @@
+"""The arguments and lock factories that the asyncio client and the blocking client share."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from ssl import SSLContext
+from typing import Any, Generic, TypeVar
+
+from lock_manager.client import specs
+from lock_manager.client.identity import derive_client_id, new_client_id
+from lock_manager.client.specs import DEFAULT_TTL_MS, DEFAULT_WAIT_MS, LockSpec
+from lock_manager.vendor.nodekit.client.arguments import (
+    Duration,
+    Tls,
+    Urls,
+    read_settings,
+    read_timeout,
+)
+
+SERVICE = "lock_manager"
+
+L = TypeVar("L")
+Asks = Sequence[str | Mapping[str, Any]]
+SpecSource = LockSpec | Callable[..., LockSpec]
+"""A request for locks, or a function that derives one from a decorated function's arguments."""
+
+
+class BaseClient(ABC, Generic[L]):
+    """The part of a lock client that performs no I/O. `L` is the type of its lock objects."""
+
+    def __init__(
+        self,
+        urls: Urls | None = None,
+        *,
+        client_id: str | None = None,
+        persist_s: float = 30.0,
+        ssl: SSLContext | None = None,
+        token: str | None = None,
+        tls: Tls | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Create a client. It connects when it is first used.
+
+        Args:
+            urls: The addresses of one or more nodes, as a list or a comma-separated string. The
+                other nodes are discovered. Default: `$LOCK_MANAGER_URL`, or `127.0.0.1:8000`.
+            client_id: The ID under which locks are held. The default consists of the host name, the
+                process ID and a random part. Two clients must never use the same ID.
+            persist_s: The earlier spelling of `timeout`.
+            ssl: The earlier spelling of `tls`.
+            token: The bearer token. Default: `$LOCK_MANAGER_TOKEN`.
+            tls: A TLS context, or the path of a CA file. Default: `$LOCK_MANAGER_CA`, or the
+                system's trusted certificates.
+            timeout: How long to keep retrying a request while no node can serve it. Default: 30 s.
+
+        Raises:
+            ValueError: An argument or environment variable is invalid.
+            TypeError: An argument has the wrong type.
+        """
+        self._settings = read_settings(SERVICE, urls, token, ssl if tls is None else tls)
+        self._timeout_s = read_timeout(timeout, persist_s)
+        self._has_default_id = not client_id
+        self.client_id = client_id or new_client_id()
+        self._reset()
+        _clients.add(self)
+
+    def __repr__(self) -> str:
+        return f"<LockClient {self.client_id}>"
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        client_id = None if self._has_default_id else self.client_id
+        return _copy_client, (type(self), client_id, self._connection_arguments())
+
+    def lock(
+        self,
+        name: str | Callable[..., str],
+        *,
+        lock_type: str = "exclusive",
+        permits: int | None = None,
+        limit: int | None = None,
+        wait_ms: float | None = DEFAULT_WAIT_MS,
+        ttl_ms: float | None = DEFAULT_TTL_MS,
+        wait: Duration | None = None,
+        ttl: Duration | None = None,
+        min_hold: Duration | None = None,
+        value: str | None = None,
+        reentrant: bool = False,
+    ) -> L:
+        """Return a lock, to use in a `with` statement, as a decorator or through `acquire`.
+
+        The lease is renewed automatically while the lock is held.
+
+        Args:
+            name: The name of the lock. For a decorator, this may be a function that returns the
+                name and takes the same arguments as the decorated function.
+            lock_type: `"exclusive"`, `"shared"` or `"semaphore"`.
+            permits: For a semaphore, the number of permits to take. The default is 1.
+            limit: For a semaphore, its total number of permits.
+            wait_ms: `wait` in milliseconds. None waits without a limit.
+            ttl_ms: `ttl` in milliseconds. With None there is no lease, so the lock stays held if
+                this process dies.
+            wait: How long to wait for the lock. With 0, fail immediately if it is held. With
+                `math.inf`, wait without a limit. Default: 10 s.
+            ttl: The duration of the lease. Default: 10 s.
+            min_hold: How long after the grant the lock stays unavailable to all clients, even if it
+                is released earlier or this process dies.
+            value: A string of up to 1,024 bytes that other clients can read with `leader`.
+            reentrant: Whether to share the hold if the calling thread or task already has the lock.
+
+        Returns:
+            A `Lock`, which is not acquired yet.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+        """
+        options = specs.build_options(
+            wait=wait,
+            wait_ms=wait_ms,
+            ttl=ttl,
+            ttl_ms=ttl_ms,
+            min_hold=min_hold,
+            value=value,
+            reentrant=reentrant,
+        )
+        item: dict[str, Any] = {"lock_type": lock_type}
+        if permits is not None:
+            item["permits"] = permits
+        if limit is not None:
+            item["limit"] = limit
+        return self._bind(name, partial(specs.single_lock, item=item, options=options))
+
+    def locks(
+        self,
+        asks: Asks | Callable[..., Asks],
+        *,
+        wait_ms: float | None = DEFAULT_WAIT_MS,
+        ttl_ms: float | None = DEFAULT_TTL_MS,
+        wait: Duration | None = None,
+        ttl: Duration | None = None,
+        min_hold: Duration | None = None,
+        value: str | None = None,
+        reentrant: bool = False,
+    ) -> L:
+        """Return a lock that acquires several locks atomically.
+
+        Args:
+            asks: The locks to acquire. Each is either a name, for an exclusive lock, or a mapping
+                with `lock_name` and optionally `lock_type`, `permits` and `limit`. For a decorator,
+                this may be a function that returns the list.
+            wait_ms: See `lock`.
+            ttl_ms: See `lock`.
+            wait: See `lock`.
+            ttl: See `lock`.
+            min_hold: See `lock`.
+            value: See `lock`.
+            reentrant: See `lock`.
+
+        Returns:
+            A `Lock`, which is not acquired yet.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+        """
+        options = specs.build_options(
+            wait=wait,
+            wait_ms=wait_ms,
+            ttl=ttl,
+            ttl_ms=ttl_ms,
+            min_hold=min_hold,
+            value=value,
+            reentrant=reentrant,
+        )
+        return self._bind(asks, partial(specs.several_locks, options=options))
+
+    def campaign(
+        self,
+        name: str,
+        value: str | None = None,
+        *,
+        ttl: Duration | None = None,
+        wait: Duration | None = None,
+    ) -> L:
+        """Return a lock whose holder is the leader of an election.
+
+        Candidates become the leader in the order of their arrival. Leaving the block resigns.
+
+        Args:
+            name: The name of the election, which is also the name of its lock.
+            value: What `leader` and `observe` report while this client leads, such as its address.
+            ttl: How long the election stays without a leader if this process dies. Default: 10 s.
+            wait: How long to wait for the leadership. By default there is no limit.
+
+        Returns:
+            A `Lock`, which is not acquired yet.
+        """
+        wait_ms = None if wait is None else DEFAULT_WAIT_MS
+        return self.lock(name, value=value, ttl=ttl, wait=wait, wait_ms=wait_ms)
+
+    @abstractmethod
+    def _create_lock(self, source: SpecSource) -> L:
+        """Return this client's kind of lock object."""
+
+    @abstractmethod
+    def _reset(self) -> None:
+        """Set the state of a client that has no connections and holds no locks."""
+
+    @abstractmethod
+    def _detach_after_fork(self) -> None:
+        """Discard the parent's connections and locks in a forked child."""
+
+    def _bind(self, target: object, describe: Callable[[object], LockSpec]) -> L:
+        if callable(target):
+            return self._create_lock(lambda *args, **kwargs: describe(target(*args, **kwargs)))
+        return self._create_lock(describe(target))
+
+    def _change_id(self) -> None:
+        """Switch to a new ID, so that requests and locks with the old ID cannot interfere."""
+        self.client_id = (
+            new_client_id() if self._has_default_id else derive_client_id(self.client_id)
+        )
+
+    def _connection_arguments(self) -> dict[str, Any]:
+        settings = self._settings
+        return {
+            "urls": settings.urls,
+            "token": settings.token,
+            "tls": settings.tls,
+            "timeout": self._timeout_s,
+        }
+
+
+def require_spec(source: SpecSource) -> LockSpec:
+    """Return a lock's request, unless it depends on the arguments of a decorated function."""
+    if isinstance(source, LockSpec):
+        return source
+    raise TypeError("a lock whose name is a function can be used only as a decorator")
+
+
+def _copy_client(
+    client_class: type[BaseClient[L]], client_id: str | None, arguments: dict[str, Any]
+) -> BaseClient[L]:
+    return client_class(client_id=client_id and derive_client_id(client_id), **arguments)
+
+
+_clients: weakref.WeakSet[BaseClient[Any]] = weakref.WeakSet()
+
+
+def _after_fork_in_child() -> None:
+    for client in list(_clients):
+        client._detach_after_fork()
+        client._change_id()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)

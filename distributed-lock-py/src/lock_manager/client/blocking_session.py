@@ -1,0 +1,226 @@
+"""The locks and leases of one blocking client.
+
+The calling thread acquires and releases its locks itself, on plain sockets. The background loop
+only renews leases and cleans up after a caller that failed or was interrupted.
+
+An exception from a signal handler can arrive between any two statements, so threads coordinate
+without mutexes. A claim reserves the pair of its client ID and each lock name, which is one atomic
+dictionary operation. If another claim has such a pair, the new one uses a separate client ID, and
+the cluster orders the two like any other clients. A claim keeps its pairs until none of its
+requests can still take effect. A delayed request therefore never affects a later hold.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from lock_manager.client.cluster import Cluster
+from lock_manager.client.errors import Unavailable
+from lock_manager.client.identity import derive_client_id
+from lock_manager.client.leases import Lease, lease_time
+from lock_manager.client.protocol import Acquisition, LockProtocol
+from lock_manager.client.renewal import Renewer
+from lock_manager.client.specs import LockSpec
+from lock_manager.vendor.nodekit.client import forking
+from lock_manager.vendor.nodekit.client.arguments import Settings
+from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from lock_manager.vendor.nodekit.client.background import Pending, Waiter, shared_loop
+from lock_manager.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
+
+log = logging.getLogger(__name__)
+
+
+class ThreadClaim(Acquisition):
+    """One thread's request for locks.
+
+    Attributes:
+        caller: The ID of the thread or greenlet.
+        is_block: Whether the claim belongs to a `with` block.
+        holds: The holds that share this claim. There are several if the lock was reentered.
+        is_ended: Whether the caller no longer has the locks.
+        loss_waiters: The threads that wait in `wait_lost`.
+    """
+
+    def __init__(
+        self, session: BlockingSession, spec: LockSpec, caller: object, *, is_block: bool
+    ) -> None:
+        super().__init__(spec, session.client_id, holds_other_locks=False)
+        self.session = session
+        self.caller = caller
+        self.is_block = is_block
+        self.holds: set[object] = set()
+        self.is_ended = False
+        self.loss_waiters: list[Waiter] = []
+        self.reserved_ids: list[str] = []
+
+    def report_loss(self) -> None:
+        """Wake the threads that wait for the lock to be lost."""
+        for waiter in list(self.loss_waiters):
+            waiter.set()
+
+
+class BlockingSession:
+    """The state of a blocking client in one process. Any thread may call its methods."""
+
+    def __init__(self, settings: Settings, *, client_id: str, timeout_s: float) -> None:
+        self.client_id = client_id
+        self.protocol = LockProtocol(Cluster(settings, SocketTransport(lease_time)), timeout_s)
+        self.claims: dict[ThreadClaim, None] = {}  # The unsettled claims, as an ordered set.
+        self._reservations: dict[tuple[str, str], ThreadClaim] = {}
+        self._pid = os.getpid()
+        # The remaining attributes are for use on the background loop.
+        background_cluster = Cluster(settings, AsyncioTransport(lease_time))
+        self._background = LockProtocol(background_cluster, timeout_s)
+        self._renewer = Renewer(self._background, self._call_in_background)
+        self._cleanups: dict[ThreadClaim, asyncio.Task[None]] = {}
+        self._uses_background = False
+        weakref.finalize(self, _close_in_background, background_cluster, self._pid).atexit = False
+
+    @property
+    def is_in_own_process(self) -> bool:
+        """False in a forked child, which must leave its parent's locks alone."""
+        return os.getpid() == self._pid
+
+    def claims_of(self, caller: object) -> list[ThreadClaim]:
+        """Return the claims through which a thread holds locks, outermost first."""
+        return [
+            claim
+            for claim in list(self.claims)
+            if claim.caller == caller and claim.lease is not None and not claim.is_ended
+        ]
+
+    def acquire(
+        self, claim: ThreadClaim, wait_ms: int | None, enclosing: list[ThreadClaim]
+    ) -> Lease:
+        """Acquire the locks of a claim. If this fails in any way, the caller must `abandon` it."""
+        self.claims[claim] = None
+        if enclosing:
+            # Use the outermost claim's ID, so that the cluster can detect deadlocks.
+            claim.client_id, claim.holds_other_locks = enclosing[0].client_id, True
+        while not self._reserve(claim):
+            claim.client_id = derive_client_id(self.client_id)
+        lease = run_inline(self.protocol.acquire(claim, wait_ms))
+        if claim.is_ended:
+            raise RuntimeError("this LockClient was closed")
+        if claim.client_id not in claim.reserved_ids:  # The protocol has switched to a new ID.
+            self._reserve(claim)
+        self._renewer.add(lease, claim.report_loss)
+        return lease
+
+    def release(self, claim: ThreadClaim) -> None:
+        """Release the locks of a claim. If no node responds soon, continue in the background."""
+        lease = claim.lease
+        if lease is None or claim.is_ended or not self.is_in_own_process:
+            return
+        was_lost = lease.lost
+        lease.block_ended = claim.is_ended = True
+        self._renewer.remove(lease)
+        if not was_lost:
+            try:
+                run_inline(self.protocol.release(lease, keep_trying=False))
+            except Unavailable as error:
+                log.warning("could not release %s, retrying: %s", _names(claim), error)
+            else:
+                self._settle(claim)
+                return
+        self.abandon(claim)
+
+    def abandon(self, claim: ThreadClaim) -> None:
+        """End a claim in any state, without waiting. Repeated calls have no further effect."""
+        if claim not in self.claims or not self.is_in_own_process:
+            return
+        claim.is_ended = True
+        if claim.lease is not None:
+            self._renewer.remove(claim.lease)
+            claim.lease.mark_lost()
+            claim.report_loss()
+        if self.protocol.needs_clean_up(claim):
+            self._call_in_background(self._start_cleanup, claim)
+        else:
+            self._settle(claim)
+
+    def close(self, timeout_s: float, should_end: Callable[[ThreadClaim], bool]) -> None:
+        """End the selected claims, and wait briefly until all ended claims are settled."""
+        for claim in filter(should_end, list(self.claims)):
+            if claim.lease is None:
+                claim.is_ended = True  # Its thread is still waiting, and abandons the claim later.
+            else:
+                self.abandon(claim)
+        if self._uses_background and not shared_loop().is_current:
+            pending = Pending(shared_loop(), self._finish_cleanups(timeout_s))
+            pending.start()
+            pending.result()
+        run_inline(self.protocol.cluster.close())
+
+    def detach_after_fork(self) -> None:
+        """Mark all leases as lost, because a forked child holds none of its parent's locks."""
+        forking.abandon(self)
+        for claim in list(self.claims):
+            if claim.lease is not None:
+                claim.lease.mark_lost()
+
+    def _reserve(self, claim: ThreadClaim) -> bool:
+        """Reserve the claim's lock names under its client ID, and return whether all were free."""
+        claim.reserved_ids.append(claim.client_id)
+        return all(
+            self._reservations.setdefault((claim.client_id, name), claim) is claim
+            for name in claim.spec.names
+        )
+
+    def _settle(self, claim: ThreadClaim) -> None:
+        for client_id in claim.reserved_ids:
+            for name in claim.spec.names:
+                if self._reservations.get((client_id, name)) is claim:
+                    self._reservations.pop((client_id, name), None)
+        self.claims.pop(claim, None)
+
+    def _call_in_background(self, function: Callable[..., object], *args: Any) -> None:
+        try:
+            background = shared_loop()
+        except RuntimeError as error:  # Python 3.12 and later start no threads during shutdown.
+            log.warning("leases cannot be renewed: %s", error)
+            return
+        self._uses_background = True
+        self._background.cluster.start_at(self.protocol.cluster.monitor.preferred.url)
+        background.call_soon(function, *args)
+
+    # Called on the background loop
+
+    def _start_cleanup(self, claim: ThreadClaim) -> None:
+        if claim in self.claims and claim not in self._cleanups:
+            self._cleanups[claim] = asyncio.create_task(self._clean_up(claim))
+
+    async def _clean_up(self, claim: ThreadClaim) -> None:
+        try:
+            await self._background.clean_up(claim)
+            self._settle(claim)
+        finally:
+            del self._cleanups[claim]
+
+    async def _finish_cleanups(self, timeout_s: float) -> None:
+        """Wait for the cleanups, and disconnect if no claim remains."""
+        if self._cleanups:
+            await asyncio.wait(list(self._cleanups.values()), timeout=timeout_s)
+        for claim in self._cleanups:
+            log.warning(
+                "could not release %s before closing; it stays held until a node responds or its "
+                "lease, if any, expires",
+                _names(claim),
+            )
+        if not self.claims:
+            await self._background.cluster.close()
+
+
+def _names(claim: ThreadClaim) -> str:
+    return ", ".join(claim.spec.names)
+
+
+def _close_in_background(cluster: Cluster, pid: int) -> None:
+    """Close the background connections of a client that was garbage collected without `close`."""
+    if cluster.has_responded and os.getpid() == pid:
+        Pending(shared_loop(), cluster.close()).start()

@@ -1,0 +1,86 @@
+"""A granted lock's lease, as the client measures it."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+KEEPALIVES_PER_LEASE = 3
+# Even locks without a lease are checked this often, because an operator may release them.
+MAX_KEEPALIVE_INTERVAL_S = 10.0
+
+_BOOTTIME_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", None)
+
+
+def lease_time() -> float:
+    """Return the time in seconds for measuring leases.
+
+    Where the platform supports it, this clock keeps running while the system is suspended.
+    """
+    return time.monotonic() if _BOOTTIME_CLOCK is None else time.clock_gettime(_BOOTTIME_CLOCK)
+
+
+class Lease:
+    """A grant, and the time until which it is certainly valid.
+
+    The background thread updates the lease, and any thread may read it. `lost` reads the clock, so
+    it is accurate even before the caller has been notified.
+    """
+
+    def __init__(
+        self,
+        owner: str,
+        grant: Mapping[str, Any],
+        ttl_ms: int | None,
+        clock: Callable[[], float],
+    ) -> None:
+        self.owner = owner  # The client ID under which the locks are held.
+        self.token: int = grant["fencing_token"]
+        self.tokens = tokens_by_name(grant)
+        self.duration_s = math.inf if ttl_ms is None else ttl_ms / 1000
+        self.expires_s = math.inf
+        self.renew_at_s = 0.0
+        self.block_ended = False  # Once the caller's block has ended, expiry is no longer a loss.
+        self._clock = clock
+        self._lost = False
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease has expired or was reported as lost."""
+        if self._clock() >= self.expires_s:
+            self.mark_lost()  # A late keepalive response must not revive it.
+        return self._lost
+
+    @property
+    def remaining_s(self) -> float:
+        """The time until the lease expires unless it is renewed, or 0 if it is no longer held."""
+        return 0.0 if self.lost or self.block_ended else max(0.0, self.expires_s - self._clock())
+
+    def mark_lost(self) -> None:
+        """Mark the lease as lost, unless the block has already ended."""
+        if not self.block_ended:
+            self._lost = True
+
+    def mark_not_held(self) -> None:
+        """Record that the cluster rejected the release because the lock was not held.
+
+        If the lease had not expired, an operator must have released the lock without the block
+        noticing, so this counts as a loss.
+        """
+        if self._clock() < self.expires_s:
+            self._lost = True
+
+    def extend(self, sent_s: float, remaining_s: float) -> None:
+        """Record that `remaining_s` was left on the lease at some time after `sent_s`."""
+        if not self.lost:
+            self.expires_s = sent_s + remaining_s
+            self.renew_at_s = sent_s + min(
+                self.duration_s / KEEPALIVES_PER_LEASE, MAX_KEEPALIVE_INTERVAL_S
+            )
+
+
+def tokens_by_name(body: Mapping[str, Any]) -> dict[str, int]:
+    """Return the fencing tokens in an acquire response, by lock name."""
+    return {grant["lock_name"]: grant["fencing_token"] for grant in body.get("locks", (body,))}

@@ -1,0 +1,136 @@
+"""The asyncio `LockClient`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import AsyncGenerator
+from types import TracebackType
+from typing import Self
+
+from lock_manager.client.background import ClientThread
+from lock_manager.client.base import BaseClient, SpecSource
+from lock_manager.client.cluster import Cluster
+from lock_manager.client.locks import Lock
+from lock_manager.client.protocol import Holder, LockProtocol
+from lock_manager.client.session import Session
+from lock_manager.vendor.nodekit.client import forking
+from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+
+
+class LockClient(BaseClient[Lock]):
+    """An asyncio client for a lock manager cluster.
+
+    Open the client with `async with`. It can be used from any event loop in the process, including
+    several at once.
+
+    A copy of a client, whether made by forking or by pickling, is a separate client. It has its own
+    ID and holds no locks.
+
+    Attributes:
+        client_id: The ID under which the cluster knows this client.
+    """
+
+    def _reset(self) -> None:
+        self._open_lock = threading.Lock()
+        self._open_count = 0
+        self._reopen_on_use = False  # Set in a forked child if the client was open in the parent.
+        self._session: Session | None = None
+        # Closed, but it may still have requests in flight.
+        self._previous_session: Session | None = None
+        # Reads involve no lease, so they run on the caller's event loop.
+        self._reads = LockProtocol(Cluster(self._settings, AsyncioTransport()), self._timeout_s)
+
+    async def __aenter__(self) -> Self:
+        with self._open_lock:
+            self._open()
+        return self
+
+    async def __aexit__(
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        with self._open_lock:
+            # A forked child may exit a block that its parent entered.
+            self._open_count = max(0, self._open_count - 1)
+            self._reopen_on_use = False
+            session = None if self._open_count else self._session
+            if session is not None:
+                self._previous_session, self._session = session, None
+        if session is not None:
+            await session.close()
+            await self._reads.cluster.close()
+
+    async def holders(self, name: str) -> list[Holder]:
+        """Read who holds a lock. The result reflects every grant and release before the call.
+
+        Args:
+            name: The name of the lock.
+
+        Returns:
+            The holders, or an empty list if the lock is free.
+
+        Raises:
+            Unavailable: No node responded in time.
+        """
+        return await self._reads.holders(name)
+
+    async def leader(self, name: str) -> Holder | None:
+        """Read the current leader of an election.
+
+        Args:
+            name: The name that the candidates passed to `campaign`.
+
+        Returns:
+            The leader, with the value that it passed to `campaign`, or None if there is no leader.
+
+        Raises:
+            Unavailable: No node responded in time.
+        """
+        return await self._reads.leader(name)
+
+    def observe(self, name: str) -> AsyncGenerator[Holder | None, None]:
+        """Follow the leader of an election, also across failures of the cluster's nodes.
+
+        A leader that came and went between two steps is skipped, but the latest state is always
+        reported.
+
+        Args:
+            name: The name that the candidates passed to `campaign`.
+
+        Returns:
+            An endless iterator. It yields the result of `leader` now, and again after each change.
+            It raises `Unavailable` if no node responds in time.
+        """
+        return self._reads.observe(name)
+
+    def _create_lock(self, source: SpecSource) -> Lock:
+        return Lock(self._get_session, source)
+
+    def _detach_after_fork(self) -> None:
+        if self._session is not None:
+            self._session.detach_after_fork()
+        forking.abandon((self._session, self._reads))
+        was_open = self._session is not None or self._reopen_on_use
+        self._reset()
+        self._reopen_on_use = was_open
+
+    def _open(self) -> None:
+        if self._session is None:
+            if self._previous_session is not None and self._previous_session.unsettled:
+                self._change_id()
+            self._session = Session(
+                ClientThread(), self._settings, client_id=self.client_id, timeout_s=self._timeout_s
+            )
+        self._open_count += 1
+        self._reopen_on_use = False
+
+    def _get_session(self) -> Session:
+        if self._session is None:
+            with self._open_lock:
+                if self._reopen_on_use:
+                    self._open()
+        if (session := self._session) is None:
+            raise RuntimeError("this LockClient is not open: open it with `async with`")
+        return session

@@ -1,0 +1,335 @@
+"""The sequences of requests that acquire, renew, release and watch locks.
+
+The coroutines in this module wait only for the cluster. They therefore serve both the asyncio
+client and, on plain sockets, the blocking client.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import secrets
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+from lock_manager.client.cluster import Cluster, Reply
+from lock_manager.client.errors import (
+    LockError,
+    Misconfigured,
+    Unavailable,
+    lease_lost,
+    raise_for_response,
+)
+from lock_manager.client.identity import derive_client_id
+from lock_manager.client.leases import Lease, tokens_by_name
+from lock_manager.client.specs import LockSpec, check_name
+
+MAX_WAIT_MS = 86_400_000  # The server's limit. A longer wait consists of several requests.
+WATCH_WAIT_MS = 30_000
+RELEASE_TIMEOUT_S = 5.0
+# The bounds on how long to wait for the result of an acquire that is being aborted.
+MIN_ABORT_TIMEOUT_S = 0.02
+MAX_ABORT_TIMEOUT_S = 2.0
+RETRY_PAUSE_S = 0.5  # The pause after an error that a retry is unlikely to fix.
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """A client that holds a lock.
+
+    Attributes:
+        client_id: The holder's ID.
+        fencing_token: The token of its grant.
+        value: The value that the holder attached, such as its address, or None.
+        lock_type: `"exclusive"`, `"shared"` or `"semaphore"`.
+    """
+
+    client_id: str
+    fencing_token: int
+    value: str | None = None
+    lock_type: str = "exclusive"
+
+
+class Acquisition:
+    """One attempt to get locks, and what it may have left on the cluster.
+
+    Attributes:
+        client_id: The ID under which the locks are requested.
+        holds_other_locks: Whether the caller holds a lock while it waits for these.
+        request_body: The acquire request, for as long as it may have granted locks.
+        rejection: The response to that request, if it was an error.
+        lease: The grant, once it has arrived.
+    """
+
+    request_body: dict[str, Any] | None = None
+    rejection: Reply | None = None
+    lease: Lease | None = None
+
+    def __init__(self, spec: LockSpec, client_id: str, *, holds_other_locks: bool) -> None:
+        self.spec = spec
+        self.client_id = client_id
+        self.holds_other_locks = holds_other_locks
+
+
+class LockProtocol:
+    """The lock operations on one `Cluster`.
+
+    Args:
+        cluster: The nodes to use.
+        timeout_s: How long to keep retrying a request while no node can serve it.
+    """
+
+    def __init__(self, cluster: Cluster, timeout_s: float) -> None:
+        self.cluster = cluster
+        self._timeout_s = timeout_s
+        self._now = cluster.transport.now
+        self._request_counter = count(1)
+        self._id = secrets.token_hex(8)  # Makes request IDs unique across clients.
+
+    # Acquiring
+
+    async def acquire(self, acquisition: Acquisition, wait_ms: int | None) -> Lease:
+        """Acquire locks, and wait for up to `wait_ms`, or without a limit if that is None.
+
+        If this method fails or is interrupted, the caller must pass the acquisition to `clean_up`.
+        """
+        if wait_ms is None and not self.cluster.has_responded:
+            # Report a wrong URL after the usual timeout, instead of retrying it forever.
+            await self.cluster.get("/status", {}, timeout_s=self._timeout_s)
+        deadline_s = math.inf if wait_ms is None else self._now() + wait_ms / 1000
+        remaining_ms = math.inf if wait_ms is None else wait_ms
+        while True:
+            reply = await self._send_acquire(acquisition, int(min(remaining_ms, MAX_WAIT_MS)))
+            if reply.status == 200:
+                return await self._begin_lease(acquisition, reply)
+            acquisition.rejection = reply
+            status = reply.body.get("status")
+            if status == "deadlock" and not acquisition.holds_other_locks:
+                # The cluster treats all callers that share a client ID as one client. This caller
+                # holds no locks, so the cycle involves locks of other callers and is not a real
+                # deadlock. Retry once under a separate client ID.
+                acquisition.client_id = derive_client_id(acquisition.client_id)
+                acquisition.holds_other_locks = True
+            elif status != "timeout" or remaining_ms <= MAX_WAIT_MS:
+                raise_for_response(reply.status, reply.body)
+            # Do not let the remaining wait drop to 0, which would turn LockTimeout into LockHeld.
+            remaining_ms = max(1, (deadline_s - self._now()) * 1000)
+
+    async def _send_acquire(self, acquisition: Acquisition, wait_ms: int) -> Reply:
+        acquisition.rejection = None
+        acquisition.request_body = body = {
+            **acquisition.spec.fields,
+            "client_id": acquisition.client_id,
+            "request_id": self._new_request_id(),
+            "wait_ms": wait_ms,
+        }
+        try:
+            return await self.cluster.post(
+                "/acquire", body, wait_s=wait_ms / 1000, timeout_s=self._timeout_s
+            )
+        except Unavailable as error:
+            if error.definite:
+                acquisition.request_body = None
+            raise
+
+    async def _begin_lease(self, acquisition: Acquisition, reply: Reply) -> Lease:
+        """Create the lease for a grant.
+
+        The lease started at some point between the request and the response, so the client counts
+        it from the request. After a long wait, that would leave little or no time, so the lease is
+        renewed first.
+        """
+        clock = self._now
+        lease = Lease(acquisition.client_id, reply.body, acquisition.spec.options.ttl_ms, clock)
+        acquisition.lease = lease
+        remaining_ms = reply.body["expires_in_ms"]
+        remaining_s = math.inf if remaining_ms is None else remaining_ms / 1000
+        if clock() - reply.sent_s < remaining_s / 2:
+            lease.extend(reply.sent_s, remaining_s)
+        else:
+            try:
+                await self.renew([lease], timeout_s=min(lease.duration_s, self._timeout_s))
+            except LockError as error:
+                log.warning("keepalive failed: %s", error)
+                lease.mark_lost()
+        if lease.lost:
+            raise lease_lost(acquisition.spec.names)
+        return lease
+
+    def _new_request_id(self) -> str:
+        """Return a new request ID, which all retries of the request must use."""
+        return f"{self._id}.{next(self._request_counter)}"
+
+    # Renewing
+
+    async def renew(self, leases: Sequence[Lease], *, timeout_s: float) -> None:
+        """Renew leases that have the same owner, and mark those that were lost.
+
+        The request lists the fencing tokens. The response therefore concerns exactly these holds,
+        regardless of what else the client acquired or lost, or how long it was suspended.
+        """
+        tokens = {name: token for lease in leases for name, token in lease.tokens.items()}
+        body = {"client_id": leases[0].owner}
+        reply = await self.cluster.post(
+            "/keepalive", {**body, "fencing_tokens": tokens}, timeout_s=timeout_s
+        )
+        if reply.status == 400:  # Nodes of the first release reject fencing_tokens, so omit it.
+            reply = await self.cluster.post("/keepalive", body, timeout_s=timeout_s)
+        if reply.status not in (200, 409):
+            raise_for_response(reply.status, reply.body)
+        lost_names = set(reply.body.get("lost", ()))
+        for lease in leases:
+            if lost_names.intersection(lease.tokens):
+                lease.mark_lost()
+            else:
+                lease.extend(reply.sent_s, lease.duration_s)
+
+    # Releasing
+
+    async def release(self, lease: Lease, *, keep_trying: bool = True) -> None:
+        """Release a grant, and mark it as lost if the cluster had already released it.
+
+        Raises:
+            Unavailable: `keep_trying` is false, and no node responded within `RELEASE_TIMEOUT_S`.
+        """
+        if not await self._release_tokens(lease.owner, lease.tokens, keep_trying=keep_trying):
+            lease.mark_not_held()
+
+    async def clean_up(self, acquisition: Acquisition) -> None:
+        """Release whatever a failed or abandoned acquisition holds or may still be granted."""
+        names, body = acquisition.spec.names, acquisition.request_body
+        if acquisition.lease is not None:
+            await self._release_tokens(acquisition.lease.owner, acquisition.lease.tokens)
+        elif body is not None and acquisition.rejection is not None:
+            await self._release_remaining(names, body["client_id"], acquisition.rejection)
+        elif body is not None:
+            await self._abort_acquire(names, body)
+
+    @staticmethod
+    def needs_clean_up(acquisition: Acquisition) -> bool:
+        """Return whether `clean_up` would send a request."""
+        rejection = acquisition.rejection
+        if rejection is not None:
+            return rejection.body.get("status") == "lost"
+        return acquisition.request_body is not None
+
+    async def _release_tokens(
+        self, owner: str, tokens: Mapping[str, int], *, keep_trying: bool = True
+    ) -> bool:
+        """Release the locks in `tokens`, and return whether all of them were still held.
+
+        Each release includes its fencing token, so a delayed release cannot affect a later grant of
+        the same lock.
+        """
+        all_held = True
+        for name, token in tokens.items():
+            reply = await self._release(owner, name, keep_trying=keep_trying, fencing_token=token)
+            all_held = all_held and reply.status != 409
+        return all_held
+
+    async def _release_remaining(
+        self, names: tuple[str, ...], owner: str, rejection: Reply
+    ) -> None:
+        """Release the rest of a multi-lock grant if part of it was lost before it was delivered."""
+        if rejection.body.get("status") == "lost":
+            for name in sorted(set(names).difference(rejection.body.get("lost", ()))):
+                await self._release(owner, name)
+
+    async def _abort_acquire(self, names: tuple[str, ...], acquire_body: dict[str, Any]) -> None:
+        """Abort an acquire whose outcome is unknown.
+
+        First send a release with the acquire's own request ID. This consumes the ID, so any copy of
+        the acquire that arrives later has no effect.
+
+        If the acquire arrived first, the release fails with 422 (request ID reused). The acquire
+        then either has a result, or keeps waiting until the leader notices that its connections are
+        closed. Resend the acquire to get its result, and release whatever was granted.
+        """
+        owner, request_id = acquire_body["client_id"], acquire_body["request_id"]
+        timeout_s = MIN_ABORT_TIMEOUT_S
+        while (reply := await self._release(owner, names[0], request_id=request_id)).status == 422:
+            try:
+                result = await self.cluster.post("/acquire", acquire_body, timeout_s=timeout_s)
+            except Unavailable:
+                timeout_s = min(timeout_s * 2, MAX_ABORT_TIMEOUT_S)
+                continue
+            if result.status == 200:
+                await self._release_tokens(owner, tokens_by_name(result.body))
+            await self._release_remaining(names, owner, result)
+            return
+        if reply.status == 200:
+            # The acquire succeeded so long ago that its request ID has expired. Release the
+            # remaining locks as well.
+            for name in names[1:]:
+                await self._release(owner, name)
+
+    async def _release(
+        self, owner: str, name: str, *, keep_trying: bool = True, **fields: object
+    ) -> Reply:
+        """Release a lock. With `keep_trying`, retry for as long as the outcome is unknown."""
+        body = {
+            "lock_name": name,
+            "client_id": owner,
+            "request_id": self._new_request_id(),
+            **fields,
+        }
+        while True:
+            try:
+                reply = await self.cluster.post("/release", body, timeout_s=RELEASE_TIMEOUT_S)
+            except Unavailable as error:
+                if not keep_trying:
+                    raise
+                log.warning("could not release %s, retrying: %s", name, error)
+                if isinstance(error, Misconfigured):
+                    await self.cluster.sleep(RETRY_PAUSE_S)
+                continue
+            # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
+            if reply.status not in (200, 409, 422):
+                log.warning("could not release %s: %s", name, reply.body.get("error"))
+            return reply
+
+    # Watching
+
+    async def holders(self, name: str) -> list[Holder]:
+        """Return the current holders of a lock."""
+        return (await self._watch(check_name(name), None))[1]
+
+    async def leader(self, name: str) -> Holder | None:
+        """Return the holder of a lock, or the earliest one if there are several."""
+        return _earliest(await self.holders(name))
+
+    async def observe(self, name: str) -> AsyncGenerator[Holder | None, None]:
+        """Yield the result of `leader` now, and again after each change."""
+        name = check_name(name)
+        version, holders = await self._watch(name, None)
+        leader = _earliest(holders)
+        yield leader
+        while True:
+            version, holders = await self._watch(name, version)
+            if _earliest(holders) != leader:
+                leader = _earliest(holders)
+                yield leader
+
+    async def _watch(self, name: str, version: str | None) -> tuple[str, list[Holder]]:
+        """Return a lock's version and holders. If `version` is given, first wait for a change."""
+        wait_ms = None if version is None else WATCH_WAIT_MS
+        reply = await self.cluster.get(
+            "/watch",
+            {"lock_name": name, "version": version, "wait_ms": wait_ms},
+            timeout_s=self._timeout_s,
+            wait_s=(wait_ms or 0) / 1000,
+        )
+        if reply.status != 200:
+            raise_for_response(reply.status, reply.body)
+        return reply.body["version"], [
+            Holder(row["client_id"], row["fencing_token"], row.get("value"), row["lock_type"])
+            for row in reply.body["holders"]
+        ]
+
+
+def _earliest(holders: Sequence[Holder]) -> Holder | None:
+    return min(holders, key=lambda holder: holder.fencing_token, default=None)

@@ -1,0 +1,176 @@
+"""The validated arguments of a request for locks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from lock_manager.client.errors import InvalidArgument
+from lock_manager.vendor.nodekit.client.arguments import (
+    Duration,
+    merge_milliseconds,
+    to_milliseconds,
+)
+
+LOCK_TYPES = ("exclusive", "shared", "semaphore")
+MAX_NAME_BYTES = 256
+MAX_VALUE_BYTES = 1024
+DEFAULT_TTL_MS = 10_000
+
+
+class _DefaultWait(int):
+    """The default of `wait_ms`, which can be told apart from the same number given explicitly."""
+
+
+DEFAULT_WAIT_MS: int = _DefaultWait(10_000)
+
+
+class Options(NamedTuple):
+    """How to wait for locks and how to hold them.
+
+    Attributes:
+        wait_ms: The longest wait, or None for no limit.
+        has_explicit_wait: Whether the caller specified the wait.
+        ttl_ms: The duration of the lease, or None for no lease.
+        reentrant: Whether the request may share an enclosing hold of the same caller.
+        fields: The corresponding fields of `POST /acquire`, except for the wait.
+    """
+
+    wait_ms: int | None
+    has_explicit_wait: bool
+    ttl_ms: int | None
+    reentrant: bool
+    fields: dict[str, Any]
+
+
+class LockSpec(NamedTuple):
+    """A request for one or more locks.
+
+    Attributes:
+        names: The names of the locks, in sorted order.
+        types: The lock type for each name.
+        fields: The fields of `POST /acquire` that describe the locks and the hold.
+    """
+
+    names: tuple[str, ...]
+    types: dict[str, str]
+    fields: dict[str, Any]
+    options: Options
+
+    @property
+    def is_shareable(self) -> bool:
+        """Whether other callers may hold one of the locks at the same time."""
+        return any(lock_type != "exclusive" for lock_type in self.types.values())
+
+    def covers(self, other: LockSpec) -> bool:
+        """Return whether a hold of these locks grants everything that `other` requests."""
+        return all(
+            self.types.get(name) in (lock_type, "exclusive")
+            for name, lock_type in other.types.items()
+        )
+
+    def conflict_with(self, other: LockSpec) -> str | None:
+        """Return the name of a lock that the two requests cannot hold at the same time, if any."""
+        for name, lock_type in other.types.items():
+            if name in self.types and "exclusive" in (lock_type, self.types[name]):
+                return name
+        return None
+
+
+def build_options(
+    *,
+    wait: Duration | None,
+    wait_ms: float | None,
+    ttl: Duration | None,
+    ttl_ms: float | None,
+    min_hold: Duration | None,
+    value: str | None,
+    reentrant: bool,
+) -> Options:
+    """Validate the arguments that `lock` and `locks` share, or raise `InvalidArgument`."""
+    has_explicit_wait = wait is not None or wait_ms is not DEFAULT_WAIT_MS
+    fields: dict[str, Any] = {}
+    name = "wait"
+    try:
+        if not has_explicit_wait:
+            total_wait_ms: int | None = int(DEFAULT_WAIT_MS)
+        elif math.inf in (wait, wait_ms):
+            total_wait_ms = None
+        else:
+            total_wait_ms = merge_milliseconds(name, wait, wait_ms, DEFAULT_WAIT_MS)
+        name = "ttl"
+        lease_ms = (
+            None if ttl == math.inf else merge_milliseconds(name, ttl, ttl_ms, DEFAULT_TTL_MS)
+        )
+        if lease_ms == 0:
+            raise ValueError("must be positive. Pass ttl_ms=None to hold a lock without a lease")
+        name = "min_hold"
+        if min_hold is not None and (min_hold_ms := to_milliseconds(min_hold, name)):
+            fields["min_hold_ms"] = min_hold_ms
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument(f"{name}_ms", str(error)) from None
+    if lease_ms is not None:
+        fields["ttl_ms"] = lease_ms
+    if value is not None:
+        fields["value"] = _check_text(value, "value", MAX_VALUE_BYTES)
+    return Options(total_wait_ms, has_explicit_wait, lease_ms, reentrant, fields)
+
+
+def single_lock(name: object, item: Mapping[str, Any], options: Options) -> LockSpec:
+    """Describe one lock. `item` has its `lock_type`, and for a semaphore `permits` and `limit`."""
+    lock_name = check_name(name)
+    types = {lock_name: _check_type(item)}
+    return LockSpec(
+        (lock_name,), types, {"lock_name": lock_name, **item, **options.fields}, options
+    )
+
+
+def several_locks(asks: object, options: Options) -> LockSpec:
+    """Describe locks that are acquired together. Each is a name, or a mapping of fields."""
+    if isinstance(asks, str | bytes | Mapping) or not isinstance(asks, Iterable):
+        raise InvalidArgument("locks", f"expected a list of locks, got {asks!r}")
+    items = [dict(ask) if isinstance(ask, Mapping) else {"lock_name": ask} for ask in asks]
+    for item in items:
+        item["lock_name"] = check_name(item.get("lock_name"))
+    types = {item["lock_name"]: _check_type(item) for item in items}
+    if not items or len(types) < len(items):
+        raise InvalidArgument("locks", "must list at least one lock, and no lock twice")
+    return LockSpec(tuple(sorted(types)), types, {"locks": items, **options.fields}, options)
+
+
+def check_name(name: object) -> str:
+    """Return a lock's name as the cluster will see it, so that a UUID and its string are one lock."""
+    if type(name) is not str and not isinstance(name, bytes | bytearray | memoryview):
+        try:
+            name = msgspec.to_builtins(name)
+        except TypeError:
+            # A subclass of str is usable. `_check_text` rejects everything else.
+            name = str.__str__(name) if isinstance(name, str) else name
+    return _check_text(name, "lock_name", MAX_NAME_BYTES)
+
+
+def _check_text(text: object, field: str, max_bytes: int) -> str:
+    if not isinstance(text, str):
+        raise InvalidArgument(field, f"expected a string, got {text!r}")
+    try:
+        size = len(text.encode())
+    except UnicodeEncodeError:
+        raise InvalidArgument(field, f"{text!r} is not valid Unicode") from None
+    if not 0 < size <= max_bytes:
+        raise InvalidArgument(field, f"must have 1 to {max_bytes} bytes, but has {size}")
+    return text
+
+
+def _check_type(item: Mapping[str, Any]) -> str:
+    lock_type = item.get("lock_type", "exclusive")
+    if lock_type not in LOCK_TYPES:
+        raise InvalidArgument(
+            "lock_type", f"expected 'exclusive', 'shared' or 'semaphore', got {lock_type!r}"
+        )
+    for field in ("permits", "limit"):
+        if item.get(field) is not None and not isinstance(item[field], int):
+            raise InvalidArgument(field, f"expected an integer, got {item[field]!r}")
+    return str(LOCK_TYPES[LOCK_TYPES.index(lock_type)])

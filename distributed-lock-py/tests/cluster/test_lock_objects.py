@@ -1,0 +1,283 @@
+"""Tests of lock objects, decorators and elections, with both clients against a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import math
+import os
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+
+import lock_manager
+from lock_manager import blocking
+from lock_support.shared_cluster import force_release
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+
+@pytest.fixture
+def ann(lock_cluster):
+    with contextlib.closing(blocking.LockClient(lock_cluster.urls)) as client:
+        yield client
+
+
+@pytest.fixture
+def bob(lock_cluster):
+    with contextlib.closing(blocking.LockClient(",".join(lock_cluster.urls))) as client:
+        yield client
+
+
+@pytest.fixture
+async def cyd(lock_cluster):
+    async with lock_manager.LockClient(lock_cluster.urls) as client:
+        yield client
+
+
+# The blocking client
+
+
+def test_interface_of_threading_lock(ann, bob):
+    lock, other = ann.lock("plain"), bob.lock("plain")
+    assert not lock.locked()
+    assert lock.acquire() is True
+    assert lock.locked()
+    assert other.locked()
+    assert other.acquire(blocking=False) is False
+    assert other.acquire(timeout=0.05) is False
+    assert lock.acquire(False) is False
+    first_token = lock.held.fencing_token
+    with ThreadPoolExecutor(2) as pool:
+        waiting = pool.submit(other.acquire)
+        pool.submit(lock.release).result()  # Any thread may release the lock.
+        assert waiting.result() is True
+    assert other.held.fencing_token > first_token
+    other.release()
+    with pytest.raises(RuntimeError, match="not held"):
+        other.release()
+    for _ in range(2):
+        with lock as held:
+            assert 0 < held.remaining <= 10
+    assert (held.remaining, held.lost, lock.held) == (0, False, None)
+
+
+def test_threads_that_share_a_client_and_a_lock_object_exclude_each_other(ann):
+    lock, holders, tokens = ann.lock("threads", wait=60), [], []
+
+    def work(number):
+        for _ in range(20):
+            with lock as held:
+                holders.append(number)
+                tokens.append(held.fencing_token)
+                assert len(ann.holders("threads")) == 1
+                assert holders == [number]
+                holders.pop()
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(4)))
+    assert tokens == sorted(set(tokens))
+
+
+def test_nesting_fails_immediately_unless_it_is_reentrant(ann, bob):
+    with ann.lock("nested", reentrant=True) as outer:
+        with (
+            pytest.raises(blocking.NestedLock, match="reentrant=True"),
+            ann.lock("nested", wait=600),
+        ):
+            pass
+        with ann.lock("nested", reentrant=True) as inner:
+            assert inner.fencing_token == outer.fencing_token
+        assert bob.lock("nested").locked()
+        with ThreadPoolExecutor(1) as pool:
+            assert not pool.submit(ann.lock("nested", reentrant=True).acquire, False).result()
+    assert not bob.lock("nested").locked()
+
+
+def test_nested_locks_report_a_real_deadlock(ann, bob):
+    both_hold = threading.Barrier(2)
+
+    def work(client, first, second):
+        with client.lock(first):
+            both_hold.wait()
+            try:
+                with client.lock(second, wait=60):
+                    return "acquired"
+            except blocking.DeadlockDetected:
+                return "deadlock"
+
+    with ThreadPoolExecutor(2) as pool:
+        outcomes = pool.map(work, (ann, bob), ("x", "y"), ("y", "x"))
+        assert sorted(outcomes) == ["acquired", "deadlock"]
+
+
+def test_decorator_guards_functions_generators_and_coroutines(ann, bob):
+    def is_locked(order):
+        return bob.lock(f"order:{order}").locked()
+
+    guard = ann.lock(lambda order: f"order:{order}")
+
+    @guard
+    def function(order):
+        return is_locked(order), is_locked(order + 1)
+
+    @guard
+    def generator(order):
+        yield is_locked(order)
+        yield is_locked(order)
+
+    @guard
+    async def coroutine(order):
+        await asyncio.sleep(0)
+        return is_locked(order)
+
+    @guard
+    async def async_generator(order):
+        yield (yield is_locked(order))
+
+    async def drive():
+        steps = async_generator(4)
+        return [
+            await coroutine(3),
+            await anext(steps),
+            await steps.asend(7),
+            await anext(steps, None),
+        ]
+
+    assert function(order=1) == (True, False)
+    assert list(generator(2)) == [True, True]
+    assert asyncio.run(drive()) == [True, True, 7, None]
+    assert not any(map(is_locked, range(5)))
+    with pytest.raises(TypeError, match="only as a decorator"):
+        guard.acquire()
+    with pytest.raises(TypeError, match="without the lock"):
+        ann.lock("wrapped")(lambda: asyncio.sleep(0))()
+
+
+def test_manually_entered_lock_stays_held(ann, bob):
+    held = ann.lock("manual").__enter__()
+    gc.collect()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(ann.lock("stacked"))
+        assert bob.lock("stacked").locked()
+    assert (bob.lock("manual").locked(), bob.lock("stacked").locked()) == (True, False)
+    ann.close()
+    assert held.lost
+    assert not bob.lock("manual").locked()
+
+
+def test_leaving_the_client_in_one_thread_keeps_the_locks_of_another(ann, bob):
+    def use_briefly():
+        with ann:
+            ann.lock("forgotten").acquire()
+
+    with ann.lock("kept") as held, ThreadPoolExecutor(1) as pool:
+        pool.submit(use_briefly).result()
+        assert not held.lost
+        assert (bob.lock("kept").locked(), bob.lock("forgotten").locked()) == (True, False)
+
+
+@pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), KeyError("own"), None])
+def test_loss_does_not_replace_the_exception_of_the_block(lock_cluster, ann, error):
+    def work():
+        with ann.lock("forced", ttl=timedelta(seconds=0.6)) as held:
+            force_release(lock_cluster, "forced")
+            assert held.wait_lost()
+            if error is not None:
+                raise error
+
+    with pytest.raises(blocking.LeaseLost if error is None else type(error)):
+        work()
+
+
+def test_lease_is_renewed(ann, bob):
+    with ann.lock("renewed", ttl_ms=1.5 * 1000, wait_ms=None) as held:
+        assert not held.wait_lost(timeout=3.2)
+        assert [holder.fencing_token for holder in bob.holders("renewed")] == [held.fencing_token]
+
+
+def test_minimum_hold_outlasts_the_block(ann, bob):
+    with ann.lock("nightly", min_hold=timedelta(hours=1)):
+        pass
+    assert not bob.lock("nightly").acquire(blocking=False)
+
+
+def test_election_is_observed_across_a_leader_failure(lock_cluster, ann, bob):
+    leaders = bob.observe("election")
+    assert next(leaders) is None
+    with ThreadPoolExecutor(1) as pool:
+        change = pool.submit(next, leaders)
+        with ann.campaign("election", "10.0.0.1:80", ttl=60) as held:
+            leader = change.result()
+            assert leader == bob.leader("election")
+            assert (leader.value, leader.fencing_token) == ("10.0.0.1:80", held.fencing_token)
+            assert leader.client_id.startswith(f"{socket.gethostname()}:{os.getpid()}:")
+            change = pool.submit(next, leaders)
+            lock_cluster.pause(lock_cluster.leader)
+        assert change.result() is None
+    leaders.close()
+
+
+def test_environment_provides_the_urls(lock_cluster, monkeypatch):
+    monkeypatch.setenv("LOCK_MANAGER_URL", ",".join(lock_cluster.urls).replace("http://", ""))
+    with blocking.LockClient() as client, client.lock("environment", wait=math.inf) as held:
+        assert held.fencing_token
+
+
+# The asyncio client
+
+
+async def test_interface_of_asyncio_lock(cyd, bob):
+    lock = cyd.lock("async")
+    assert await lock.acquire() is True
+    assert lock.locked() is True
+    assert await lock.acquire(timeout=0.01) is False
+    waiting = asyncio.create_task(lock.acquire())
+    lock.release()  # As with asyncio.Lock, the result does not have to be awaited.
+    assert await waiting
+    assert [holder.fencing_token for holder in await cyd.holders("async")] == [
+        lock.held.fencing_token
+    ]
+    await lock.release()
+    assert not lock.locked()
+    assert not bob.lock("async").locked()
+
+
+async def test_acquired_lock_reports_its_loss_without_canceling_the_task(lock_cluster, cyd):
+    lock = cyd.lock("reported", ttl=0.6)
+    await lock.acquire()
+    force_release(lock_cluster, "reported")
+    await lock.held.wait_lost()
+    assert lock.held.remaining == 0
+    with pytest.raises(lock_manager.LeaseLost):
+        await lock.release()
+
+
+async def test_task_reenters_only_its_own_hold(cyd):
+    lock = cyd.lock("task", reentrant=True)
+    async with lock as outer:
+        async with lock as inner:
+            assert inner.fencing_token == outer.fencing_token
+        assert await asyncio.create_task(lock.acquire(blocking=False)) is False
+        with pytest.raises(lock_manager.NestedLock):
+            await cyd.lock("task").acquire()
+        assert await cyd.holders("task")
+    assert not await cyd.holders("task")
+
+
+async def test_candidates_lead_in_turn(cyd, ann):
+    async with contextlib.aclosing(cyd.observe("turns")) as leaders:
+        with ann.campaign("turns", "first"):
+            assert (await anext(leaders)).value == "first"
+            second = cyd.campaign("turns", "second")
+            waiting = asyncio.create_task(second.acquire())
+        await waiting
+        while (leader := await anext(leaders)) is None:
+            continue
+        assert leader.value == "second" == (await cyd.leader("turns")).value
+        second.release()
+        assert await anext(leaders) is None
