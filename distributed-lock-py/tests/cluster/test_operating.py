@@ -20,6 +20,7 @@ import msgspec
 import pytest
 
 from lock_support.cluster import MAIN, until
+from lock_support.command_line import lock_manager
 from testkit.cluster import HttpClient, NodeProcess, NoReply, Reply
 from testkit.cluster.ports import Reservation
 
@@ -37,7 +38,7 @@ def parse_commands(page: Path) -> Iterator[tuple[str, str, str]]:
     for line, next_line in pairwise(lines):
         if line.startswith("## "):
             heading = line[3:]
-        elif line.startswith(("curl ", "python main.py ")):
+        elif line.startswith(("lock-manager ", "python main.py ")):
             yield heading, line, next_line[4:] if next_line.startswith("#   ") else ""
 
 
@@ -98,18 +99,22 @@ class DocsCluster:
                     return {"error": reply.reason}
 
     async def run(self, command: str, expected: str) -> None:
-        """Start a node, or send a `curl` request and compare the response with `expected`."""
+        """Start a node, or run a subcommand and compare its output with `expected`."""
         if command.startswith("python"):
             self.start(command)
             return
-        args = [arg for arg in shlex.split(self.rewrite(command)) if arg not in ("curl", "-L")]
-        url, body = args[0], args[2] if args[1:2] == ["-d"] else None
+        command = self.rewrite(command).replace(
+            "locks.json", shlex.quote(str(self.root / "backup"))
+        )
+        urls = [self.rewrite("127.0.0.1:8000")]
 
-        async def try_request() -> Any:  # Retry while an earlier change is in progress.
-            result = await self.request(url, body)
-            return None if "error" in result else result
+        async def try_command() -> str | None:  # Retry while an earlier change is in progress.
+            result = await lock_manager(urls, *shlex.split(command)[1:])
+            return None if result.code else result.stdout
 
-        assert await until(try_request) == msgspec.json.decode(expected), command
+        output = (await until(try_command)).replace(str(self.root / "backup"), "locks.json")
+        pattern = r"\d+".join(map(re.escape, expected.split("…")))
+        assert not expected or re.fullmatch(pattern, output.strip()), (command, output)
 
     def close(self) -> None:
         for node in self.nodes.values():
@@ -176,11 +181,19 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     await until(lambda: is_caught_up_voter("node3"))
 
     for command, expected in (*manual.pop("Add a node"), *manual.pop("Remove a node")):
-        if '"remove"' in command:
+        if " remove " in command:
             await until(lambda: is_caught_up_voter("node4"))
         await cluster.run(command, expected)
     assert await cluster.nodes["node4"].wait() == 0
     assert await until(tokens) == original_tokens
+
+    take_backup, restore_backup = manual.pop("Backup and restore")
+    for command, expected in (
+        *manual.pop("Monitoring"),
+        *manual.pop("Transfer leadership"),
+        take_backup,
+    ):
+        await cluster.run(command, expected)
 
     cluster.wipe("node2", "node3")
     cluster.start(start_commands["node2"])
@@ -197,6 +210,12 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     assert await until(tokens) == original_tokens
     await cluster.run(*replace_commands[1])
     await until(lambda: is_caught_up_voter("node3"))
+
+    cluster.wipe("node1", "node2", "node3")
+    for _, command, _ in readme_start_commands():
+        cluster.start(command)
+    await cluster.run(*restore_backup)
+    assert await until(tokens) == original_tokens
     assert not manual, "these sections of the manual were not run"
 
 

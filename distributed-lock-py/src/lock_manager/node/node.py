@@ -580,6 +580,8 @@ class LockNode:
         """Return a future that completes once a linearizable read can be served."""
         if not self._is_leader:
             raise self.admin.not_leader_error()
+        if self._machine.partial_backup_id:
+            raise restore_in_progress_error()
         self._wake()
         return self._reads.add(self._loop)
 

@@ -1,6 +1,6 @@
 """Tests that data written by earlier releases can still be read.
 
-Each archive in `fixtures/` contains the data directories of a three-node cluster. The cluster ran
+The first two archives in `fixtures/` contain the data directories of a three-node cluster. It ran
 with `--snapshot_entries=12`, was brought to the state in `EXPECTED`, and was then stopped with
 `kill -9`. The last three grants, cid's wait and the release of bob's shared hold came after the
 snapshot. The archives omit only SQLite's `-shm` files, which it recreates, and the empty `reserve`
@@ -11,7 +11,10 @@ files.
   and their stores, node2 moved after the snapshot, batches have a rules version, and bob's last
   keepalive lists tokens.
 
-Do not regenerate the archives. Any new format must be able to read these exact bytes.
+`third-format.zip` contains a single node that restored `backup-format-1.json`. Its snapshot has a
+waiter with a value, and its log has a hold with a minimum hold time.
+
+Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
 from __future__ import annotations
@@ -20,8 +23,10 @@ import json
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from lock_manager.api.backup import RestoreBody, restore_command
 from lock_manager.core.locks import snapshot, views
 from lock_manager.core.locks.commands import (
     Acquire,
@@ -51,6 +56,12 @@ EXPECTED = {
     "after": ([("ann", "exclusive", 21, False)], []),
     "leased-after": ([("bob", "exclusive", 22, True)], []),
 }
+# (lock, client, value, whether it was released)
+BACKUP_HOLDS = [
+    ("job", "bob", "", True),
+    ("leader", "ann", "café:80", False),
+    ("semaphore", "cid", "", False),
+]
 
 
 def open_store(path: Path) -> Store:
@@ -180,3 +191,35 @@ def describe_locks(machine: LockMachine) -> dict[str, object]:
         )
         for lock in locks
     }
+
+
+async def test_third_format_is_readable(tmp_path: Path) -> None:
+    shutil.unpack_archive(FIXTURES / "third-format.zip", tmp_path)
+    store = open_store(tmp_path / "node1")
+    machine = snapshot.restore(store.restored.snapshot.data)
+    for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
+        machine.apply(index, batch)
+    await store.close()
+    assert describe_holds(machine) == [("after", "ann", "late", True), *BACKUP_HOLDS]
+    (waiter,) = machine.table.waiters.values()
+    assert waiter.options.value == "next:80"
+    assert machine.table.token_floor == machine.table.last_token - 1 == 1798279235373044
+
+
+def test_first_backup_format_is_readable() -> None:
+    body = msgspec.json.decode((FIXTURES / "backup-format-1.json").read_bytes(), type=RestoreBody)
+    machine = LockMachine()
+    # The explicit token makes the test independent of this machine's clock.
+    machine.apply(
+        1, Batch(0, [restore_command(msgspec.structs.replace(body, min_fencing_token=4))])
+    )
+    assert describe_holds(machine) == BACKUP_HOLDS
+    assert machine.table.hold_of("semaphore", "cid").keep_until_ms == DAY_MS
+
+
+def describe_holds(machine: LockMachine) -> list[tuple[str, str, str, bool]]:
+    return sorted(
+        (name, holder.client_id, holder.value, holder.released)
+        for name in machine.table.locks
+        for holder in views.lock_view(machine, name, machine.now_ms).holders
+    )

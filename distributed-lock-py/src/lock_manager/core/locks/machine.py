@@ -137,8 +137,10 @@ class LockMachine:
             # Advancing the time may grant locks to waiters, whose tokens must be raised too.
             self.table.raise_tokens(batch.commands[0].token_floor)
         self._advance_time(batch.at_ms)
+        # Time stands still during a batch, so no command can make a hold overdue.
+        had_overdue_holds = self._has_overdue_holds
         for command in batch.commands:
-            if self._has_overdue_holds:
+            if had_overdue_holds and self._has_overdue_holds:
                 self._expire_holds_for_command(command)
             outcomes.replies.append(self._dispatch(command))
             if not self.table.is_clean:
