@@ -23,6 +23,8 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 REALM = 'Bearer realm="secure-store"'
 UNAUTHORIZED = "Authorization token required or invalid"
 FORBIDDEN = "Insufficient permissions"
+ESCALATION = "the requested roles have more permissions than this token"
+INVALID_LOGIN = "Invalid role ID or secret ID"
 MAX_TOKEN_CHARACTERS = 512
 _TOKEN_PARAMETERS = frozenset({"token", "access_token", "authorization"})
 # Matches the common targets that cannot contain a token, so that parsing can be skipped.
@@ -78,9 +80,13 @@ def _count_invalid_token(context: RequestContext) -> ApiError:
     wait_ms = service.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
         return invalid_token_error()
+    return throttled_error(service, "Too many invalid tokens", wait_ms)
+
+
+def throttled_error(service: Service, error: str, wait_ms: int) -> ApiError:
+    """Build and count the 429 for a client that is over a rate limit."""
     service.metrics.throttled += 1
-    seconds = str(math.ceil(wait_ms / 1000))
-    return ApiError(429, "Too many invalid tokens", headers={"Retry-After": seconds})
+    return ApiError(429, error, headers={"Retry-After": str(math.ceil(wait_ms / 1000))})
 
 
 async def consume_token_use(context: RequestContext) -> None:

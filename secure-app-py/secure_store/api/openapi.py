@@ -27,7 +27,7 @@ _STATUS_DESCRIPTIONS = {
     413: "The request is too large",
     421: "This node is not the primary; `primary` contains the primary's URL",
     422: "The Idempotency-Key was used for another request",
-    429: "Too many invalid tokens from this address",
+    429: "Too many invalid tokens or login attempts from this address",
     503: "Temporarily unavailable; if `definite` is false, the outcome is unknown",
     507: "A storage limit has been reached",
 }

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 from aiohttp import web
 
-from secure_store.api import access
+from secure_store.api import access, large_values
 from secure_store.api.conditions import IF_MATCH, IF_NONE_MATCH, parse_conditions
 from secure_store.api.request import DEGRADED, RequestContext, Response, json_response
 from secure_store.api.schemas import (
@@ -38,6 +38,7 @@ from secure_store.api.schemas import (
 )
 from secure_store.api.service import Service
 from secure_store.api.watch import LOST_EVENT, Watcher
+from secure_store.core.large_values import MANIFEST_MARK
 from secure_store.core.plan import (
     CheckOp,
     DeleteOp,
@@ -61,6 +62,7 @@ _delete_decoder = msgspec.json.Decoder(DeleteBody)
 _version_decoder = msgspec.json.Decoder(VersionBody)
 _encode = msgspec.json.Encoder().encode
 
+_VALUE_TEMPLATE = b'{"key":%s,"value":%s}'
 _VERBS: dict[str, Verb] = {"set": "write", "delete": "delete", "check": "read"}
 
 # Matches the common read, which needs no percent-decoding or further validation.
@@ -92,10 +94,13 @@ def get(context: RequestContext) -> Response | Awaitable[Response]:
 
 async def _get_when_decided(context: RequestContext, key: str, version: int | None) -> Response:
     await context.service.wait_until_decided(key)
-    return _read_value(context, key, version)
+    response = _read_value(context, key, version)
+    return response if isinstance(response, Response) else await response
 
 
-def _read_value(context: RequestContext, key: str, requested_version: int | None) -> Response:
+def _read_value(
+    context: RequestContext, key: str, requested_version: int | None
+) -> Response | Awaitable[Response]:
     context.service.metrics.gets += 1
     stored = context.service.read(key, requested_version)
     if stored is None:
@@ -108,7 +113,16 @@ def _read_value(context: RequestContext, key: str, requested_version: int | None
         if condition.negated:
             return Response(b"", 304, headers)
         raise PreconditionFailedError(version)
-    return Response(b'{"key":%s,"value":%s}' % (_encode(key), text), 200, headers)
+    if text.startswith(MANIFEST_MARK):
+        return _read_large_value(context.service, key, text, headers)
+    return Response(_VALUE_TEMPLATE % (_encode(key), text), 200, headers)
+
+
+async def _read_large_value(
+    service: Service, key: str, manifest: bytes, headers: Headers
+) -> Response:
+    text = await large_values.resolve(service, manifest)
+    return Response(_VALUE_TEMPLATE % (_encode(key), text), 200, headers)
 
 
 async def set_value(context: RequestContext) -> Response:
@@ -144,7 +158,7 @@ async def destroy(context: RequestContext) -> Response:
     """Permanently remove a version or a whole key."""
     body = read_json(context, _version_decoder)
     key = context.key = validate_key(body.key)
-    access.require(context, "delete", key)
+    access.require(context, "destroy", key)
     op = DestroyOp(key, body.version)
     return await write(context, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
 
@@ -297,12 +311,14 @@ async def watch(context: RequestContext, request: web.BaseRequest) -> web.Stream
     query = read_query(context, WatchQuery)
     prefix = context.key = validate_prefix(query.prefix, "prefix")
     service, principal = context.service, context.principal
+    access.check_read_from(context)
     service.watches.check_capacity()
     watcher = Watcher(
         prefix,
         lambda key: service.allows(principal, "read", key),
         lambda: service.is_still_valid(principal),
         principal,
+        needs_primary=context.headers.get("X-Read-From") == "primary",
     )
     access.audit_request(context, 200)
     last_id = context.headers.get("Last-Event-ID", "")

@@ -128,16 +128,34 @@ class Tokens(_StrictResponse, frozen=True):
 
 
 class TokenMade(_StrictResponse, frozen=True):
-    """The response to `POST /tokens`. The token cannot be retrieved again."""
+    """A new token, which cannot be retrieved again.
+
+    `undefined_roles` is present if some of the token's roles have no policy.
+    """
 
     status: Ok
     token: str
     accessor: str
     expires_ms: Count | None
+    undefined_roles: list[str] | msgspec.UnsetType = msgspec.UNSET
+
+
+class TokenRenewed(_StrictResponse, frozen=True):
+    """The response to `POST /tokens/self/renew`. `expires_ms` is null for never."""
+
+    status: Ok
+    expires_ms: Count | None
+
+
+class Capabilities(_StrictResponse, frozen=True):
+    """The response to `GET /capabilities`: what the caller may do with a key."""
+
+    key: str
+    verbs: list[Verb]
 
 
 class TokenRevoked(_StrictResponse, frozen=True):
-    """The response to `DELETE /tokens`."""
+    """The response to `DELETE /tokens` and `DELETE /tokens/self`."""
 
     status: Ok
     accessor: str
@@ -198,6 +216,15 @@ class Peer(_StrictResponse, frozen=True):
     url: str
 
 
+class WitnessStatus(_StrictResponse, frozen=True):
+    """The node's view of the witness. `reason` explains why `failover_ready` is false."""
+
+    url: str
+    reachable: bool
+    failover_ready: bool  # Whether the replica would take over if the primary failed now.
+    reason: str | None
+
+
 class Replication(_StrictResponse, frozen=True, kw_only=True):
     """The response to `GET /replication`.
 
@@ -221,6 +248,7 @@ class Replication(_StrictResponse, frozen=True, kw_only=True):
     apart: str | None  # Why the nodes are disconnected, or null while they are connected.
     sealed: bool  # Whether the primary has stopped writing for a handover.
     replica_lag: int | msgspec.UnsetType | None = msgspec.UNSET
+    witness: WitnessStatus | msgspec.UnsetType = msgspec.UNSET  # Present only with --witness.
 
 
 class AuditState(_StrictResponse, frozen=True):

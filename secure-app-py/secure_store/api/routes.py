@@ -6,13 +6,14 @@ from contextlib import nullcontext
 
 from aiohttp import web
 
-from secure_store.api import access, administration, operations, responses
+from secure_store.api import access, administration, approles, operations, responses, tokens
 from secure_store.api.events import Subscriber
 from secure_store.api.openapi import Route, build_document
 from secure_store.api.request import RequestContext, Response, json_response
 from secure_store.api.schemas import (
     AuditQuery,
     CheckQuery,
+    ChildTokenBody,
     DeleteBody,
     EventsQuery,
     GetQuery,
@@ -20,6 +21,7 @@ from secure_store.api.schemas import (
     ListQuery,
     PolicyBody,
     PromoteBody,
+    RenewBody,
     RevokeBody,
     RotateBody,
     SetBody,
@@ -222,14 +224,14 @@ ROUTES = (
     Route(
         "GET",
         "/whoami",
-        administration.whoami,
+        tokens.whoami,
         "Describe the caller's token",
         response=responses.Whoami,
     ),
     Route(
         "GET",
         "/tokens",
-        administration.list_tokens,
+        tokens.list_tokens,
         "List tokens, without their secrets",
         query=TokensQuery,
         response=responses.Tokens,
@@ -237,7 +239,7 @@ ROUTES = (
     Route(
         "POST",
         "/tokens",
-        administration.create_token,
+        tokens.create_token,
         "Create a token",
         body=TokenBody,
         response=responses.TokenMade,
@@ -248,7 +250,7 @@ ROUTES = (
     Route(
         "DELETE",
         "/tokens",
-        administration.revoke_token,
+        tokens.revoke_token,
         "Revoke a token and its descendants",
         body=RevokeBody,
         response=responses.TokenRevoked,
@@ -256,6 +258,46 @@ ROUTES = (
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
+    Route(
+        "POST",
+        "/tokens/self/children",
+        tokens.create_child_token,
+        "Create a child of the caller's token",
+        body=ChildTokenBody,
+        response=responses.TokenMade,
+        error_statuses=(507,),
+        headers=("X-Replication",),
+        is_write=True,
+    ),
+    Route(
+        "POST",
+        "/tokens/self/renew",
+        tokens.renew_self,
+        "Renew the caller's token",
+        body=RenewBody,
+        response=responses.TokenRenewed,
+        headers=("X-Replication",),
+        is_write=True,
+    ),
+    Route(
+        "DELETE",
+        "/tokens/self",
+        tokens.revoke_self,
+        "Revoke the caller's token and its descendants",
+        response=responses.TokenRevoked,
+        error_statuses=(422,),
+        headers=("X-Replication",),
+        is_write=True,
+    ),
+    Route(
+        "GET",
+        "/capabilities",
+        tokens.capabilities,
+        "List what the caller may do with a key",
+        query=KeyQuery,
+        response=responses.Capabilities,
+    ),
+    *approles.ROUTES,
     Route(
         "GET",
         "/policies",

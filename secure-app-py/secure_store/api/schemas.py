@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from secure_store.api.request import RequestContext
+from secure_store.core.plan import MAX_TXN_OPS
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
 from secure_store.vendor.nodekit.formats import encoding, strict_json
 from secure_store.vendor.nodekit.http import json_body
@@ -21,6 +22,7 @@ from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 MAX_JSON_DEPTH = json_body.MAX_DEPTH
 MAX_VALUE_BYTES = 1 << 20
+MAX_ROLES = 16
 MAX_TTL_MS = 10 * 365 * 86_400_000
 
 T = TypeVar("T")
@@ -40,6 +42,9 @@ RoleName = Annotated[str, Meta(extra_json_schema={"pattern": r"^[a-z][a-z0-9._-]
 VersionNumber = Annotated[int, Meta(ge=1, le=1 << 53)]
 ExpectedVersion = Annotated[int, Meta(ge=0, le=1 << 53)]
 PositiveMs = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
+RoleNames = Annotated[tuple[RoleName, ...], Meta(min_length=1, max_length=MAX_ROLES)]
+UseLimit = Annotated[int, Meta(ge=1, le=1 << 31)]
+TokenName = Annotated[str, Meta(max_length=64)]
 
 
 class SetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -84,16 +89,38 @@ class TxnOp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class TxnBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /txn`."""
 
-    ops: Annotated[tuple[TxnOp, ...], Meta(min_length=1, max_length=128)]
+    ops: Annotated[tuple[TxnOp, ...], Meta(min_length=1, max_length=MAX_TXN_OPS)]
 
 
 class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /tokens`."""
+    """The body of `POST /tokens`.
 
-    roles: Annotated[tuple[RoleName, ...], Meta(min_length=1, max_length=16)]
+    A renewable token needs `ttl_ms`. Without `max_ttl_ms`, it can be renewed without limit.
+    """
+
+    roles: RoleNames
     ttl_ms: PositiveMs | None = None
-    uses: Annotated[int, Meta(ge=1, le=1 << 31)] | None = None
-    name: Annotated[str, Meta(max_length=64)] = ""
+    uses: UseLimit | None = None
+    name: TokenName = ""
+    renewable: bool = False
+    max_ttl_ms: PositiveMs | None = None
+
+
+class ChildTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /tokens/self/children`. `roles` defaults to the caller's roles."""
+
+    roles: RoleNames | None = None
+    ttl_ms: PositiveMs | None = None
+    uses: UseLimit | None = None
+    name: TokenName = ""
+    renewable: bool = False
+    max_ttl_ms: PositiveMs | None = None
+
+
+class RenewBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /tokens/self/renew`. `ttl_ms` defaults to the token's original TTL."""
+
+    ttl_ms: PositiveMs | None = None
 
 
 class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -128,7 +155,7 @@ class GetQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class KeyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /history`."""
+    """The query of `GET /history` and `GET /capabilities`."""
 
     key: Key
 
@@ -212,10 +239,11 @@ def read_json(
 
 def read_large_json(context: RequestContext, struct: type[T]) -> Awaitable[T]:
     """Decode a body that contains values. A large one is decoded in another process."""
-    return run_offloaded(_decode_as, context.body, struct)
+    return run_offloaded(decode_body, context.body, struct)
 
 
-def _decode_as(body: bytes, struct: Any) -> Any:
+def decode_body(body: bytes, struct: Any) -> Any:
+    """Decode a body that contains values, or raise a 400. This is slow if the body is large."""
     return _decode(body, _cached_decoder(struct), False)
 
 

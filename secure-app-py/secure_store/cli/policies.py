@@ -21,6 +21,7 @@ from secure_store.core.policy import (
     check_key,
     check_role_name,
     check_rules,
+    effective_rules,
     find_deciding_rule,
 )
 from secure_store.vendor.nodekit.formats import strict_json
@@ -116,7 +117,7 @@ def check_policy(
     except PolicyError as e:
         raise ConfigError(str(e)) from None
     if file is not None:
-        rule = find_deciding_rule(_read_rules(file, role), verb, key)
+        rule = find_deciding_rule(effective_rules(_read_rules(file, role)), verb, key)
         allowed = rule is not None and rule.effect is Effect.ALLOW
     else:
         result = run_admin_request(connection, lambda client: client.check_policy(role, verb, key))

@@ -9,6 +9,7 @@ from typing import Any
 import click
 import msgspec
 
+from secure_store.api import large_values
 from secure_store.cli.common import CommandError, NodeOptions, echo, expand_path, node_options, warn
 from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError
@@ -20,7 +21,9 @@ from secure_store.core.changes import (
     PutValue,
     decode_changes,
 )
+from secure_store.core.internal_keys import CHUNKS_PREFIX, INTERNAL_PREFIX
 from secure_store.core.kv import CorruptDataError
+from secure_store.core.large_values import chunks_prefix, parse_manifest
 from secure_store.core.records import Record
 from secure_store.storage.database import Database
 
@@ -57,12 +60,23 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
         current_store = Database(data_dir / "store.db", keyring)
         for path in paths:
             copy = Database(path, keyring)
+            chunks: dict[str, bytes] = {}  # Those in the log, which the tables may lack.
             for record in _iter_records(copy):
+                changes = decode_changes(record.payload)
+                chunks.update(
+                    (change.key, change.value)
+                    for change in changes
+                    if isinstance(change, PutValue) and change.key.startswith(CHUNKS_PREFIX)
+                )
                 if current_store.position(record.seq) == record.position:
                     continue  # Both histories contain this record.
-                for change in decode_changes(record.payload):
+                for change in changes:
                     row = _describe_change(change, current_store)
-                    if row is not None:
+                    if row is not None and row["key"].startswith(INTERNAL_PREFIX):
+                        other_changes += 1
+                    elif row is not None:
+                        if isinstance(change, PutValue):
+                            row["value"] = msgspec.Raw(_full_value(change.value, chunks, copy))
                         line = {"file": path.name, "epoch": record.epoch, "seq": record.seq, **row}
                         echo(msgspec.json.encode(line).decode())
                     elif not isinstance(change, PutValue):
@@ -83,6 +97,16 @@ def _iter_records(copy: Database) -> Iterator[Record]:
         after_seq = page[-1].seq
 
 
+def _full_value(text: bytes, logged_chunks: dict[str, bytes], copy: Database) -> bytes:
+    """Return a stored value. For a large one, return null if its chunks are already removed."""
+    manifest = parse_manifest(text)
+    if manifest is None:
+        return text
+    keys = [f"{chunks_prefix(manifest.upload_id)}{index}" for index in range(manifest.chunk_count)]
+    chunks = [logged_chunks.get(key) or copy.value(key, 1) or b"" for key in keys]
+    return large_values.assemble(manifest, chunks) if all(chunks) else b"null"
+
+
 def _describe_change(change: Change, current_store: Database) -> dict[str, Any] | None:
     """Return the fields to print, or None if the change affects no key or is already stored."""
     match change:
@@ -94,7 +118,6 @@ def _describe_change(change: Change, current_store: Database) -> dict[str, Any] 
                 "key": key,
                 "version": version,
                 "created_ms": created_ms,
-                "value": msgspec.Raw(value),
             }
         case MarkDeleted(key, _, _, KeySettings() as settings):
             return {"change": "settings", "key": key, "notes": settings.notes}

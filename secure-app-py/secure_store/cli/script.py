@@ -25,6 +25,12 @@ def main(argv: Sequence[str]) -> int:
 
         return server.main(argv)
 
+    if argv[0] == "witness":
+        from secure_store.witness import server as witness_server
+
+        process.program += " witness"
+        return witness_server.main(argv[1:])
+
     from secure_store.cli import admin
 
     code = 0

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import msgspec
 
-from secure_store.core.policy import INTERNAL_PREFIX, Rule
+from secure_store.core.internal_keys import INTERNAL_PREFIX
+from secure_store.core.policy import Rule
 
 # In a stored policy, this rule adds `destroy` to the verbs of the rule before it. Its pattern
 # matches no valid key, so a node of the previous release stores the rule and otherwise ignores it.

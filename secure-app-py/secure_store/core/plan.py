@@ -34,6 +34,8 @@ from secure_store.core.tokens import (
     is_static,
 )
 
+MAX_TXN_OPS = 1024  # Limit on the operations in a client's transaction.
+
 
 @dataclass(frozen=True, slots=True)
 class SetOp:

@@ -25,13 +25,11 @@ from typing import Literal
 
 import msgspec
 
+from secure_store.core.internal_keys import INTERNAL_PREFIX
+
 Verb = Literal["read", "write", "delete", "list", "audit", "admin", "destroy"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin", "destroy")
 
-# The store keeps its own data, such as AppRoles, under keys with this prefix. No client can name
-# such a key, because it contains a control character. The prefix sorts before every valid key.
-INTERNAL_PREFIX = "\x01"
-FIRST_VALID_KEY = " "
 MAX_KEY_BYTES = 256
 MAX_RULES = 256
 MAX_COMPILED_ROLE_SETS = 1024

@@ -41,7 +41,7 @@ class Principal(msgspec.Struct, frozen=True):
 
 
 def is_static(parent: str) -> bool:
-    """Return whether `parent` is empty or is not a stored token, as in `file:ops` or `approle:ci`."""
+    """Return whether `parent` is empty, a static token (`file:ops`) or an AppRole."""
     return not parent or ":" in parent
 
 
@@ -81,10 +81,6 @@ class TokenSet:
         for entry in entries:  # Keep the entries until their revocation is applied.
             heapq.heappush(self._removals, entry)
         return [accessor for _, accessor in entries]
-
-    def expired(self, now_ms: int, limit: int) -> list[str]:
-        """Return up to `limit` accessors of tokens that expired before `now_ms`."""
-        return self.removable(now_ms + RETENTION_MS, limit)
 
     def find(self, digest: bytes, now_ms: int) -> Principal | None:
         """Return the principal for a token hash, or None if the token is not valid now."""

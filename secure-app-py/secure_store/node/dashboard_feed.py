@@ -21,6 +21,7 @@ import msgspec
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import VersionInfo
 from secure_store.core.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
+from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.core.policy import Verb
 from secure_store.core.tokens import Principal
 
@@ -84,7 +85,8 @@ class DashboardFeed:
         for change in changes:
             match change:
                 case PutValue() | MarkDeleted() | Destroy() if len(self._changed_keys) <= MAX_KEYS:
-                    self._changed_keys[change.key] = None
+                    if not change.key.startswith(INTERNAL_PREFIX):
+                        self._changed_keys[change.key] = None
                 case PutPolicy():
                     for subscriber in self._events.subscribers_of("keys"):
                         subscriber.send_event("rights", {})

@@ -1,4 +1,4 @@
-"""Background removal of expired values and tokens on the primary.
+"""Background removal of expired values, expired tokens and unused chunks on the primary.
 
 Removal uses ordinary replicated writes. Reads do not depend on it, because they already ignore
 expired values. Its purpose is to remove the data from disk.
@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 
 from secure_store.core.admission import can_admit
 from secure_store.core.changes import AuditInfo
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.plan import (
     ExpireOp,
     OperationFailedError,
@@ -25,6 +26,7 @@ from secure_store.core.plan import (
     WriteRejectedError,
 )
 from secure_store.metrics import Metrics
+from secure_store.node import unused_chunks
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.storage.view import StoreView
 
@@ -35,12 +37,13 @@ BUSY_SWEEP_INTERVAL_S = 1.0  # Used when the last pass reached its limit.
 MAX_KEYS_PER_PASS = 512
 MAX_VALUES_PER_RECORD = 64
 TOKEN_SWEEP_INTERVAL_S = 30.0
-TOKEN_RETENTION_MS = 3_600_000
 MAX_TOKENS_PER_PASS = 100
+CHUNK_SWEEP_INTERVAL_S = 10.0
+CHUNK_PAUSE_S = 0.02  # Keeps the batches small in which removals are applied to the tables.
 
 
 class ExpirySweeper:
-    """Two background tasks that remove expired values and tokens. They start on construction.
+    """The background tasks that remove expired and unused data. They start on construction.
 
     `now_ms` returns the UTC time that decides what has expired.
     """
@@ -66,6 +69,7 @@ class ExpirySweeper:
         self._tasks = [
             asyncio.create_task(self._sweep_values(), name="expiry"),
             asyncio.create_task(self._sweep_tokens(), name="sweep"),
+            asyncio.create_task(self._sweep_chunks(), name="chunks"),
         ]
 
     async def stop(self) -> None:
@@ -104,16 +108,32 @@ class ExpirySweeper:
         return succeeded
 
     async def _sweep_tokens(self) -> None:
-        """Periodically revoke tokens that expired more than an hour ago."""
+        """Periodically revoke the expired tokens that are due for removal."""
         while True:
-            expired = self._view.head_tokens.expired(
-                self._now_ms() - TOKEN_RETENTION_MS, MAX_TOKENS_PER_PASS
-            )
+            expired = self._view.head_tokens.removable(self._now_ms(), MAX_TOKENS_PER_PASS)
             if expired and self._may_write():
                 ops = tuple(RevokeOp(accessor) for accessor in expired)
                 if await self._write(Write(ops, lambda _: b"")):
                     self._report_event("tokens_swept", f"{len(expired)} expired tokens")
-            await asyncio.sleep(TOKEN_SWEEP_INTERVAL_S)
+            is_busy = len(expired) >= MAX_TOKENS_PER_PASS
+            await asyncio.sleep(BUSY_SWEEP_INTERVAL_S if is_busy else TOKEN_SWEEP_INTERVAL_S)
+
+    async def _sweep_chunks(self) -> None:
+        """Periodically remove the chunks of large values that no version refers to."""
+        while True:
+            await asyncio.sleep(CHUNK_SWEEP_INTERVAL_S)
+            try:
+                for upload_id in unused_chunks.upload_ids(self._view) if self._may_write() else ():
+                    await self._remove_if_unused(upload_id)
+            except CorruptDataError as e:
+                log.warning("cannot determine which chunks of large values are unused: %s", e)
+
+    async def _remove_if_unused(self, upload_id: str) -> None:
+        for op in unused_chunks.plan_removal(self._view, upload_id, self._now_ms()):
+            if not (self._may_write() and await self._write(Write((op,), lambda _: b""))):
+                break
+            await asyncio.sleep(CHUNK_PAUSE_S)
+        await asyncio.sleep(0)
 
     async def _write(self, write: Write) -> bool:
         """Try a write and return whether it succeeded. The next pass retries what remains."""

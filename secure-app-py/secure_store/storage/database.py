@@ -13,6 +13,7 @@ import msgspec
 
 from secure_store.core.audit import AuditWatermark
 from secure_store.core.effects import DurableState
+from secure_store.core.internal_keys import SECRET_IDS_PREFIX
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import ORIGIN, Position, Record, follows
 from secure_store.storage.connection import (
@@ -278,7 +279,9 @@ class Database(StateTables):
         self.track_log_cleared(position)
 
     def drop_tokens(self) -> None:
-        """Delete all tokens and cached responses."""
+        """Delete all tokens, secret IDs and cached responses."""
+        for table in ("keys", "vals"):
+            self.db.execute(f"DELETE FROM {table} WHERE key GLOB ?", (SECRET_IDS_PREFIX + "*",))  # noqa: S608 - constants
         for table in ("tokens", "remembered"):
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
         self.rebuild_summary()

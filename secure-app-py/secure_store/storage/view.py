@@ -31,8 +31,9 @@ from secure_store.core.changes import (
     UseToken,
     decode_changes,
 )
+from secure_store.core.internal_keys import FIRST_VALID_KEY
 from secure_store.core.kv import KeyState
-from secure_store.core.policy import FIRST_VALID_KEY, PolicySet, Rule
+from secure_store.core.policy import PolicySet, Rule
 from secure_store.core.records import Position
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import StoredResponse

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from functools import cache
+from typing import Any, TypeVar, cast
 
 import msgspec
 
-from secure_store.api.access import bearer_token
+from secure_store.api.access import ESCALATION, INVALID_LOGIN, bearer_token
 from secure_store.api.request import Dialect, RequestContext, Response
-from secure_store.api.schemas import MAX_TTL_MS
+from secure_store.api.schemas import MAX_TTL_MS, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+
+T = TypeVar("T")
+Duration = str | int | float | None  # A number of seconds, or text such as "1h30m".
+NameList = list[str] | str | None  # A list, or comma-separated text.
 
 JSON = "application/json"  # hvac parses error bodies only if the content type is exactly this.
 DENIED = "permission denied"
@@ -26,15 +32,76 @@ def find_token(headers: Mapping[str, str]) -> str:
     return headers.get("X-Vault-Token") or bearer_token(headers)
 
 
+def reject_unsupported_headers(request: RequestContext) -> None:
+    """Raise ApiError 400 if the request uses a Vault feature that would be unsafe to ignore."""
+    for name, feature in (
+        ("X-Vault-Wrap-TTL", "response wrapping"),
+        ("X-Vault-Namespace", "namespaces"),
+    ):
+        if request.headers.get(name, "").strip("/ ") not in ("", "root", "0"):
+            raise ApiError(400, f"this store has no {feature}: remove the {name} header")
+
+
+def read_body(request: RequestContext, struct: type[T]) -> T:
+    """Check the headers and decode the body, which may be empty or null. Raise ApiError 400."""
+    reject_unsupported_headers(request)
+    body = read_json(request, _lenient_decoder(struct), allow_empty=True, check_nested_keys=True)
+    return cast("T", body or struct())
+
+
+@cache
+def _lenient_decoder(struct: Any) -> msgspec.json.Decoder[Any]:
+    # `vault write` sends every value as a string.
+    return msgspec.json.Decoder(struct | None, strict=False)
+
+
 def envelope(
-    request: RequestContext, data: bytes, status: int = 200, headers: Headers = ()
+    request: RequestContext,
+    data: bytes,
+    status: int = 200,
+    headers: Headers = (),
+    *,
+    mount_type: str = "kv",
+    warnings: Sequence[str] = (),
+    auth: object = None,
+    is_flattened: bool = False,
 ) -> Response:
-    """Wrap the JSON text `data` in the envelope that Vault uses for every response."""
+    """Wrap the JSON text `data` in the envelope that Vault uses for every response.
+
+    If `is_flattened`, the fields of `data` also appear at the top level, as they do in the
+    responses of Vault's oldest endpoints.
+    """
     body = (
-        b'{"request_id":%s,"lease_id":"","renewable":false,"lease_duration":0,"data":%s,'
-        b'"wrap_info":null,"warnings":null,"auth":null,"mount_type":"kv"}'
+        b'{%s"request_id":%s,"lease_id":"","renewable":false,"lease_duration":0,"data":%s,'
+        b'"wrap_info":null,"warnings":%s,"auth":%s,"mount_type":"%s"}'
+    ) % (
+        data[1:-1] + b"," if is_flattened else b"",
+        _encode(request.request_id),
+        data,
+        _encode(warnings or None),
+        _encode(auth),
+        mount_type.encode(),
     )
-    return Response(body % (_encode(request.request_id), data), status, headers, JSON)
+    return Response(body, status, headers, JSON)
+
+
+def auth_envelope(
+    request: RequestContext, auth: object, warnings: Sequence[str], headers: Headers
+) -> Response:
+    """Build the response that delivers or renews a token."""
+    return envelope(
+        request, b"null", 200, headers, mount_type="token", warnings=warnings, auth=auth
+    )
+
+
+def no_content(headers: Headers) -> Response:
+    """Build a 204 response."""
+    return Response(b"", 204, headers)
+
+
+def error_list(status: int, message: str) -> Response:
+    """Build an error response that needs no translation."""
+    return Response(_encode({"errors": [message]}), status, content_type=JSON)
 
 
 def error_response(request: RequestContext, error: ApiError) -> Response:
@@ -46,6 +113,10 @@ def error_response(request: RequestContext, error: ApiError) -> Response:
     status, errors = error.status, [": ".join([error.error, *_details(error)])]
     headers = error.headers
     match error.status:
+        case 401 if error.error == INVALID_LOGIN:
+            status, errors = 400, ["invalid role or secret ID"]
+        case 403 if any(ESCALATION in value for _, value in headers):
+            status, errors = 400, [f"child policies must be subset of parent: {ESCALATION}"]
         case 401 | 403:
             status, errors = 403, [DENIED]
         case 404 if error.error == "Key not found":
@@ -74,13 +145,13 @@ def format_timestamp(ms: int) -> str:
     return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{ms % 1000:03}Z"
 
 
-def parse_duration(value: str | int) -> int:
-    """Convert a duration such as `90`, `"90s"` or `"1h30m"` to milliseconds.
+def parse_duration(value: Duration) -> int:
+    """Convert a duration such as `90`, `"90s"` or `"1h30m"` to milliseconds. None is 0.
 
     Raises:
         ApiError: The duration is malformed or out of range (400).
     """
-    text = str(value)
+    text = str(value or 0)
     parts = list(_DURATION_PART.finditer(text[:64]))
     if not parts or "".join(part[0] for part in parts) != text:
         raise ApiError(400, f"error parsing duration {text[:40]!r}")

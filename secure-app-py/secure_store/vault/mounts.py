@@ -21,6 +21,8 @@ from secure_store.api.operations import submit_write
 from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.plan import OperationFailedError, SetOp
+from secure_store.core.policy import has_irregular_segment
+from secure_store.vault.auth_methods import AUTH_METHODS
 from secure_store.vault.dialect import NO_CONTENT, envelope
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -121,13 +123,13 @@ async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object
 
 async def list_mounts(request: RequestContext) -> Response:
     """Handle `GET sys/mounts`."""
-    return envelope(request, _encode(await _visible_mounts(request)))
+    data = _encode(await _visible_mounts(request))
+    return envelope(request, data, mount_type="system", is_flattened=True)
 
 
 async def list_ui_mounts(request: RequestContext) -> Response:
     """Handle `GET sys/internal/ui/mounts`, which also lists the authentication methods."""
-    token = {"type": "token", "description": "tokens of this store", "options": None}
-    data = {"secret": await _visible_mounts(request), "auth": {"token/": token}}
+    data = {"secret": await _visible_mounts(request), "auth": AUTH_METHODS}
     return envelope(request, _encode(data))
 
 
@@ -193,7 +195,7 @@ def _authorize_mount_change(request: RequestContext) -> str:
     mount = request.key = validate_key(request.path_params["path"].strip("/"), "path")
     access.require(request, "admin", "admin")
     access.require_primary(request.service)
-    if {"", "."} & set(mount.split("/")):
+    if has_irregular_segment(mount):
         raise ApiError(400, f"the mount path {mount!r} has an empty or '.' segment")
     return mount
 

@@ -7,7 +7,8 @@ from functools import partial
 
 from secure_store.api.openapi import Route
 from secure_store.api.request import Dialect, Handler, RequestContext, Response
-from secure_store.vault import mounts, secrets, system, terraform
+from secure_store.vault import approles, auth_methods, mounts, secrets, system, terraform, tokens
+from secure_store.vault.capabilities import capabilities_self
 from secure_store.vault.dialect import DIALECT
 from secure_store.vendor.nodekit.http.request import unquote_utf8
 
@@ -53,6 +54,7 @@ def _routes(
     is_write: bool = False,
     is_public: bool = False,
     is_probe: bool = False,
+    max_body_bytes: int = 0,
 ) -> list[Route]:
     """Return one route for each of the space-separated methods."""
     return [
@@ -66,6 +68,7 @@ def _routes(
             is_write=is_write,
             is_public=is_public or is_probe,
             is_probe=is_probe,
+            max_body_bytes=max_body_bytes,
         )
         for method in methods.split()
     ]
@@ -89,9 +92,75 @@ def _terraform_routes(methods: str, handler: Handler, action: str) -> list[Route
         f"terraform/{action}",
         dialect=terraform.DIALECT,
         is_write=methods != "GET",
+        max_body_bytes=terraform.MAX_STATE_BYTES if handler is terraform.write else 0,
     )
 
 
+def _auth_routes(
+    methods: str, path: str, handler: Handler, action: str, *, is_write: bool = False
+) -> list[Route]:
+    """Return routes below `auth/`. Clients may end the path of a list with a slash."""
+    paths = (path, f"{path}/") if methods == "LIST" else (path,)
+    methods = methods.replace("LIST", "GET").replace("POST", "POST PUT")
+    return [
+        route
+        for path in paths
+        for route in _routes(
+            methods, f"/v1/auth/{path}", handler, f"vault/{action}", is_write=is_write
+        )
+    ]
+
+
+_auth_writes = partial(_auth_routes, is_write=True)
+
+_TOKEN_ROUTES = (
+    *_auth_writes("POST", "token/create", tokens.create, "create_token"),
+    *_auth_routes("GET POST", "token/lookup-self", tokens.lookup_self, "lookup_self"),
+    *_auth_routes("POST", "token/lookup", tokens.lookup, "lookup_token"),
+    *_auth_routes("POST", "token/lookup-accessor", tokens.lookup_accessor, "lookup_token"),
+    *_auth_routes("LIST", "token/accessors", tokens.list_accessors, "list_tokens"),
+    *_auth_writes("POST", "token/renew-self", tokens.renew_self, "renew_self"),
+    *_auth_writes("POST", "token/renew", tokens.renew, "renew_token"),
+    *_auth_writes("POST", "token/renew-accessor", tokens.renew_accessor, "renew_token"),
+    *_auth_writes("POST", "token/revoke-self", tokens.revoke_self, "revoke_self"),
+    *_auth_writes("POST", "token/revoke", tokens.revoke, "revoke_token"),
+    *_auth_writes("POST", "token/revoke-accessor", tokens.revoke_accessor, "revoke_token"),
+)
+
+_ROLE = "approle/role/{name}"
+_APPROLE_ROUTES = (
+    *_routes(
+        "POST PUT",
+        "/v1/auth/approle/login",
+        approles.login,
+        "vault/login",
+        is_write=True,
+        is_public=True,
+    ),
+    *_auth_routes("LIST", "approle/role", approles.list_roles, "list_approles"),
+    *_auth_routes("GET", _ROLE, approles.read_role, "get_approle"),
+    *_auth_writes("POST", _ROLE, approles.write_role, "put_approle"),
+    *_auth_writes("DELETE", _ROLE, approles.delete_role, "delete_approle"),
+    *_auth_routes("GET", f"{_ROLE}/role-id", approles.read_role_id, "get_approle"),
+    *_auth_writes("POST", f"{_ROLE}/role-id", approles.write_role_id, "put_approle"),
+    *_auth_routes("LIST", f"{_ROLE}/secret-id", approles.list_secret_ids, "list_secret_ids"),
+    *_auth_writes("POST", f"{_ROLE}/secret-id", approles.create_secret_id, "create_secret_id"),
+    *_auth_writes(
+        "POST", f"{_ROLE}/custom-secret-id", approles.create_custom_secret_id, "create_secret_id"
+    ),
+    *(
+        route
+        for path in (f"{_ROLE}/secret-id", f"{_ROLE}/secret-id-accessor")
+        for route in (
+            *_auth_routes("POST", f"{path}/lookup", approles.lookup_secret_id, "lookup_secret_id"),
+            *_auth_writes(
+                "POST DELETE", f"{path}/destroy", approles.destroy_secret_id, "destroy_secret_id"
+            ),
+        )
+    ),
+)
+
+_AUTH_METHOD = "/v1/sys/auth/{path*}"
 _MOUNT = "/v1/sys/mounts/{path*}"
 _UI_MOUNTS = "/v1/sys/internal/ui/mounts"
 
@@ -107,8 +176,19 @@ ROUTES = (
     *_routes("DELETE", _MOUNT, mounts.disable_mount, "vault/disable_mount", is_write=True),
     *_routes("GET", _UI_MOUNTS, mounts.list_ui_mounts, "vault/visible_mounts"),
     *_routes("GET", _UI_MOUNTS + "/{path*}", mounts.read_mount, "vault/mount"),
-    *_routes("GET", "/v1/auth/token/lookup-self", system.lookup_self, "vault/lookup_self"),
-    *_routes("POST PUT", "/v1/auth/token/renew-self", system.renew_self, "vault/renew_self"),
+    *_routes("GET", "/v1/sys/auth", auth_methods.list_methods, "vault/auth_methods"),
+    *_routes("GET", _AUTH_METHOD, auth_methods.read_method, "vault/auth_methods"),
+    *_routes("POST PUT", _AUTH_METHOD, auth_methods.enable_method, "vault/enable_auth"),
+    *_routes("POST PUT", "/v1/sys/capabilities-self", capabilities_self, "vault/capabilities"),
+    *_TOKEN_ROUTES,
+    *_APPROLE_ROUTES,
+    *_routes(
+        "POST PUT",
+        "/v1/auth/{path*}",
+        auth_methods.reject_method,
+        "vault/unsupported_auth",
+        is_public=True,
+    ),
     *_kv_routes("GET", "/v1/{mount}/metadata", "list"),
     *_kv_routes("GET", "/v1/{mount}/metadata/", "list"),
     *(

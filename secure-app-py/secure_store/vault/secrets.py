@@ -2,7 +2,7 @@
 
 The mount and the secret's path together form the key (see mounts.py). A Vault secret is a JSON
 object, but the store accepts any JSON value. A value that is not an object is therefore returned as
-`{"value": ...}`.
+`{"value": ...}`, and is unwrapped again when a client writes it back.
 
 Vault's `cas` (check-and-set) option refers to the newest version, even if that version is deleted.
 The native API's `expected_version` refers to the version that a read would return.
@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from secure_store.api import access
+from secure_store.api import access, large_values
 from secure_store.api.operations import not_found, submit_write
 from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import (
@@ -43,14 +43,17 @@ from secure_store.core.plan import (
     SettingsOp,
     UndeleteOp,
 )
-from secure_store.core.policy import Verb
+from secure_store.core.policy import Verb, has_irregular_segment
 from secure_store.vault.dialect import (
     NO_CONTENT,
     envelope,
     format_duration,
     format_timestamp,
+    no_content,
     parse_duration,
+    reject_unsupported_headers,
 )
+from secure_store.vault.fields import parse_custom_metadata
 from secure_store.vault.mounts import key_prefix
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import run_offloaded
@@ -61,8 +64,7 @@ PAGE_SIZE, MAX_PAGES = 1000, 100
 MAX_PATCH_ATTEMPTS = 16
 # Sorts after every key in a folder, because no key contains this character.
 END_OF_FOLDER = "/\U0010ffff"
-# Vault's limits for custom_metadata.
-MAX_METADATA_ENTRIES, MAX_METADATA_NAME_BYTES, MAX_METADATA_VALUE_BYTES = 64, 128, 512
+_WRAPPER_START = b'{"value":'
 _encode = msgspec.json.Encoder().encode
 VersionNumbers = tuple[int | str, ...]
 
@@ -113,18 +115,14 @@ def _authorized_key(request: RequestContext, verb: Verb) -> str:
         # A mount with several segments may itself be the path of a secret (see mounts.py).
         key = key_prefix(mount).removesuffix("/") if "/" in mount else ""
     key = request.key = validate_key(key, "path")
+    _reject_irregular_path(key)
     access.require(request, verb, key)
     return key
 
 
-def reject_unsupported_headers(request: RequestContext) -> None:
-    """Raise ApiError 400 if the request uses a Vault feature that would be unsafe to ignore."""
-    for name, feature in (
-        ("X-Vault-Wrap-TTL", "response wrapping"),
-        ("X-Vault-Namespace", "namespaces"),
-    ):
-        if request.headers.get(name, "").strip("/ ") not in ("", "root", "0"):
-            raise ApiError(400, f"this store has no {feature}: remove the {name} header")
+def _reject_irregular_path(path: str) -> None:
+    if has_irregular_segment(path):
+        raise ApiError(400, f"the path {path!r} has an empty or '.' segment")
 
 
 async def _key_state(request: RequestContext, key: str) -> KeyState:
@@ -166,7 +164,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     stored = request.service.read(key, query.version or None)
     if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
         return envelope(request, template % (b"null", metadata), 404, request.read_headers())
-    text = _as_object(stored[1])
+    text = _as_object(await large_values.resolve(request.service, stored[1]))
     if names_only:
         text = await run_offloaded(_subkeys, text, query.depth)
     return envelope(request, template % (text, metadata), headers=request.read_headers())
@@ -174,7 +172,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
 
 def _as_object(text: bytes) -> bytes:
     """Return a stored value as a JSON object, wrapping it if it has another type."""
-    return text if text.startswith(b"{") else b'{"value":%s}' % text
+    return text if text.startswith(b"{") else b"%s%s}" % (_WRAPPER_START, text)
 
 
 def _version_metadata(version: Version) -> dict[str, object]:
@@ -227,19 +225,29 @@ async def read_metadata(request: RequestContext) -> Response:
 
 
 async def list_secrets(request: RequestContext) -> Response:
-    """List the secrets and subfolders of a folder, as far as the caller has `list` permission."""
+    """List the secrets and subfolders of a folder, as far as the caller has `list` permission.
+
+    The native API accepts keys with an empty or `.` segment, which no Vault path can express. They
+    are left out, because a client that walks the folders would fail or never finish.
+    """
     reject_unsupported_headers(request)
     path = request.path_params.get("path", "").strip("/")
     prefix = key_prefix(request.path_params["mount"]) + (f"{path}/" if path else "")
     request.key = validate_prefix(prefix, "path")
+    if path:
+        _reject_irregular_path(path)
     service, names, after = request.service, dict[str, None](), ""
+    warnings = []
     access.check_read_from(request)
     await service.wait_until_decided(prefix, prefix=True)
     for _ in range(MAX_PAGES):
         page = service.list_keys(request.principal, prefix, after, PAGE_SIZE, deleted=True)
         for key in page.keys:
-            name, slash, _ = key[len(prefix) :].partition("/")
-            names[name + slash] = None
+            if has_irregular_segment(key):
+                warnings = ["keys with an empty or '.' segment are listed only by GET /list"]
+            else:
+                name, slash, _ = key[len(prefix) :].partition("/")
+                names[name + slash] = None
         if page.next is None:
             break
         after = service.cursor_key(page.next) or page.next
@@ -252,7 +260,8 @@ async def list_secrets(request: RequestContext) -> Response:
         raise ApiError(400, "too many names for one response: use GET /list, which is paginated")
     if not names:
         raise not_found()
-    return envelope(request, _encode({"keys": sorted(names)}), headers=request.read_headers())
+    data = _encode({"keys": sorted(names)})
+    return envelope(request, data, headers=request.read_headers(), warnings=warnings)
 
 
 # --- Writing
@@ -261,7 +270,34 @@ async def list_secrets(request: RequestContext) -> Response:
 async def write(request: RequestContext) -> Response:
     """Store a new version of a secret."""
     key, data, cas = await _parse_write(request)
-    return await _set(request, key, await run_offloaded(compact, data, "data"), cas)
+    text = await run_offloaded(compact, data, "data")
+    return await _set(request, key, await _restore_type(request, key, text), cas)
+
+
+async def _restore_type(request: RequestContext, key: str, text: bytes) -> bytes:
+    """Undo `_as_object` for a key whose values are not objects.
+
+    `{"value": "x"}` may stand for the text "x" or for that object. If a retained version would be
+    read like that, the client is writing that version back. Otherwise the newest version decides.
+    """
+    if not text.startswith(_WRAPPER_START) or text.startswith(_WRAPPER_START + b"{"):
+        return text
+    if await run_offloaded(_count_fields, text) != 1:
+        return text
+    unwrapped = text[len(_WRAPPER_START) : -1]
+    await request.service.wait_until_decided(key)
+    state, choice = request.service.key_state(key), None
+    for version in () if state is None else reversed(state.versions):
+        stored = None if version.destroyed else request.service.view.value(key, version.number)
+        if stored in (text, unwrapped):
+            return stored or text
+        if stored is not None and choice is None:
+            choice = text if stored.lstrip().startswith(b"{") else unwrapped
+    return choice or text
+
+
+def _count_fields(text: bytes) -> int:
+    return len(_decode_fields(text))
 
 
 async def _parse_write(request: RequestContext) -> tuple[str, bytes, int | None]:
@@ -310,7 +346,9 @@ async def patch(request: RequestContext) -> Response:
             raise ApiError(400, CAS_REQUIRED)
         if cas not in (None, stored[0]):
             raise ApiError(400, CAS_MISMATCH)
-        merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (_as_object(stored[1]), data))
+        secret = _as_object(await large_values.resolve(request.service, stored[1]))
+        merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (secret, data))
+        merged = await _restore_type(request, key, merged)
         try:
             return await _set(request, key, merged, stored[0])
         except ApiError as error:
@@ -353,7 +391,7 @@ async def delete(request: RequestContext) -> Response:
 async def _commit(request: RequestContext, key: str, ops: tuple[Op, ...]) -> Response:
     """Commit `ops` and return 204. As in Vault, operations on missing versions are ignored."""
     _, headers = await submit_write(request, ops, key=key, ignore_missing=True)
-    return Response(NO_CONTENT.body, NO_CONTENT.status, headers)
+    return no_content(headers)
 
 
 async def delete_versions(request: RequestContext) -> Response:
@@ -378,11 +416,13 @@ async def undelete_versions(request: RequestContext) -> Response:
 
 async def destroy_versions(request: RequestContext) -> Response:
     """Permanently remove the values of the listed versions."""
-    key, versions = await _requested_versions(request)
+    key, versions = await _requested_versions(request, "destroy")
     return await _commit(request, key, tuple(DestroyOp(key, v.number) for v in versions))
 
 
-async def _requested_versions(request: RequestContext) -> tuple[str, list[Version]]:
+async def _requested_versions(
+    request: RequestContext, verb: Verb = "delete"
+) -> tuple[str, list[Version]]:
     """Return the key, and the versions listed in the body that exist."""
     listed = read_json(request, _versions_decoder).versions
     numbers = set(
@@ -390,7 +430,7 @@ async def _requested_versions(request: RequestContext) -> tuple[str, list[Versio
     )
     if not numbers:
         raise ApiError(400, "No version number provided")
-    key = _authorized_key(request, "delete")
+    key = _authorized_key(request, verb)
     access.require_primary(request.service)
     await request.service.wait_until_decided(key)
     state = request.service.key_state(key)
@@ -400,7 +440,7 @@ async def _requested_versions(request: RequestContext) -> tuple[str, list[Versio
 
 async def delete_metadata(request: RequestContext) -> Response:
     """Permanently remove a key with all its versions and settings."""
-    key = _authorized_key(request, "delete")
+    key = _authorized_key(request, "destroy")
     return await _commit(request, key, (DestroyOp(key, None),))
 
 
@@ -413,7 +453,7 @@ async def write_metadata(request: RequestContext) -> Response:
     body = read_json(request, _metadata_decoder)
     fields: dict[str, object] = dict(_requested_settings(body))
     if body.custom_metadata is not None:
-        fields["notes"] = _validate_custom_metadata(body.custom_metadata)
+        fields["notes"] = parse_custom_metadata(body.custom_metadata)
     if not fields:
         return NO_CONTENT
     return await _update_settings(request, key, lambda old: msgspec.structs.replace(old, **fields))
@@ -425,7 +465,7 @@ async def patch_metadata(request: RequestContext) -> Response:
     body = read_json(request, _metadata_decoder)
     fields: dict[str, object] = dict(_requested_settings(body))
     entries = body.custom_metadata or {}
-    new_notes = _validate_custom_metadata(
+    new_notes = parse_custom_metadata(
         {name: note for name, note in entries.items() if note is not None}
     )
 
@@ -443,15 +483,15 @@ async def _update_settings(
 ) -> Response:
     """Change a key's settings.
 
-    Shortening retention or turning off `cas_required` needs the `delete` permission.
+    Shortening retention or turning off `cas_required` needs the `destroy` permission.
     """
-    may_delete = request.service.allows(request.principal, "delete", key)
+    may_destroy = request.service.allows(request.principal, "destroy", key)
 
     # The comparison runs when the write is planned, so a concurrent change cannot invalidate it.
     def checked_change(old: KeySettings) -> KeySettings:
         new = change(old)
-        if not may_delete and _endangers_values(old, new):
-            access.require(request, "delete", key)
+        if not may_destroy and _endangers_values(old, new):
+            access.require(request, "destroy", key)
         return new
 
     return await _commit(request, key, (SettingsOp(key, checked_change),))
@@ -478,29 +518,6 @@ def _requested_settings(body: _MetadataBody) -> Iterator[tuple[str, object]]:
         yield "must_expect", body.cas_required
     if body.delete_version_after is not None:
         yield "ttl_ms", parse_duration(body.delete_version_after)
-
-
-def _validate_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
-    """Return `custom_metadata` with string values. Raise ApiError 400 if it exceeds the limits."""
-    notes = {
-        name: note if isinstance(note, str) else _encode(note).decode()
-        for name, note in entries.items()
-    }
-    is_valid = len(notes) <= MAX_METADATA_ENTRIES and all(
-        0 < len(name.encode()) <= MAX_METADATA_NAME_BYTES
-        and 0 < len(note.encode()) <= MAX_METADATA_VALUE_BYTES
-        and name.isprintable()
-        and note.isprintable()
-        for name, note in notes.items()
-    )
-    if not is_valid:
-        raise ApiError(
-            400,
-            f"custom_metadata validation failed: at most {MAX_METADATA_ENTRIES} entries are "
-            f"allowed, with printable names of 1 to {MAX_METADATA_NAME_BYTES} bytes and printable "
-            f"values of 1 to {MAX_METADATA_VALUE_BYTES} bytes",
-        )
-    return notes
 
 
 async def read_config(request: RequestContext) -> Response:

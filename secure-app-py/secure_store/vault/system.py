@@ -1,19 +1,21 @@
-"""The `sys/` and `auth/token/` endpoints that Vault's clients call before they use secrets."""
+"""The `sys/` endpoints that Vault's clients call before they use secrets."""
 
 from __future__ import annotations
 
+import re
 import time
 
 import msgspec
 
 from secure_store.api import access
 from secure_store.api.request import RequestContext, Response
-from secure_store.vault.dialect import JSON, envelope, find_token, format_timestamp
-from secure_store.vault.secrets import reject_unsupported_headers
+from secure_store.vault.dialect import JSON, find_token
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 # Clients detect features by this version, so it names the Vault API that the store implements.
 VERSION = "1.16.0+secure-store"
+_CODE_PARAMETERS = ("activecode", "standbycode", "sealedcode")
+_STATUS_CODE = re.compile("[2-5][0-9][0-9]")
 _encode = msgspec.json.Encoder().encode
 
 
@@ -31,9 +33,10 @@ def health(request: RequestContext) -> Response:
         parameter, code = "sealedcode", 503
     elif is_standby and query.get("standbyok", "false").lower() not in ("", "true", "1"):
         parameter, code = "standbycode", 429
-    requested_code = query.get(parameter, "")
-    if requested_code.isdecimal() and requested_code in ("200", "204", "404", "429", "500", "503"):
-        code = int(requested_code)
+    for name in _CODE_PARAMETERS:
+        if name in query and not _STATUS_CODE.fullmatch(query[name]):
+            raise ApiError(400, f"{name} must be an HTTP status code from 200 to 599")
+    code = int(query.get(parameter, code))
     now_s = int(time.time())
     state = {
         "initialized": True,
@@ -84,52 +87,6 @@ async def leader(request: RequestContext) -> Response:
         "performance_standby": False,
     }
     return Response(_encode(data), content_type=JSON)
-
-
-def lookup_self(request: RequestContext) -> Response:
-    """Describe the caller's own token."""
-    reject_unsupported_headers(request)
-    principal = request.principal
-    token = next((t for t in request.service.tokens() if t.accessor == principal.accessor), None)
-    created_ms = token.created_ms if token is not None else 0
-    remaining_s = max(0, principal.expires_ms - time.time_ns() // 1_000_000) // 1000
-    data = {
-        "id": find_token(request.headers),
-        "accessor": principal.accessor,
-        "display_name": token.name if token is not None and token.name else principal.name,
-        "policies": principal.roles,
-        "creation_time": created_ms // 1000,
-        "issue_time": format_timestamp(created_ms),
-        "expire_time": format_timestamp(principal.expires_ms) or None,
-        "ttl": remaining_s,
-        "creation_ttl": max(0, principal.expires_ms - created_ms) // 1000,
-        "explicit_max_ttl": 0,
-        "num_uses": max(0, principal.uses_left),
-        "renewable": False,
-        "orphan": token is None or not token.parent,
-        "path": "auth/token/create",
-        "type": "service",
-        "entity_id": "",
-        "meta": None,
-    }
-    return envelope(request, _encode(data))
-
-
-def renew_self(request: RequestContext) -> Response:
-    """Accept the renewal of a token that never expires. Other tokens cannot be renewed."""
-    principal = request.principal
-    if principal.expires_ms:
-        raise ApiError(400, "lease is not renewable: create a new token before this one expires")
-    auth = {
-        "client_token": find_token(request.headers),
-        "accessor": principal.accessor,
-        "policies": principal.roles,
-        "token_policies": principal.roles,
-        "metadata": None,
-        "lease_duration": 0,
-        "renewable": False,
-    }
-    return Response(_encode({"request_id": request.request_id, "auth": auth}), content_type=JSON)
 
 
 def unknown_route(path: str) -> ApiError:

@@ -13,31 +13,44 @@ identify the operation. GitLab's users, for example, lock with `POST <state>/loc
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated
 
 import msgspec
 
-from secure_store.api import access
+from secure_store.api import access, large_values
 from secure_store.api.operations import not_found, submit_write
 from secure_store.api.request import Dialect, RequestContext, Response
-from secure_store.api.schemas import compact, read_large_json, validate_key
+from secure_store.api.schemas import (
+    MAX_VALUE_BYTES,
+    compact,
+    decode_body,
+    read_large_json,
+    validate_key,
+)
 from secure_store.core.plan import CheckOp, DeleteOp, Op, OperationFailedError, SetOp
 from secure_store.core.policy import Verb
 from secure_store.core.tokens import Principal
+from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.system.offload import run_offloaded
+from secure_store.vendor.nodekit.system.offload import Worker, run_offloaded
 
 KEY_PREFIX = "terraform/"
 LOCK_SUFFIX = ".lock"
+MAX_STATE_BYTES = 32 << 20
 MAX_ATTEMPTS = 16
 PAGE_SIZE = 1000
 OK = Response(b"")
 # Used to search for a lock by its ID, which must not depend on the caller's `list` permission.
 _LOCK_FINDER = Principal("", ("admin",))
+# Large states get a process of their own, because one can keep it busy for seconds. The shared
+# worker stays free for other requests. The process starts on first use.
+_state_worker = Worker()
 
 
 class _LockDocument(msgspec.Struct, frozen=True):
@@ -100,7 +113,8 @@ async def read(request: RequestContext) -> Response:
     stored = request.service.read(key, None)
     if stored is None:
         raise not_found()
-    return Response(stored[1], headers=request.read_headers())
+    state = await large_values.resolve(request.service, stored[1])
+    return Response(state, headers=request.read_headers())
 
 
 async def write(request: RequestContext) -> Response:
@@ -108,15 +122,49 @@ async def write(request: RequestContext) -> Response:
     is_unlock_address = request.path_params["name"].endswith("/unlock")
     if is_unlock_address and not request.body:
         return await unlock(request)
+    if len(request.body) > MAX_VALUE_BYTES:
+        return await _write_large_state(request)
     state = await _compact_body(request, "state")
     document = await read_large_json(request, _Document)
     if document.is_state:
         key = _authorize(request, "write", _state_key(request))
         return await _change_state(request, key, SetOp(key, state))
     if document.ID is None:
-        detail = "The body is not a Terraform state: it has neither a version nor a serial"
-        raise ApiError(400, "Invalid field", field="state", detail=detail)
+        raise _not_a_state_error()
     return await (unlock(request) if is_unlock_address else lock(request))
+
+
+async def _write_large_state(request: RequestContext) -> Response:
+    key = _authorize(request, "write", _state_key(request))
+    prepare = partial(_prepare_large_state, request.body)
+    loop = asyncio.get_running_loop()
+    data, is_compressed = await loop.run_in_executor(
+        _state_worker.thread, _state_worker.run, prepare
+    )
+    if not is_compressed:
+        return await _change_state(request, key, SetOp(key, data))
+    return await _change_state(request, key, *await large_values.upload(request.service, key, data))
+
+
+def _prepare_large_state(body: bytes) -> tuple[bytes, bool]:
+    """Validate a state, and return the data to store and whether that data is compressed.
+
+    A state that fits into an ordinary value without its indentation is stored as one.
+    """
+    if not decode_body(body, _Document).is_state:
+        raise _not_a_state_error()
+    try:
+        text = msgspec.json.format(encoding.decode(body), indent=-1).encode()
+    except encoding.TextError as e:
+        raise ApiError(400, "Invalid JSON", field="state", detail=f"the state is {e}") from None
+    if len(text) <= MAX_VALUE_BYTES:
+        return compact(text, "state"), False
+    return large_values.compress(text), True
+
+
+def _not_a_state_error() -> ApiError:
+    detail = "The body is not a Terraform state: it has neither a version nor a serial"
+    return ApiError(400, "Invalid field", field="state", detail=detail)
 
 
 async def delete(request: RequestContext) -> Response:
@@ -174,8 +222,8 @@ async def unlock(request: RequestContext) -> Response:
     raise _contention_error()
 
 
-async def _change_state(request: RequestContext, key: str, op: Op) -> Response:
-    """Apply `op` if the caller holds the lock, or if it names no lock and the state is unlocked."""
+async def _change_state(request: RequestContext, key: str, *ops: Op) -> Response:
+    """Apply `ops` if the caller holds the lock, or names no lock while the state is unlocked."""
     lock_id = request.query().get("ID", "")
     for _ in range(MAX_ATTEMPTS):
         state_lock = await _read_lock(request, _locked_state_key(key) + LOCK_SUFFIX)
@@ -186,7 +234,7 @@ async def _change_state(request: RequestContext, key: str, op: Op) -> Response:
             locks.append(await _find_lock(request, lock_id))
         checks = (CheckOp(held_lock.key, held_lock.version) for held_lock in locks)
         try:
-            _, headers = await submit_write(request, (*checks, op), ignore_missing=True)
+            _, headers = await submit_write(request, (*checks, *ops), ignore_missing=True)
         except OperationFailedError:  # The lock changed after it was read.
             continue
         return Response(b"", 200, headers)

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from secure_store.api.app import SecureApi
+from secure_store.api.service import Availability
 from secure_store.config import parse
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.limiter import MAX_INVALID, AuthFailureLimiter
@@ -99,6 +100,9 @@ class StubService:
 
     def accepts_writes(self) -> bool:
         return self.is_primary
+
+    def availability(self) -> Availability:
+        return Availability.SERVING
 
     def primary_url(self) -> str:
         return "https://elsewhere"

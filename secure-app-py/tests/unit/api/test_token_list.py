@@ -6,7 +6,7 @@ import asyncio
 import json
 from types import SimpleNamespace
 
-from secure_store.api.administration import TOKEN_BATCH_SIZE, list_tokens
+from secure_store.api.tokens import TOKEN_BATCH_SIZE, list_tokens
 from secure_store.core.changes import PutToken
 
 

@@ -87,7 +87,10 @@ def test_duplicate_key_in_policies_file_is_reported(tmp_path: Path, name: str, c
 @pytest.mark.parametrize(
     ("rule", "message"),
     [
-        ('"pattern":"a","verbs":["READ"]', "one of admin, audit, delete, list, read, write"),
+        (
+            '"pattern":"a","verbs":["READ"]',
+            "one of admin, audit, delete, destroy, list, read, write",
+        ),
         ('"pattern":"a","verbs":["read"],', "trailing comma.*line 2"),
         ('"pattern":"café","verbs":["read"]', "line 2.*legacy code page"),
     ],

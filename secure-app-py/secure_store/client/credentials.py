@@ -1,0 +1,316 @@
+"""The client's methods for logging in, for its own token and for AppRoles."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from secure_store.client.models import NewToken, Written
+from secure_store.client.response import NodeResponse
+from secure_store.client.session import Session
+from secure_store.vendor.nodekit.client.arguments import Duration, to_milliseconds
+from secure_store.vendor.nodekit.formats.json_codec import to_json
+
+
+class NewSecretId(msgspec.Struct, frozen=True):
+    """The credentials with which a machine can log in.
+
+    Attributes:
+        role_id: The identifier of the AppRole.
+        secret_id: The secret. It cannot be retrieved again, and `repr` omits it.
+        accessor: The public identifier, used to list and destroy the secret ID.
+        expires_ms: The expiry time in UTC milliseconds, or None if the secret ID never expires.
+        uses_left: The number of logins that it allows, or None if there is no limit.
+    """
+
+    role_id: str
+    secret_id: str
+    accessor: str
+    expires_ms: int | None = None
+    uses_left: int | None = None
+
+    def __repr__(self) -> str:
+        return f"NewSecretId(accessor={self.accessor!r})"
+
+
+class CredentialMethods(ABC):
+    """The part of `SecureClient` that manages credentials."""
+
+    _session: Session
+
+    @abstractmethod
+    async def _read(self, path: str, query: Mapping[str, Any]) -> NodeResponse: ...
+
+    @abstractmethod
+    async def _mutate(
+        self, method: str, path: str, body: Any, *, repeatable: bool = True
+    ) -> NodeResponse: ...
+
+    # The client's own token
+
+    async def login(self, role_id: str, secret_id: str) -> NewToken:
+        """Log in with an AppRole, and use the new token for all further requests.
+
+        Call `renew_self` before the token expires, or log in again.
+
+        Args:
+            role_id: The AppRole's role ID.
+            secret_id: One of the AppRole's secret IDs.
+
+        Returns:
+            The new token.
+
+        Raises:
+            Unauthenticated: The credentials are wrong, expired or used up.
+        """
+        body = _encode_body(role_id=role_id, secret_id=secret_id)
+        token = to_new_token(await self._mutate("POST", "/login", body))
+        self._session.set_token(token.token)
+        return token
+
+    async def renew_self(self, *, ttl: Duration | None = None) -> int | None:
+        """Extend the lifetime of the client's token, as far as its limits allow.
+
+        Args:
+            ttl: The new lifetime from now, in seconds or as a `timedelta`. The default is the
+                token's original lifetime.
+
+        Returns:
+            The new expiry time in UTC milliseconds, or None if the token never expires.
+
+        Raises:
+            Refused: The token is not renewable.
+        """
+        body = _encode_body(**_durations(ttl=ttl))
+        response = await self._mutate("POST", "/tokens/self/renew", body)
+        expires_ms: int | None = response.body["expires_ms"]
+        return expires_ms
+
+    async def revoke_self(self) -> Written:
+        """Revoke the client's token and all of its descendants.
+
+        Returns:
+            The result. If it is `degraded`, the replica has not applied the revocation yet.
+
+        Raises:
+            Refused: The token is a static token from the tokens file.
+        """
+        return Written(None, (await self._mutate("DELETE", "/tokens/self", None)).degraded)
+
+    async def create_child_token(
+        self,
+        roles: str | Sequence[str] | None = None,
+        *,
+        ttl: Duration | None = None,
+        max_ttl: Duration | None = None,
+        renewable: bool = False,
+        uses: int | None = None,
+        name: str = "",
+    ) -> NewToken:
+        """Create a child of the client's token. Unlike `create_token`, this needs no permission.
+
+        The child expires or is revoked together with its parent. The request is not retried if its
+        outcome is unknown.
+
+        Args:
+            roles: The child's roles, which must not grant more than the client's token has. The
+                default is the roles of that token.
+            ttl: The lifetime, in seconds or as a `timedelta`.
+            max_ttl: The longest total lifetime, including renewals.
+            renewable: Whether the child may renew itself. This requires `ttl`.
+            uses: Maximum number of requests that the child may make.
+            name: A label for the token list and the audit log.
+
+        Returns:
+            The new token.
+        """
+        body = _encode_body(
+            roles=None if roles is None else _role_list(roles),
+            renewable=renewable,
+            uses=uses,
+            name=name,
+            **_durations(ttl=ttl, max_ttl=max_ttl),
+        )
+        response = await self._mutate("POST", "/tokens/self/children", body, repeatable=False)
+        return to_new_token(response)
+
+    async def capabilities(self, key: str) -> Sequence[str]:
+        """List what the client's token may do with a key.
+
+        Args:
+            key: The key, which need not exist.
+
+        Returns:
+            The allowed verbs, such as `read` and `write`.
+        """
+        verbs: list[str] = (await self._read("/capabilities", {"key": key})).body["verbs"]
+        return verbs
+
+    # AppRoles
+
+    async def put_approle(
+        self,
+        name: str,
+        roles: str | Sequence[str],
+        *,
+        token_ttl: Duration | None = None,
+        token_max_ttl: Duration | None = None,
+        token_period: Duration | None = None,
+        token_uses: int | None = None,
+        secret_id_ttl: Duration | None = None,
+        secret_id_uses: int | None = None,
+    ) -> dict[str, Any]:
+        """Create an AppRole, or replace its settings. Durations are seconds or a `timedelta`.
+
+        Args:
+            name: The name of the AppRole.
+            roles: The roles of its tokens. They must not grant more than the client's token has.
+            token_ttl: The lifetime of a token after a login or a renewal. The default is one hour.
+            token_max_ttl: The longest total lifetime of a token. The default is 32 days.
+            token_period: If set, tokens have this lifetime and can be renewed without limit.
+            token_uses: Maximum number of requests per token.
+            secret_id_ttl: The lifetime of a secret ID. By default, it never expires.
+            secret_id_uses: Maximum number of logins per secret ID.
+
+        Returns:
+            The AppRole's settings and its `role_id`.
+        """
+        durations = _durations(
+            token_ttl=token_ttl,
+            token_max_ttl=token_max_ttl,
+            token_period=token_period,
+            secret_id_ttl=secret_id_ttl,
+        )
+        body = _encode_body(
+            roles=_role_list(roles),
+            token_uses=token_uses,
+            secret_id_uses=secret_id_uses,
+            **durations,
+        )
+        return (await self._mutate("PUT", _approle_path(name), body)).body
+
+    async def approle(self, name: str) -> dict[str, Any]:
+        """Read an AppRole.
+
+        Args:
+            name: The name of the AppRole.
+
+        Returns:
+            The AppRole's settings and its `role_id`.
+
+        Raises:
+            NotFound: The AppRole does not exist.
+        """
+        return (await self._read(_approle_path(name), {})).body
+
+    async def approles(self) -> Sequence[str]:
+        """List the AppRoles that the client's token may administer.
+
+        Returns:
+            Their names, in sorted order.
+        """
+        names: list[str] = (await self._read("/approles", {})).body["approles"]
+        return names
+
+    async def delete_approle(self, name: str) -> Written:
+        """Remove an AppRole with its secret IDs, and revoke all tokens from its logins.
+
+        Args:
+            name: The name of the AppRole.
+
+        Returns:
+            The result. If it is `degraded`, the replica has not applied the removal yet.
+
+        Raises:
+            NotFound: The AppRole does not exist.
+        """
+        return Written(None, (await self._mutate("DELETE", _approle_path(name), None)).degraded)
+
+    async def create_secret_id(
+        self, name: str, *, ttl: Duration | None = None, uses: int | None = None
+    ) -> NewSecretId:
+        """Issue a secret ID for an AppRole. The request is not retried if its outcome is unknown.
+
+        Args:
+            name: The name of the AppRole.
+            ttl: A lifetime shorter than the AppRole's setting, in seconds or as a `timedelta`.
+            uses: A number of logins lower than the AppRole's setting.
+
+        Returns:
+            The role ID and the new secret ID.
+
+        Raises:
+            NotFound: The AppRole does not exist.
+        """
+        path = f"{_approle_path(name)}/secret-ids"
+        body = _encode_body(uses=uses, **_durations(ttl=ttl))
+        response = await self._mutate("POST", path, body, repeatable=False)
+        return msgspec.convert(response.body, NewSecretId)
+
+    async def secret_ids(self, name: str) -> Sequence[dict[str, Any]]:
+        """List the secret IDs of an AppRole.
+
+        Args:
+            name: The name of the AppRole.
+
+        Returns:
+            One dictionary per secret ID, with its accessor and limits but not its secret.
+
+        Raises:
+            NotFound: The AppRole does not exist.
+        """
+        response = await self._read(f"{_approle_path(name)}/secret-ids", {})
+        rows: list[dict[str, Any]] = response.body["secret_ids"]
+        return rows
+
+    async def destroy_secret_id(self, name: str, accessor: str) -> Written:
+        """Remove a secret ID. The tokens from its logins remain valid.
+
+        Args:
+            name: The name of the AppRole.
+            accessor: The accessor of the secret ID.
+
+        Returns:
+            The result of the write.
+
+        Raises:
+            NotFound: The AppRole or the secret ID does not exist.
+        """
+        path = f"{_approle_path(name)}/secret-ids"
+        response = await self._mutate("DELETE", path, _encode_body(accessor=accessor))
+        return Written(None, response.degraded)
+
+
+def to_new_token(response: NodeResponse) -> NewToken:
+    """Return the token that a response delivers."""
+    fields = response.body
+    undefined_roles = tuple(fields.get("undefined_roles", ()))
+    return NewToken(fields["token"], fields["accessor"], fields.get("expires_ms"), undefined_roles)
+
+
+def _approle_path(name: str) -> str:
+    if not name.strip("."):  # Such a name would change the URL's path.
+        raise ValueError(f"expected the name of an AppRole, got {name!r}")
+    return f"/approles/{quote(name, safe='')}"
+
+
+def _role_list(roles: str | Sequence[str]) -> list[str]:
+    return [roles] if isinstance(roles, str) else list(roles)
+
+
+def _durations(**durations: Duration | None) -> dict[str, int]:
+    """Convert the durations that are not None to fields such as `ttl_ms`."""
+    return {
+        f"{name}_ms": to_milliseconds(duration, name)
+        for name, duration in durations.items()
+        if duration is not None
+    }
+
+
+def _encode_body(**fields: object) -> msgspec.Raw:
+    present = {name: value for name, value in fields.items() if value is not None}
+    return msgspec.Raw(to_json(present, "request"))

@@ -1,0 +1,51 @@
+"""Detection of large values whose chunks are no longer needed. See `core/large_values.py`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from secure_store.core.internal_keys import UPLOADS_PREFIX
+from secure_store.core.kv import KeyState
+from secure_store.core.large_values import UPLOADING, chunks_prefix, parse_manifest, upload_key
+from secure_store.core.plan import DeleteOp, DestroyOp, Op
+from secure_store.storage.view import StoreView
+
+UPLOAD_TIMEOUT_MS = 300_000  # An upload that is not committed by then counts as abandoned.
+
+
+def upload_ids(view: StoreView) -> list[str]:
+    """Return the IDs of all uploads."""
+    return [key.removeprefix(UPLOADS_PREFIX) for key, _ in view.scan(UPLOADS_PREFIX, "")]
+
+
+def plan_removal(view: StoreView, upload_id: str, now_ms: int) -> list[Op]:
+    """Return the next operations that remove an upload, or none if the upload is still needed.
+
+    The first call closes the upload, which fails if it has been committed in the meantime. The
+    second call removes the chunks. Perform the operations in order, and stop at the first failure.
+    """
+    tracker = upload_key(upload_id)
+    state = view.state(tracker)
+    if state is None:
+        return []
+    if not state.newest.deleted_ms:
+        if _is_needed(view, upload_id, state, now_ms):
+            return []
+        return [DeleteOp(tracker, expected=state.newest.number)]
+    chunk_keys = [key for key, _ in view.scan(chunks_prefix(upload_id), "")]
+    return [DestroyOp(key, None) for key in (*chunk_keys, tracker)]
+
+
+def _is_needed(view: StoreView, upload_id: str, state: KeyState, now_ms: int) -> bool:
+    if state.newest.number == UPLOADING:
+        return now_ms - state.newest.created_ms < UPLOAD_TIMEOUT_MS
+    key = msgspec.json.decode(view.value(upload_key(upload_id), UPLOADING) or b"", type=str)
+    key_state = view.state(key)
+    # A soft-deleted version can be restored, so it still needs its chunks.
+    for version in () if key_state is None else key_state.versions:
+        # The manifest was stored by the record that committed the upload, at the same time.
+        if version.created_ms == state.newest.created_ms and not version.destroyed:
+            manifest = parse_manifest(view.value(key, version.number) or b"")
+            if manifest is not None and manifest.upload_id == upload_id:
+                return True
+    return False

@@ -1,0 +1,304 @@
+"""Handlers for Vault's `auth/approle/` endpoints. Vault's *policies* are this store's roles."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+
+from secure_store.api import access, token_lifecycle
+from secure_store.api import approle_registry as registry
+from secure_store.api.approle_registry import AppRole, AppRoleSettings, StoredSecretId
+from secure_store.api.login import log_in
+from secure_store.api.operations import not_found
+from secure_store.api.request import RequestContext, Response
+from secure_store.vault.dialect import (
+    Duration,
+    NameList,
+    envelope,
+    format_timestamp,
+    no_content,
+    parse_duration,
+    read_body,
+    reject_unsupported_headers,
+)
+from secure_store.vault.fields import parse_metadata, parse_policies, split_names
+from secure_store.vault.tokens import TOKEN_TYPES, new_token_response
+from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+
+UseCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 31)] | None
+NEVER = "0001-01-01T00:00:00Z"  # Go's zero time.
+_encode = msgspec.json.Encoder().encode
+
+
+class _RoleBody(msgspec.Struct, frozen=True):
+    """The settings to change. None leaves a setting as it is."""
+
+    role_id: str | None = None
+    token_policies: NameList = None
+    policies: NameList = None  # An earlier name of `token_policies`.
+    token_ttl: Duration = None
+    token_max_ttl: Duration = None
+    token_period: Duration = None
+    period: Duration = None  # An earlier name of `token_period`.
+    token_num_uses: UseCount = None
+    token_type: str | None = None
+    secret_id_ttl: Duration = None
+    secret_id_num_uses: UseCount = None
+    # These are accepted only with their default value.
+    bind_secret_id: bool | None = None
+    local_secret_ids: bool | None = None
+    token_explicit_max_ttl: Duration = None
+    secret_id_bound_cidrs: NameList = None
+    bound_cidr_list: NameList = None
+    token_bound_cidrs: NameList = None
+
+
+class _SecretIdBody(msgspec.Struct, frozen=True):
+    secret_id: str | None = None
+    secret_id_accessor: str | None = None
+    metadata: str | dict[str, Any] | None = None  # Vault expects an object encoded as a string.
+    ttl: Duration = None
+    num_uses: UseCount = None
+    cidr_list: NameList = None
+    token_bound_cidrs: NameList = None
+
+
+class _LoginBody(msgspec.Struct, frozen=True):
+    role_id: str | None = None
+    secret_id: str | None = None
+
+
+async def login(request: RequestContext) -> Response:
+    """Exchange a role ID and a secret ID for a token."""
+    body = read_body(request, _LoginBody)
+    # Credentials that were read from a file often end with a line break.
+    role_id, secret = (body.role_id or "").strip(), (body.secret_id or "").strip()
+    if not role_id:
+        raise ApiError(400, "missing role_id")
+    return new_token_response(request, await log_in(request, role_id, secret))
+
+
+def _authorized_name(request: RequestContext) -> str:
+    reject_unsupported_headers(request)
+    return registry.authorize(request, request.path_params["name"].lower())
+
+
+def _read_approle(request: RequestContext) -> AppRole:
+    stored = registry.find(request.service, _authorized_name(request))
+    if stored is None:
+        raise not_found()
+    return stored[0]
+
+
+def _respond(request: RequestContext, data: object, headers: Headers = ()) -> Response:
+    return envelope(request, _encode(data), headers=headers, mount_type="approle")
+
+
+def _respond_with_keys(request: RequestContext, keys: list[str]) -> Response:
+    if not keys:
+        raise not_found()
+    return _respond(request, {"keys": keys})
+
+
+def _reject_cidrs(body: object, *names: str) -> None:
+    """Raise ApiError 400 for an address restriction, which would be unsafe to ignore."""
+    for name in names:
+        if split_names(getattr(body, name)):
+            raise ApiError(400, f"{name} is not supported: restrict addresses with a firewall")
+
+
+# --- AppRoles
+
+
+def list_roles(request: RequestContext) -> Response:
+    """List the AppRoles that the caller may administer."""
+    reject_unsupported_headers(request)
+    return _respond_with_keys(request, registry.list_names(request))
+
+
+def read_role(request: RequestContext) -> Response:
+    """Return an AppRole's settings."""
+    settings = _read_approle(request).settings
+    data = {
+        "bind_secret_id": True,
+        "local_secret_ids": False,
+        "secret_id_bound_cidrs": None,
+        "secret_id_num_uses": settings.secret_id_uses,
+        "secret_id_ttl": settings.secret_id_ttl_ms // 1000,
+        "token_bound_cidrs": [],
+        "token_explicit_max_ttl": 0,
+        "token_max_ttl": settings.token_max_ttl_ms // 1000,
+        "token_no_default_policy": False,
+        "token_num_uses": settings.token_uses,
+        "token_period": settings.token_period_ms // 1000,
+        "token_policies": settings.roles,
+        "token_ttl": settings.token_ttl_ms // 1000,
+        "token_type": "default" if settings.token_renewable else "batch",
+    }
+    return _respond(request, data)
+
+
+async def write_role(request: RequestContext) -> Response:
+    """Create an AppRole, or change the settings that the request names."""
+    body = read_body(request, _RoleBody)
+    name = _authorized_name(request)
+    changes = _requested_settings(request, body)
+
+    def update(settings: AppRoleSettings) -> AppRoleSettings:
+        return msgspec.structs.replace(settings, **changes)
+
+    approle, headers = await registry.put(request, name, update, body.role_id or None)
+    undefined_roles = token_lifecycle.undefined_roles(request, approle.settings.roles)
+    if not undefined_roles:
+        return no_content(headers)
+    warnings = [f'Policy "{role}" does not exist' for role in undefined_roles]
+    return envelope(request, b"null", headers=headers, mount_type="approle", warnings=warnings)
+
+
+def _requested_settings(request: RequestContext, body: _RoleBody) -> dict[str, object]:
+    """Return the fields of `AppRoleSettings` that a request sets. Raise ApiError 400."""
+    _reject_cidrs(body, "secret_id_bound_cidrs", "bound_cidr_list", "token_bound_cidrs")
+    if body.bind_secret_id is False:
+        raise ApiError(400, "bind_secret_id=false is not supported: a login needs a secret ID")
+    if body.local_secret_ids:
+        raise ApiError(400, "local_secret_ids is not supported: all data is replicated")
+    if parse_duration(body.token_explicit_max_ttl):
+        raise ApiError(400, "token_explicit_max_ttl is not supported: use token_max_ttl")
+    if (body.token_type or "") not in TOKEN_TYPES:
+        raise ApiError(400, f"invalid 'token_type' value {body.token_type!r}")
+    policies = body.policies if body.token_policies is None else body.token_policies
+    durations = {
+        "token_ttl_ms": body.token_ttl,
+        "token_max_ttl_ms": body.token_max_ttl,
+        "token_period_ms": body.period if body.token_period is None else body.token_period,
+        "secret_id_ttl_ms": body.secret_id_ttl,
+    }
+    changes = {
+        "roles": None if policies is None else parse_policies(request, policies),
+        "token_uses": body.token_num_uses,
+        "token_renewable": None if body.token_type is None else body.token_type != "batch",  # noqa: S105 - not a token
+        "secret_id_uses": body.secret_id_num_uses,
+        **{name: parse_duration(value) for name, value in durations.items() if value is not None},
+    }
+    return {name: value for name, value in changes.items() if value is not None}
+
+
+async def delete_role(request: RequestContext) -> Response:
+    """Remove an AppRole with its secret IDs and tokens."""
+    return no_content(await registry.delete(request, _authorized_name(request)) or ())
+
+
+def read_role_id(request: RequestContext) -> Response:
+    """Return an AppRole's role ID."""
+    return _respond(request, {"role_id": _read_approle(request).role_id})
+
+
+async def write_role_id(request: RequestContext) -> Response:
+    """Replace an AppRole's role ID, for example with the one that it had in Vault."""
+    role_id = read_body(request, _RoleBody).role_id
+    approle = _approle_to_change(request)
+    if not role_id:
+        raise ApiError(400, "missing role_id")
+    _, headers = await registry.put(request, approle.name, lambda settings: settings, role_id)
+    return no_content(headers)
+
+
+def _approle_to_change(request: RequestContext) -> AppRole:
+    name = _authorized_name(request)
+    access.require_primary(request.service)
+    return registry.require(request.service, name)[0]
+
+
+# --- Secret IDs
+
+
+async def create_secret_id(request: RequestContext) -> Response:
+    """Issue a random secret ID."""
+    return await _issue_secret_id(request, read_body(request, _SecretIdBody), None)
+
+
+async def create_custom_secret_id(request: RequestContext) -> Response:
+    """Register a secret ID that the caller has chosen, for example one from Vault."""
+    body = read_body(request, _SecretIdBody)
+    return await _issue_secret_id(request, body, body.secret_id or "")
+
+
+async def _issue_secret_id(
+    request: RequestContext, body: _SecretIdBody, custom_secret: str | None
+) -> Response:
+    name = _authorized_name(request)
+    _reject_cidrs(body, "cidr_list", "token_bound_cidrs")
+    spec = registry.SecretIdSpec(
+        ttl_ms=parse_duration(body.ttl),
+        uses=body.num_uses or 0,
+        metadata=_parse_secret_id_metadata(body.metadata),
+        custom_secret=custom_secret,
+    )
+    issued = await registry.create_secret_id(request, name, spec)
+    secret_id = issued.secret_id
+    data = {
+        "secret_id": issued.secret,
+        "secret_id_accessor": secret_id.accessor,
+        "secret_id_ttl": _ttl_s(secret_id),
+        "secret_id_num_uses": secret_id.max_uses,
+    }
+    return _respond(request, data, issued.headers)
+
+
+def _parse_secret_id_metadata(metadata: str | dict[str, Any] | None) -> dict[str, str]:
+    if metadata and isinstance(metadata, str):
+        try:
+            metadata = msgspec.json.decode(metadata, type=dict[str, Any] | None)
+        except (msgspec.DecodeError, RecursionError):
+            raise ApiError(400, "failed to parse metadata: expected a JSON object") from None
+    return parse_metadata(metadata if isinstance(metadata, dict) else {}, "metadata")
+
+
+def _ttl_s(secret_id: registry.SecretId) -> int:
+    return max(0, secret_id.expires_ms - secret_id.created_ms) // 1000
+
+
+def list_secret_ids(request: RequestContext) -> Response:
+    """List the accessors of an AppRole's secret IDs."""
+    secret_ids = registry.list_secret_ids(request.service, _read_approle(request))
+    return _respond_with_keys(request, [stored.secret_id.accessor for stored in secret_ids])
+
+
+def _requested_secret_id(request: RequestContext) -> StoredSecretId | None:
+    """Return the secret ID that the body names by its secret or by its accessor."""
+    body, approle = read_body(request, _SecretIdBody), _approle_to_change(request)
+    if body.secret_id:
+        return registry.find_secret_id(request.service, approle, body.secret_id)
+    if not body.secret_id_accessor:
+        raise ApiError(400, "missing secret_id or secret_id_accessor")
+    stored = registry.find_secret_id_by_accessor(request.service, approle, body.secret_id_accessor)
+    if stored is None:  # Terraform's Vault provider looks for this text.
+        raise ApiError(404, "failed to find accessor entry for secret_id_accessor")
+    return stored
+
+
+def lookup_secret_id(request: RequestContext) -> Response:
+    """Describe a secret ID."""
+    stored = _requested_secret_id(request)
+    if stored is None:
+        return no_content(())
+    secret_id = stored.secret_id
+    data = {
+        "cidr_list": [],
+        "token_bound_cidrs": [],
+        "creation_time": format_timestamp(secret_id.created_ms),
+        "last_updated_time": format_timestamp(secret_id.created_ms),
+        "expiration_time": format_timestamp(secret_id.expires_ms) or NEVER,
+        "metadata": secret_id.metadata,
+        "secret_id_accessor": secret_id.accessor,
+        "secret_id_num_uses": stored.uses_left or 0,
+        "secret_id_ttl": _ttl_s(secret_id),
+    }
+    return _respond(request, data)
+
+
+async def destroy_secret_id(request: RequestContext) -> Response:
+    """Remove a secret ID."""
+    stored = _requested_secret_id(request)
+    return no_content(await registry.destroy_secret_id(request, stored) or ())

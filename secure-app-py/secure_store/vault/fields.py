@@ -1,0 +1,72 @@
+"""Parsing of request fields that several of Vault's endpoints have."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from secure_store.api.request import RequestContext
+from secure_store.api.schemas import MAX_ROLES
+from secure_store.vault.dialect import NameList
+from secure_store.vendor.nodekit.http.errors import ApiError
+
+# Vault's limits for a secret's custom_metadata.
+MAX_METADATA_ENTRIES, MAX_METADATA_NAME_BYTES, MAX_METADATA_VALUE_BYTES = 64, 128, 512
+# The metadata of every token stays in memory, so it has a lower limit.
+MAX_TOKEN_METADATA_BYTES = 2048
+_encode = msgspec.json.Encoder().encode
+
+
+def split_names(names: NameList) -> list[str]:
+    """Return the items of a list, which may also be given as comma-separated text."""
+    items = names.split(",") if isinstance(names, str) else names or ()
+    return [item.strip() for item in items if item.strip()]
+
+
+def parse_policies(request: RequestContext, policies: NameList) -> tuple[str, ...]:
+    """Convert Vault policy names to roles.
+
+    Vault's `default` policy lets a token manage itself, which needs no role here. It is dropped,
+    unless a role of that name exists.
+    """
+    roles = {name.lower() for name in split_names(policies)}
+    if "default" not in request.service.policies():
+        roles.discard("default")
+    if len(roles) > MAX_ROLES:
+        raise ApiError(400, f"a token can have at most {MAX_ROLES} policies")
+    return tuple(sorted(roles))
+
+
+def parse_metadata(entries: dict[str, Any], field: str) -> dict[str, str]:
+    """Return the metadata of a token or secret ID with string values, or raise ApiError 400."""
+    if len(_encode(entries)) > MAX_TOKEN_METADATA_BYTES:
+        raise ApiError(400, f"{field} must not exceed {MAX_TOKEN_METADATA_BYTES} bytes")
+    return _stringify(entries)
+
+
+def parse_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
+    """Return a secret's `custom_metadata` with string values, or raise ApiError 400."""
+    notes = _stringify(entries)
+    is_valid = len(notes) <= MAX_METADATA_ENTRIES and all(
+        0 < len(name.encode()) <= MAX_METADATA_NAME_BYTES
+        and 0 < len(note.encode()) <= MAX_METADATA_VALUE_BYTES
+        and name.isprintable()
+        and note.isprintable()
+        for name, note in notes.items()
+    )
+    if not is_valid:
+        raise ApiError(
+            400,
+            f"custom_metadata validation failed: at most {MAX_METADATA_ENTRIES} entries are "
+            f"allowed, with printable names of 1 to {MAX_METADATA_NAME_BYTES} bytes and printable "
+            f"values of 1 to {MAX_METADATA_VALUE_BYTES} bytes",
+        )
+    return notes
+
+
+def _stringify(entries: dict[str, Any]) -> dict[str, str]:
+    return {
+        name: value if isinstance(value, str) else _encode(value).decode()
+        for name, value in entries.items()
+    }
