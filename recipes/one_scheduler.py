@@ -1,21 +1,24 @@
 """Keep one scheduler active among many machines.
 
-Start this script on every machine. The process that holds the lock runs the jobs while the others
-wait. If that process crashes or loses its connection, another one takes over within seconds.
+Start this script on every machine. The process that wins the election runs the jobs while the
+others wait. If that process crashes or loses its connection, another one takes over within seconds.
 
 Usage:
 
-    python one_scheduler.py
+    python one_scheduler.py            # run a scheduler
+    python one_scheduler.py --follow   # print which one is active
 """
 
 from __future__ import annotations
 
 import os
 import socket
-import time
+import sys
 
-from lock_manager.blocking import LeaseLost, LockClient, LockTimeout, Unavailable
+from lock_manager.blocking import LeaseLost, LockClient, Misconfigured, Unavailable
 
+ELECTION = "scheduler"
+PROCESS = f"{socket.gethostname()} {os.getpid()}"
 INTERVAL_S = 0.5
 
 
@@ -26,28 +29,36 @@ def run_due_jobs(fencing_token: int) -> None:
     reject a token lower than the highest one it has seen. That discards late writes from a
     scheduler that has not yet noticed that it was replaced.
     """
-    process = f"{socket.gethostname()} {os.getpid()}"
-    print(f"{process} is running jobs with fencing token {fencing_token}", flush=True)
+    print(f"{PROCESS} is running jobs with fencing token {fencing_token}", flush=True)
 
 
 def main() -> None:
-    """Compete for the scheduler lock forever, and run jobs while holding it."""
-    urls = os.environ.get("LOCK_MANAGER_URL", "http://127.0.0.1:8000").split(",")
-    with LockClient(urls) as client:
+    """Campaign for the leadership forever, and run jobs while this process leads."""
+    with LockClient() as client:  # The URLs come from LOCK_MANAGER_URL.
         while True:
             try:
-                with client.lock("scheduler", wait_ms=60_000, ttl_ms=2_000) as lock:
-                    while not lock.lost:
-                        run_due_jobs(lock.fencing_token)
-                        time.sleep(INTERVAL_S)
-            except LockTimeout:
-                pass  # Another process is the active scheduler, so keep waiting.
+                with client.campaign(ELECTION, PROCESS, ttl=2) as leadership:
+                    while not leadership.lost:
+                        run_due_jobs(leadership.fencing_token)
+                        leadership.wait_lost(timeout=INTERVAL_S)
+            except Misconfigured:
+                raise  # A wrong URL or certificate does not fix itself.
             except (LeaseLost, Unavailable) as error:
                 print(f"no longer the active scheduler: {error}", flush=True)
 
 
+def follow() -> None:
+    """Print the active scheduler whenever it changes."""
+    with LockClient() as client:
+        for leader in client.observe(ELECTION):
+            print(f"active scheduler: {leader.value if leader else 'none'}", flush=True)
+
+
 if __name__ == "__main__":
     try:
-        main()
+        if sys.argv[1:] == ["--follow"]:
+            follow()
+        else:
+            main()
     except KeyboardInterrupt:
         pass

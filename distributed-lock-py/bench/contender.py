@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import import_paths  # noqa: F401
+import threaded
 from load import Sample, closed_loop, summarize
 
 from processes import Server
@@ -55,6 +56,31 @@ class Contender(ABC):
         del clients, seconds
         return None
 
+    def measure_blocking_client(self, seconds: float) -> Sample | None:
+        """Measure pairs through the blocking client that users would use, in one thread."""
+        del seconds
+        return None
+
+    def measure_asyncio_client(self, tasks: int, seconds: float) -> Sample | None:
+        """Measure pairs through the asyncio client that users would use, on separate locks."""
+        del tasks, seconds
+        return None
+
+    def measure_blocking(self, operation: Callable[[], object], seconds: float) -> Sample:
+        """Repeat a blocking operation in one thread, after one call to warm up."""
+        operation()
+        cpu_before = self.read_cpu_time_s()
+        latencies_s, elapsed_s = threaded.closed_loop([operation], seconds)
+        return summarize(latencies_s, elapsed_s, self.read_cpu_time_s() - cpu_before)
+
+    async def measure_tasks(
+        self, operations: Sequence[Callable[[], Awaitable[None]]], seconds: float
+    ) -> Sample:
+        """Repeat each operation in its own task."""
+        cpu_before = self.read_cpu_time_s()
+        latencies_s, elapsed_s = await closed_loop(operations, seconds)
+        return summarize(latencies_s, elapsed_s, self.read_cpu_time_s() - cpu_before)
+
     @abstractmethod
     def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while clients acquire and release locks.
@@ -98,12 +124,10 @@ class HttpContender(Contender):
                 await make_operation(connection, index)
                 for index, connection in enumerate(connections)
             ]
-            cpu_before = self.read_cpu_time_s()
-            latencies_s, elapsed = await closed_loop(operations, seconds)
-            cpu_used_s = self.read_cpu_time_s() - cpu_before
+            sample = await self.measure_tasks(operations, seconds)
             for connection in connections:
                 connection.close()
-            return summarize(latencies_s, elapsed, cpu_used_s)
+            return sample
 
         return run_with_uvloop(run_load())
 

@@ -12,16 +12,23 @@ import shutil
 import time
 import urllib.request
 from collections.abc import Awaitable, Callable
+from contextlib import closing
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import import_paths  # noqa: F401
+from aiohttp import ClientSession
 from contender import HttpContender, expect_ok
 from load import Sample
 
 from processes import Server, free_ports, wait_until
 from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
+
+PAIR_PATHS = ("/v3/lock/lock", "/v3/lock/unlock")
 
 
 def is_installed() -> bool:
@@ -129,6 +136,45 @@ class Etcd(HttpContender):
 
         return self._measure_on_leader(clients, seconds, make_read)
 
+    def measure_blocking_client(self, seconds: float) -> Sample | None:
+        """Measure pairs through a `requests` session, if that package is installed."""
+        if find_spec("requests") is None:
+            return None
+        url = self._leader_url()
+        bodies = run_with_uvloop(_prepare_bodies(url, "own-blocking"))
+        with import_module("requests").Session() as session:
+
+            def acquire_and_release() -> None:
+                for path, body in zip(PAIR_PATHS, bodies, strict=True):
+                    session.post(url + path, data=body).raise_for_status()
+
+            return self.measure_blocking(acquire_and_release, seconds)
+
+    def measure_asyncio_client(self, tasks: int, seconds: float) -> Sample:
+        """Measure pairs through one aiohttp session, on asyncio's default event loop."""
+        url = self._leader_url()
+
+        async def acquire_and_release(session: ClientSession, bodies: tuple[bytes, bytes]) -> None:
+            for path, body in zip(PAIR_PATHS, bodies, strict=True):
+                async with session.post(url + path, data=body) as response:
+                    await response.read()
+
+        async def run_load() -> Sample:
+            async with ClientSession(raise_for_status=True) as session:
+                operations = [
+                    partial(
+                        acquire_and_release, session, await _prepare_bodies(url, f"task{index}")
+                    )
+                    for index in range(tasks)
+                ]
+                return await self.measure_tasks(operations, seconds)
+
+        return asyncio.run(run_load())
+
+    def _leader_url(self) -> str:
+        wait_until("etcd's leader", lambda: self.leader() is not None)
+        return f"http://{self._client_addresses[self.leader() or 0]}"
+
     def _measure_on_leader(
         self,
         clients: int,
@@ -178,6 +224,12 @@ async def _make_request_bodies(client: LeanClient, lock: str) -> tuple[bytes, by
         json.dumps({"name": _b64(lock), "lease": str(lease)}).encode(),
         json.dumps({"key": _b64(f"{lock}/{lease:x}")}).encode(),
     )
+
+
+async def _prepare_bodies(url: str, lock: str) -> tuple[bytes, bytes]:
+    """Call `_make_request_bodies` on a temporary connection."""
+    with closing(await LeanClient.connect(url.removeprefix("http://"))) as client:
+        return await _make_request_bodies(client, lock)
 
 
 async def _make_pair_operation(client: LeanClient, lock: str) -> Callable[[], Awaitable[None]]:

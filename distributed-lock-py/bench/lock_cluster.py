@@ -8,6 +8,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import import_paths  # noqa: F401
 from contender import HttpContender, expect_ok
 from load import Sample
 
+from lock_manager import LockClient, blocking
 from processes import Server, free_ports, wait_until
 from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
@@ -122,6 +124,31 @@ class LockManager(HttpContender):
     def measure_reads(self, clients: int, seconds: float) -> Sample:
         """Measure linearizable reads of a lock's state."""
         return self._measure_on_leader(clients, seconds, _make_read_operation)
+
+    def measure_blocking_client(self, seconds: float) -> Sample:
+        """Measure pairs through `lock_manager.blocking.LockClient`, with its default lease."""
+        with blocking.LockClient(self.http_addresses) as client:
+
+            def acquire_and_release() -> None:
+                with client.lock("own-blocking"):
+                    pass
+
+            return self.measure_blocking(acquire_and_release, seconds)
+
+    def measure_asyncio_client(self, tasks: int, seconds: float) -> Sample:
+        """Measure pairs through one `lock_manager.LockClient`, on asyncio's default event loop."""
+
+        async def acquire_and_release(client: LockClient, name: str) -> None:
+            async with client.lock(name):
+                pass
+
+        async def run_load() -> Sample:
+            async with LockClient(self.http_addresses) as client:
+                names = [f"own-task-{index}" for index in range(tasks)]
+                operations = [partial(acquire_and_release, client, name) for name in names]
+                return await self.measure_tasks(operations, seconds)
+
+        return asyncio.run(run_load())
 
     def _measure_on_leader(
         self,

@@ -27,21 +27,28 @@ class Row:
 
 
 WORKLOADS: dict[str, Workload] = {
+    "blocking": lambda contender, seconds: contender.measure_blocking_client(seconds),
+    "asyncio-32": lambda contender, seconds: contender.measure_asyncio_client(32, seconds),
     "pairs-32": lambda contender, seconds: contender.measure_pairs(32, seconds),
     "pairs-1": lambda contender, seconds: contender.measure_pairs(1, seconds),
     "hot-8": lambda contender, seconds: contender.measure_handovers(8, seconds),
     "reads-32": lambda contender, seconds: contender.measure_reads(32, seconds),
 }
 ROWS = (
+    Row("pairs/s, shipped blocking client", "blocking", lambda sample: sample.per_second),
+    Row("- total CPU per pair, us", "blocking", lambda sample: sample.server_cpu_us),
     Row(
-        "acquire+release pairs/s, 32 clients, separate locks",
+        "pairs/s, shipped asyncio client, 32 tasks", "asyncio-32", lambda sample: sample.per_second
+    ),
+    Row(
+        "pairs/s, 32 minimal clients, separate locks",
         "pairs-32",
         lambda sample: sample.per_second,
     ),
     Row("- p50, ms", "pairs-32", lambda sample: sample.p50_ms),
     Row("- p99, ms", "pairs-32", lambda sample: sample.p99_ms),
     Row("- total CPU per pair, us", "pairs-32", lambda sample: sample.server_cpu_us),
-    Row("pairs/s, 1 client", "pairs-1", lambda sample: sample.per_second),
+    Row("pairs/s, 1 minimal client", "pairs-1", lambda sample: sample.per_second),
     Row("- p50, ms", "pairs-1", lambda sample: sample.p50_ms),
     Row("- p99, ms", "pairs-1", lambda sample: sample.p99_ms),
     Row("handovers/s, 8 clients, one lock", "hot-8", lambda sample: sample.per_second),

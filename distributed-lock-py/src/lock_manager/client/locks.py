@@ -86,8 +86,8 @@ class Lock:
     be used repeatedly, and by several tasks.
 
     `async with` yields a `LockHandle`. If the lock is lost, the block is canceled and raises
-    `LeaseLost`. Entering the block raises `LockHeld`, `LockTimeout`, `DeadlockDetected`, `Refused` or
-    `Unavailable` if the lock cannot be acquired, and `RuntimeError` if the client is not open.
+    `LeaseLost`. Entering the block raises `LockHeld`, `LockTimeout`, `DeadlockDetected`, `Refused`
+    or `Unavailable` if the lock cannot be acquired, and `RuntimeError` if the client is not open.
     """
 
     def __init__(self, get_session: Callable[[], Session], source: SpecSource) -> None:
@@ -108,11 +108,11 @@ class Lock:
     async def acquire(
         self,
         blocking: bool = True,
-        timeout: Duration | None = None,  # noqa: ASYNC109 - the cluster ends the wait
+        timeout: Duration | None = None,
     ) -> bool:
         """Acquire the lock, and keep it until `release` is called.
 
-        The task is not canceled if the lock is lost. Check `held.lost`, or await `held.wait_lost()`.
+        The task is not canceled if the lock is lost. Use `held.lost` or `held.wait_lost()`.
 
         Args:
             blocking: If false, do not wait for the lock.

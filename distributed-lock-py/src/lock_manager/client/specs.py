@@ -142,7 +142,7 @@ def several_locks(asks: object, options: Options) -> LockSpec:
 
 
 def check_name(name: object) -> str:
-    """Return a lock's name as the cluster will see it, so that a UUID and its string are one lock."""
+    """Return a lock's name as the cluster sees it, so that a UUID and its string are one lock."""
     if type(name) is not str and not isinstance(name, bytes | bytearray | memoryview):
         try:
             name = msgspec.to_builtins(name)
