@@ -69,6 +69,14 @@ class _ClientNamespace(threading.local):
 _client_namespace: Final = _ClientNamespace()
 
 
+def stay_in_client_namespace() -> None:
+    """Move the calling thread into the clients' namespace for good.
+
+    The threads that it starts from now on can reach every network that it creates later.
+    """
+    _client_namespace.acquire()
+
+
 class NamespaceNetwork:
     """The namespaces of one cluster, and the faults between them.
 

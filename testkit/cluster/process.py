@@ -91,7 +91,7 @@ class NodeProcess:
         self._cwd = cwd
         self._env = dict(env or {})
         self._fork = fork
-        self._namespace = namespace
+        self.namespace = namespace
         self._child: subprocess.Popen[bytes] | forked.ForkedProcess | None = None
         self._log_start = 0  # The log offset at which the current incarnation's output starts.
 
@@ -107,7 +107,7 @@ class NodeProcess:
             "PYTHONIOENCODING": "utf-8",  # Windows would default to the system code page.
             **self._env,
         }
-        in_namespace = nullcontext() if self._namespace is None else self._namespace.entered()
+        in_namespace = nullcontext() if self.namespace is None else self.namespace.entered()
         with self.log.open("ab") as log_file, in_namespace:
             self._log_start = log_file.tell()
             forked_child = forked.start(self.argv, log_file, self._cwd, env) if self._fork else None

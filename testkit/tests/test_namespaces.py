@@ -83,7 +83,7 @@ def test_packet_loss_has_the_given_rate_and_direction(tmp_path: Path, percent, e
     cluster.prepare()
     try:
         cluster.lose_packets(CLIENTS, 0, percent=percent, one_way=True)
-        with cluster._network.namespace(0).entered():  # type: ignore[union-attr]
+        with cluster.nodes[0].namespace.entered():  # type: ignore[union-attr]
             receiver = socket.socket(type=socket.SOCK_DGRAM)
         with receiver, socket.socket(type=socket.SOCK_DGRAM) as sender:
             receiver.setsockopt(socket.SOL_SOCKET, 33, 8 << 20)  # 33 is SO_RCVBUFFORCE.

@@ -1,0 +1,112 @@
+"""Print for how long each service's operations fail or take more than 1 s under each fault.
+
+A cell shows the worst result over all choices of nodes, clients and operations. The exit code is 1
+if an operation did not recover while its fault lasted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import multiprocessing
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from testkit.cluster import namespaces_unavailable
+from testkit.cluster.namespace_network import stay_in_client_namespace
+from testkit.fault_table.runs import FAULTS, Result, Run, execute
+from testkit.fault_table.workloads import WORKLOADS
+
+GOAL_S: Final = 3.0
+MAX_ERRORS_SHOWN: Final = 3
+
+
+def parse_arguments() -> argparse.Namespace:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(prog="python -m testkit.fault_table", description=__doc__)
+    parser.add_argument("--services", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
+    parser.add_argument(
+        "--jobs",
+        type=int,
+        default=min(8, 2 * (os.cpu_count() or 1)),
+        help="number of clusters that run at the same time (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--strict",
+        action="store_true",
+        help=f"also fail if an outage exceeds {GOAL_S:g} s, which needs an otherwise idle machine",
+    )
+    return parser.parse_args()
+
+
+def format_outage(outage_s: float) -> str:
+    """Return the text of a cell."""
+    if math.isinf(outage_s):
+        return "no recovery"
+    return f"{outage_s:.1f} s" if outage_s else "0"
+
+
+def format_table(results: Mapping[Run, Result]) -> str:
+    """Return a Markdown table with the worst outage for each fault and service."""
+    services = list(dict.fromkeys(run.service for run in results))
+    rows = [["Fault", *(WORKLOADS[service].title for service in services)]]
+    for fault in dict.fromkeys(run.fault for run in results):
+        rows.append([FAULTS[fault].title])
+        for service in services:
+            runs = [run for run in results if (run.service, run.fault) == (service, fault)]
+            rows[-1].append(format_outage(max(results[run].outage_s for run in runs)))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rows.insert(1, ["-" * width for width in widths])
+    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
+
+
+def execute_all(runs: Sequence[Run], jobs: int, directory: Path) -> dict[Run, Result]:
+    """Carry out the runs in worker processes, and describe those with errors or long outages."""
+    results = {}
+    # The clients' background threads outlive a run, so each worker stays in one namespace.
+    pool = ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), stay_in_client_namespace)
+    try:
+        futures = {run: pool.submit(execute, run, directory) for run in runs}
+        for run, future in futures.items():
+            result = results[run] = future.result()
+            if result.outage_s > GOAL_S or result.errors:
+                summary = f"{run}: {format_outage(result.outage_s)} for {result.worst_probe}"
+                errors = result.errors[:MAX_ERRORS_SHOWN]
+                print(summary, *errors, sep="\n    ", file=sys.stderr, flush=True)
+    finally:
+        pool.shutdown(cancel_futures=True)
+    return results
+
+
+def main() -> int:
+    """Measure and print the table, and return the exit code."""
+    arguments = parse_arguments()
+    if reason := namespaces_unavailable():
+        print(f"Skipped the fault table: {reason}.")
+        return 0
+    runs = [
+        Run(service, fault, main_node, other_node)
+        for fault in dict.fromkeys(arguments.faults)
+        for service in dict.fromkeys(arguments.services)
+        for main_node, other_node in WORKLOADS[service].node_pairs
+    ]
+    directory = Path(tempfile.mkdtemp(prefix="fault-table-"))
+    print(f"{len(runs)} runs. Their logs are kept in {directory} if one fails.", file=sys.stderr)
+    results = execute_all(runs, arguments.jobs, directory)
+    print(format_table(results))
+    worst_s = max(result.outage_s for result in results.values())
+    if math.isinf(worst_s) or (arguments.strict and worst_s > GOAL_S):
+        return 1
+    shutil.rmtree(directory)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
