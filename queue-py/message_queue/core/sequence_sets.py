@@ -384,6 +384,14 @@ class Intervals:
             last = max(last, runs[high - 1][1])
         runs[low:high] = [[first, last]]
 
+    def extend(self, epoch: int, seq: int) -> bool:
+        """Add an LSN if it directly follows the epoch's highest one. Return whether it did."""
+        runs = self._epochs.get(epoch)
+        if runs and runs[-1][1] == seq - 1:
+            runs[-1][1] = seq
+            return True
+        return False
+
     def remove(self, epoch: int, first: int, last: int) -> None:
         """Remove the LSNs `first` to `last`. This is needed only for unreadable records."""
         runs = self._epochs.get(epoch)

@@ -11,7 +11,7 @@ cause one step of the core, which returns *effects*. `QueueNode.apply` carries t
 
 A *partition* is a group of queues that are replicated together. Each partition that this node leads
 has a `PartitionLeader`. Client operations accumulate there while earlier batches are in flight, and
-are then proposed together. Batching uses no timer.
+are then proposed together (see `batching.py`).
 
 A *position* is the number that identifies a node in the *ring*, the list of cluster members.
 """
@@ -50,7 +50,8 @@ from message_queue.core.placement.membership import nodes
 from message_queue.core.placement.ring import PARTITIONS, stable_hash
 from message_queue.core.replication import (
     NEVER_MS,
-    Accepted,
+    Committed,
+    Draft,
     Effects,
     LeadershipAcquired,
     LeadershipLost,
@@ -61,6 +62,7 @@ from message_queue.core.replication import (
 )
 from message_queue.core.sequence_sets import Spans, join_spans, runs_in
 from message_queue.metrics import Metrics
+from message_queue.node.batching import Proposer
 from message_queue.node.body_reader import read_page
 from message_queue.node.bootstrap import RingAssignment
 from message_queue.node.events import EventReporter
@@ -100,9 +102,6 @@ SETTLING_PERIOD_MS = 2_000
 LEADER_CHECK_MS = 200
 STABLE_LEADER_CHECK_MS = 1_000
 MAJORITY_BOOTSTRAP_DELAY_MS = 3_000
-MAX_BATCH_BYTES = 4 << 20
-MAX_BATCHES_IN_FLIGHT = 2
-"""Limit per partition. A second batch can be replicated while the first is being synced."""
 
 
 class QueueNode:
@@ -121,7 +120,6 @@ class QueueNode:
     ) -> None:
         self.config = config
         self.position = config.position
-        self._loop = asyncio.get_running_loop()
         self.wall_ms = wall_ms
         self.metrics = metrics
         self.events = events
@@ -146,8 +144,7 @@ class QueueNode:
         self.store: Store
         self.replicator: Replicator
         self.links: PeerTransport[AnyMessage]
-        self._proposing: list[PartitionLeader] = []
-        """The leaders whose next batch is scheduled to be proposed."""
+        self._proposer = Proposer(self)
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         """The loop time at which each leaderless partition was first seen without a leader.
 
@@ -363,12 +360,8 @@ class QueueNode:
             for acquired in effects.acquired:
                 if acquired.partition != RING_PARTITION:  # The ring's partition holds no queues.
                     self.spawn(self._on_leadership_acquired(acquired))
-        for committed in effects.committed:
-            if self.explainer.enabled:
-                self.explainer.explain_commit(committed)
-            leader = self.leaders.get(committed.partition)
-            if leader is not None and leader.machine.epoch == committed.epoch:
-                leader.committed(committed.upto, self.cluster_ms())
+        if effects.committed:
+            self._on_committed(effects.committed)
         for partition, spans in effects.forget:
             self.store.forget(partition, spans)
         for partition in effects.pausing:
@@ -379,6 +372,16 @@ class QueueNode:
             self._reporter.report(event)
             self.explainer.explain_election_step(event)
             self.membership.report_progress(event)
+
+    def _on_committed(self, commits: list[Committed]) -> None:
+        self._proposer.release()
+        now_ms, explains = self.cluster_ms(), self.explainer.enabled
+        for committed in commits:
+            if explains:
+                self.explainer.explain_commit(committed)
+            leader = self.leaders.get(committed.partition)
+            if leader is not None and leader.machine.epoch == committed.epoch:
+                leader.committed(committed.upto, now_ms)
 
     def _on_durable(self, batch: int) -> None:
         self.scheduler.step(self.apply, self.replicator.on_durable(batch, monotonic_ms()))
@@ -478,57 +481,19 @@ class QueueNode:
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Schedule a proposal of the leader's next batch, unless too many are in flight."""
-        if len(leader.batches) < MAX_BATCHES_IN_FLIGHT and not leader.flushing:
-            leader.flushing = True
-            self._schedule_proposal(leader)
+        self._proposer.add(leader)
 
-    def _schedule_proposal(self, leader: PartitionLeader) -> None:
-        if not self._proposing:
-            self._loop.call_soon(self._propose_scheduled)
-        self._proposing.append(leader)
+    def propose_all(
+        self, batches: list[tuple[int, tuple[Draft, ...]]]
+    ) -> tuple[list[int], Effects]:
+        """Pass a wave of batches to the core (see `Replicator.propose_all`)."""
+        return self.replicator.propose_all(batches, monotonic_ms())
 
-    def _propose_scheduled(self) -> None:
-        # Submit the acks that streams have collected, so that they join this batch.
-        self.scheduler.end()
-        leaders, self._proposing = self._proposing, []
-        if len(leaders) == 1:
-            self._propose(leaders[0])
-            return
-        # Combine the batches of all partitions into one frame per peer.
-        with self.links.batching():
-            for leader in leaders:
-                self._propose(leader)
-
-    def _propose(self, leader: PartitionLeader) -> None:
-        """Propose the leader's next batch, unless it should wait for more operations."""
-        machine = leader.machine
-        if leader.batching.should_wait(machine.batched, machine.batched_bytes):
-            self._schedule_proposal(leader)
-            return
-        leader.flushing = False
-        if leader.ended or not machine.batched:
-            return
-        now_ms = self.cluster_ms()
-        drafts, proposals = machine.take_batch(MAX_BATCH_BYTES)
-        if not drafts:  # There are no records to replicate, as in a batch of duplicates.
-            machine.on_proposed(proposals, 0, now_ms)
-            leader.process_output()
-            return
-        accepted = self.replicator.propose(leader.partition, drafts, monotonic_ms())
-        if not isinstance(accepted, Accepted):
-            machine.on_rejected(proposals, now_ms)
-            leader.process_output()
-            return
-        if accepted.epoch != machine.epoch:
-            raise AssertionError("a leader outlived its epoch")
-        machine.on_proposed(proposals, accepted.first, now_ms)
-        leader.batches.append(machine.last_seq)
-        self.apply(accepted.effects)
-
-    def schedule_ticks(self, leader: PartitionLeader) -> None:
-        """Tick `leader` regularly, because it has a pending timer."""
+    def schedule_ticks(self, leader: PartitionLeader, *, is_urgent: bool = True) -> None:
+        """Tick `leader` regularly. Only an urgent timer may be due before the next regular tick."""
         self._leaders_with_timers.add(leader)
-        self._timer_added.set()
+        if is_urgent:
+            self._timer_added.set()
 
     def report_damage(self, partition: int, lost: Spans) -> None:
         """Report unreadable records to the core, which fetches them again from other replicas."""

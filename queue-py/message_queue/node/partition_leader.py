@@ -146,7 +146,7 @@ class LeadingNode(MovingNode, Protocol):
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Schedule a proposal of the leader's next batch."""
 
-    def schedule_ticks(self, leader: PartitionLeader) -> None:
+    def schedule_ticks(self, leader: PartitionLeader, *, is_urgent: bool = True) -> None:
         """Tick `leader` regularly, because it has a pending timer."""
 
     def report_damage(self, partition: int, lost: Spans) -> None:
@@ -168,7 +168,6 @@ class PartitionLeader:
         """The last sequence number of each batch that is proposed but not yet committed."""
         self.flushing = False
         """Whether a proposal of the next batch is scheduled."""
-        self.batching = BatchingPolicy()
         self.ended = False
         self.store = store
         self.node = node
@@ -309,7 +308,7 @@ class PartitionLeader:
             self.node.flush_soon(self)
         if self._due_ms is None:
             self._due_ms = _NEVER_MS
-            self.node.schedule_ticks(self)
+            self.node.schedule_ticks(self, is_urgent=False)
 
     async def store_note(self, key: str, value: bytes) -> bool:
         """Store a note for the next leader. Return False if it may not have been stored."""
@@ -667,51 +666,3 @@ class PartitionLeader:
             )
             limit -= len(message_slice.bodies)
         return Response(200, render_messages(self.partition, slices, with_receipt=False))
-
-
-# --- Batching -------------------------------------------------------------------------------------
-
-
-MAX_BATCH_WAIT_ITERATIONS = 6
-LARGE_BATCH_BYTES = 256 * 1024
-"""A batch of this size is proposed immediately, so that the disks can start writing it."""
-
-
-class BatchingPolicy:
-    """The rule that delays a partition's next batch while more operations keep arriving.
-
-    After a batch commits, its clients send their next requests within a millisecond. Without a
-    delay, the requests that arrived during the commit would form a batch of their own. The clients
-    would then split into two alternating groups, which doubles the number of peer messages and
-    syncs.
-
-    The delay is counted in event loop iterations, not in time. A batch is proposed after an
-    iteration that adds nothing, or after `MAX_BATCH_WAIT_ITERATIONS`. If the previous batch held a
-    single operation, there is no delay.
-    """
-
-    __slots__ = ("_current_size", "_iterations", "_previous_size")
-
-    def __init__(self) -> None:
-        self._previous_size = 0
-        """Number of operations in the previous batch."""
-        self._current_size = 0
-        self._iterations = 0
-
-    def should_wait(self, operations: int, batched_bytes: int) -> bool:
-        """Return whether the batch should wait for another event loop iteration.
-
-        Call this once per iteration, with the batch's number of operations and the size of their
-        bodies.
-        """
-        if (
-            self._previous_size > 1
-            and operations > self._current_size
-            and self._iterations < MAX_BATCH_WAIT_ITERATIONS
-            and batched_bytes < LARGE_BATCH_BYTES
-        ):
-            self._current_size = operations
-            self._iterations += 1
-            return True
-        self._previous_size, self._current_size, self._iterations = operations, 0, 0
-        return False

@@ -141,7 +141,7 @@ class SoloNode:
     def may_serve(self, partition: int) -> bool:
         return partition in self.leaders
 
-    def schedule_ticks(self, leader: PartitionLeader) -> None:
+    def schedule_ticks(self, leader: PartitionLeader, *, is_urgent: bool = True) -> None:
         pass
 
     def report_damage(self, partition: int, lost: Spans) -> None:

@@ -30,8 +30,9 @@ class Mark(Struct, eq=False, gc=False):
 class DedupeWindow:
     """The dedupe IDs in use in one partition.
 
-    `_order` lists every mark, sorted by `until_ms`. Appending keeps it sorted, because every window
-    has the same length. A new leader restores marks out of order and then calls `sort`.
+    `_order` lists every mark, sorted by `until_ms`. Appending keeps it sorted, to within the few
+    milliseconds for which a batch is open, because every window has the same length. A new leader
+    restores marks out of order and then calls `sort`.
     """
 
     def __init__(self) -> None:

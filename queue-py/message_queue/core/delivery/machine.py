@@ -38,6 +38,7 @@ from message_queue.core.delivery.message import (
     EXPIRED,
     TOPIC_LOG_PREFIX,
     DedupeMark,
+    DedupeMarks,
     MessageEntry,
     MessageMeta,
     Settings,
@@ -100,7 +101,8 @@ class PartitionMachine:
         covers: Returns whether the replicated context covers an LSN, which means that it was
             issued.
         index_view: The index of the messages on disk, or None if all messages stay in memory.
-        tag: The random number that the IDs of this epoch carry (see `core.ids`).
+        tag: The random number that the IDs of this epoch carry (see `core.ids`). It is 0 while
+            the cluster has nodes of an earlier release.
         origin: The random number that identifies the partition's bootstrap.
     """
 
@@ -118,6 +120,7 @@ class PartitionMachine:
         self.epoch = epoch
         self.queues = PartitionQueues(epoch, index_view)
         self.origin = origin
+        self._combines_marks = tag != 0
         self.tags = EpochTags(epoch, tag)
         self.changed_topics: set[str] = set()
         """The topics whose log or subscribers have changed. The node clears this set."""
@@ -216,14 +219,27 @@ class PartitionMachine:
                 case MessageMeta():
                     self.queues.put(build_entry(lsn, meta, None, body_bytes), now_ms)
                 case DedupeMark(queue, dedupe_id, distance, until_ms, moved):
-                    # If the mark expired while the partition was down, no client could retry, so
-                    # start a new window.
-                    if until_ms <= now_ms:
-                        until_ms = now_ms + DEDUPE_WINDOW_MS
-                    self.dedupe_window.add(
-                        (queue, dedupe_id, moved), Mark(lsn - distance, lsn, until_ms)
+                    self._restore_marks(
+                        lsn, queue, [(dedupe_id, distance, moved)], until_ms, now_ms
                     )
+                case DedupeMarks(queue, marks, until_ms):
+                    self._restore_marks(lsn, queue, marks, until_ms, now_ms)
         return unreadable
+
+    def _restore_marks(
+        self,
+        lsn: int,
+        queue: str,
+        marks: Iterable[tuple[str, int, bool]],
+        until_ms: int,
+        now_ms: int,
+    ) -> None:
+        # If the marks expired while the partition was down, no client could retry, so start a new
+        # window.
+        if until_ms <= now_ms:
+            until_ms = now_ms + DEDUPE_WINDOW_MS
+        for dedupe_id, distance, moved in marks:
+            self.dedupe_window.add((queue, dedupe_id, moved), Mark(lsn - distance, lsn, until_ms))
 
     def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
         """Restore one chunk of the index, adding plain messages to the backlog in bulk."""
@@ -271,7 +287,7 @@ class PartitionMachine:
             or produce_batch.queue != queue
             or produce_batch.body_bytes >= MAX_PRODUCE_BATCH_BYTES
         ):
-            produce_batch = ProduceBatch(queue)
+            produce_batch = ProduceBatch(queue, self._combines_marks)
             self._batched.append(produce_batch)
         new_count, size = produce_batch.add(
             token, op, self.dedupe_window, self._metas, now_ms, wall_ms
@@ -551,7 +567,7 @@ class PartitionMachine:
         while proposed and proposed[0][0] <= upto:
             last, item = proposed.popleft()
             if type(item) is ProduceBatch:
-                self._commit_produces(item, last + 1 - item.messages - len(item.marks), now_ms)
+                self._commit_produces(item, last + 1 - item.lsn_count, now_ms)
             elif type(item) is RemovalBatch:
                 self.queues.remove_all(item.spans, now_ms)
                 if item.purged is not None:

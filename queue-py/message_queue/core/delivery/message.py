@@ -310,6 +310,18 @@ class DedupeMark(Struct, frozen=True, array_like=True, tag=2):
     """Whether the service created the ID to move a message. Such IDs never match a client's."""
 
 
+class DedupeMarks(Struct, frozen=True, array_like=True, tag=3):
+    """The `DedupeMark` records of one batch of messages, combined into a single put.
+
+    Releases with version 1 of the peer protocol cannot decode it.
+    """
+
+    queue: str
+    marks: tuple[tuple[str, int, bool], ...]
+    """The `dedupe_id`, `distance` and `moved` of each mark."""
+    until_ms: int
+
+
 class PlainMeta(Struct, frozen=True, gc=False):
     """The indexed fields of a plain message, which has no group, delay or TTL.
 
@@ -321,7 +333,7 @@ class PlainMeta(Struct, frozen=True, gc=False):
     enqueued_ms: int
 
 
-Meta = MessageMeta | DedupeMark
+Meta = MessageMeta | DedupeMark | DedupeMarks
 PRIORITY_BITS: Final = 4
 MAX_CACHED_META_BYTES: Final = 128
 UNREADABLE_BYTES: Final = 256

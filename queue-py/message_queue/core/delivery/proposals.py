@@ -22,6 +22,7 @@ from message_queue.core.delivery.dedupe import DedupeKey, DedupeWindow, Mark
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
     DedupeMark,
+    DedupeMarks,
     MessageMeta,
     Settings,
     build_meta,
@@ -108,6 +109,8 @@ class ProduceBatch(Struct, eq=False):
     """Consecutive produce requests for one queue, which are stored as if they were one request."""
 
     queue: str
+    combines_marks: bool = False
+    """Whether all dedupe marks are stored in one put, which every replica must be able to read."""
     requests: list[ProduceRequest] = []
     runs: list[NewRun] = []
     marks: list[tuple[int, DedupeKey, Mark]] = []
@@ -140,7 +143,10 @@ class ProduceBatch(Struct, eq=False):
                 if mark is not None:
                     duplicates[count - offset + len(duplicates)] = mark
                     continue
-                mark = Mark(0, 0, now_ms + DEDUPE_WINDOW_MS)
+                # Marks that share a put must expire together.
+                is_shared = self.combines_marks and self.marks
+                until_ms = self.marks[0][2].until_ms if is_shared else now_ms + DEDUPE_WINDOW_MS
+                mark = Mark(0, 0, until_ms)
                 window.add(key, mark)
                 self.marks.append((count, key, mark))
             if template is None or not have_same_meta(template, message):
@@ -160,6 +166,13 @@ class ProduceBatch(Struct, eq=False):
     def drafts(self) -> list[Draft]:
         """Return the drafts: first the runs of messages, then their dedupe marks."""
         drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]
+        if self.combines_marks and len(self.marks) > 1:
+            marks = [
+                (dedupe_id, self.messages - offset, moved)
+                for offset, (_, dedupe_id, moved), _ in self.marks
+            ]
+            combined = DedupeMarks(self.queue, tuple(marks), self.marks[0][2].until_ms)
+            return [*drafts, PutDraft(encode_meta(combined), b"")]
         for index, (offset, (queue, dedupe_id, moved), mark) in enumerate(
             self.marks, self.messages
         ):
@@ -167,11 +180,18 @@ class ProduceBatch(Struct, eq=False):
             drafts.append(PutDraft(encode_meta(meta), b""))
         return drafts
 
+    @property
+    def lsn_count(self) -> int:
+        """The number of LSNs that the drafts occupy."""
+        return self.messages + (1 if self.combines_marks and self.marks else len(self.marks))
+
     def assign_lsns(self, first: int) -> int:
         """Assign consecutive LSNs, starting at `first`, and return the number of LSNs used."""
-        for lsn, (offset, _, mark) in enumerate(self.marks, first + self.messages):
-            mark.message_lsn, mark.mark_lsn = first + offset, lsn
-        return self.messages + len(self.marks)
+        mark_lsn = first + self.messages
+        for offset, _, mark in self.marks:
+            mark.message_lsn, mark.mark_lsn = first + offset, mark_lsn
+            mark_lsn += not self.combines_marks
+        return self.lsn_count
 
 
 class PurgeProgress(Struct, eq=False):

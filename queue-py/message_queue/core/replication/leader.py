@@ -98,9 +98,6 @@ class Leadership:
         """
         self.committed = 0
         """Records 1 to `committed` are durable on a majority."""
-        self._spare: Collection[int] = ()
-        """The followers that the last commit did not need."""
-        self._spare_until_ms = -1
         self.serving = False
         """Whether a majority has the seal, so that the leader may accept requests."""
         self.quorum = step.placement.quorum(state)
@@ -235,10 +232,8 @@ class Leadership:
                     if follower.sent == follower.match:
                         follower.last_request_ms = step.now_ms
                     follower.sent = seq
-                    step.send(peer, append)
+                    step.effects.send.append((peer, append))
             self._trim_window(min_match)
-            if step.now_ms <= self._spare_until_ms:
-                step.effects.spare = self._spare
         return first
 
     def _trim_window(self, min_match: int) -> None:
@@ -316,7 +311,8 @@ class Leadership:
             follower.last_request_ms = self._step.now_ms
             if reply.upto > follower.sent:
                 follower.sent = reply.upto
-            self._commit(reply.upto)
+            if reply.upto > self.committed or not self.serving:
+                self._commit()
         if reply.gap and advanced:
             follower.sent = follower.match
         if follower.sent < self.last:
@@ -335,15 +331,14 @@ class Leadership:
         """Record that the local log is durable up to `upto`."""
         if upto > self.own_match:
             self.own_match = upto
-        self._commit(upto)
+        if upto > self.committed or not self.serving:
+            self._commit()
 
-    def _commit(self, upto: int) -> None:
-        """Advance `committed` now that this node or a follower has stored records up to `upto`.
+    def _commit(self) -> None:
+        """Advance `committed` now that this node or a follower has stored more records.
 
         The leader starts serving when a majority has the seal.
         """
-        if self.serving and upto <= self.committed:
-            return
         stored_seqs = {self._step.me: self.own_match}
         for peer, follower in self.followers.items():
             stored_seqs[peer] = follower.match
@@ -359,9 +354,21 @@ class Leadership:
                 self._leave_joint()
         if majority_seq > self.committed:
             self.committed = majority_seq
-            self._spare = [peer for peer in self.followers if stored_seqs[peer] < majority_seq]
-            self._spare_until_ms = self._step.now_ms + BUSY_INTERVAL_MS
+            if not effects.committed:  # The other partitions of a wave would give the same result.
+                step = self._step
+                step.spare = tuple(
+                    [peer for peer in self.followers if stored_seqs[peer] < majority_seq]
+                )
+                step.spare_until_ms = step.now_ms + BUSY_INTERVAL_MS
             effects.committed.append(Committed(partition, self.epoch, majority_seq))
+
+    def can_commit_without(self, peers: tuple[int, ...]) -> bool:
+        """Return whether the replicas other than `peers` form a majority."""
+        replicas = self.quorum.replicas
+        if self.quorum.old_replicas:
+            return False
+        is_minority = 2 * len(peers) < len(replicas)  # This shortcut usually applies.
+        return is_minority or not self.quorum.is_blocked_by(peers)
 
     @property
     def idle(self) -> bool:

@@ -470,9 +470,11 @@ class Replica:
 
     def on_append_reply(self, sender: int, message: AppendReply) -> None:
         """Pass a follower's acknowledgment to the leadership."""
-        if self.leadership is not None and self.leadership.epoch == message.epoch:
-            self.leadership.on_append_reply(sender, message)
-            self._finish_transfer()
+        leadership = self.leadership
+        if leadership is not None and leadership.epoch == message.epoch:
+            leadership.on_append_reply(sender, message)
+            if leadership.transfer_to is not None:
+                self._finish_transfer()
 
     def on_own_write(self, epoch: int, upto: int) -> None:
         """Count a local vote, seal or batch that has become durable (see `OwnWrite`)."""
@@ -481,7 +483,8 @@ class Replica:
             self._check_election()
         elif self.leadership is not None and self.leadership.epoch == epoch:
             self.leadership.on_own_write(upto)
-            self._finish_transfer()
+            if self.leadership.transfer_to is not None:
+                self._finish_transfer()
 
     def on_peer_connected(self, peer: int) -> None:
         """Resend whatever may have been lost while the connection to a peer was down."""

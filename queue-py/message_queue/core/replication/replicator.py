@@ -219,7 +219,12 @@ class Replicator:
         ):
             peer.alive_since_ms = now_ms
         peer.last_seen_ms = now_ms
+        replicas = self.replicas
         for message in messages:
+            if type(message) is AppendReply and message.partition in replicas:
+                # Under load, almost all messages are appends and replies. Replies need no checks.
+                replicas[message.partition].on_append_reply(sender, message)
+                continue
             if sender not in self.peers:
                 break  # One of the messages reported that the sender has left the ring.
             if is_valid_message(sender, message):
@@ -253,13 +258,35 @@ class Replicator:
         The new puts count as held immediately, but must not be delivered before they are
         `Committed`.
         """
-        replica = self.replicas.get(partition)
-        leadership = None if replica is None else replica.leadership
-        if leadership is None or not self.may_serve(partition, now_ms):
-            return self._not_leader(partition)
+        [first], effects = self.propose_all([(partition, drafts)], now_ms)
+        return (
+            Accepted(self.epoch(partition), first, effects)
+            if first
+            else self._not_leader(partition)
+        )
+
+    def propose_all(
+        self, batches: Sequence[tuple[int, tuple[Draft, ...]]], now_ms: int
+    ) -> tuple[list[int], Effects]:
+        """Replicate one batch for each of several partitions, in a single step.
+
+        Returns:
+            The first sequence number of each batch, and the effects. The number is 0 if this node
+            does not serve the partition, in which case the batch had no effect.
+        """
+        step = self._step
         effects = self._begin(now_ms)
-        first = leadership.propose(drafts)
-        return Accepted(leadership.epoch, first, self._end(effects))
+        spare = step.spare if now_ms <= step.spare_until_ms else ()
+        firsts: list[int] = []
+        for partition, drafts in batches:
+            leadership = (
+                self.replicas[partition].leadership if self.may_serve(partition, now_ms) else None
+            )
+            firsts.append(0 if leadership is None else leadership.propose(drafts))
+            if spare and leadership is not None and not leadership.can_commit_without(spare):
+                spare = ()
+        effects.spare = spare
+        return firsts, self._end(effects)
 
     def on_durable(self, batch: int, now_ms: int) -> Effects:
         """Record that batches up to `batch` are synced, and run the deferred actions."""
@@ -442,6 +469,9 @@ class Replicator:
         self._on_peer_lost(sender)
 
     def _dispatch(self, sender: int, message: PeerMessage) -> None:
+        if type(message) is Append and message.partition in self.replicas:
+            self.replicas[message.partition].on_append(sender, message)
+            return
         if type(message) is Heartbeat:
             self._heartbeats.on_heartbeat(sender, message)
             return

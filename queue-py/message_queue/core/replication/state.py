@@ -88,6 +88,9 @@ class RecordSet:
         Entries are idempotent and may be applied in any order.
         """
         seq = entry.seq
+        if type(entry) is Put and self.context.extend(epoch, seq):  # The common case.
+            self.held.add(epoch, seq)
+            return ()
         if type(entry) is Puts:
             last = last_seq(entry)
             # Skip any put that is already covered, because its ack may have arrived first.
@@ -223,16 +226,16 @@ class PartitionState:
 
     def apply(self, record: LogRecord) -> Spans:
         """Apply a record and return the LSNs whose bodies are no longer needed."""
+        if type(record) is AppendRecord:
+            epoch = record.epoch
+            removed: Spans = ()
+            if epoch == self.sealed:
+                for entry in record.entries:
+                    removed += self.records.apply(epoch, entry)
+                    if type(entry) is LeaveJoint:
+                        self.old_replicas = ()
+            return removed
         match record:
-            case AppendRecord():
-                epoch = record.epoch
-                removed: list[Span] = []
-                if epoch == self.sealed:
-                    for entry in record.entries:
-                        removed.extend(self.records.apply(epoch, entry))
-                        if type(entry) is LeaveJoint:
-                            self.old_replicas = ()
-                return tuple(removed)
             case CopyRecord(_, _, copies):
                 for copy in copies:
                     self.copied.add(copy.epoch, copy.seq)

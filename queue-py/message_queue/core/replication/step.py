@@ -504,6 +504,10 @@ class Step:
         """The number of the newest batch that is known to be durable."""
         self.beat = 0
         """The number of heartbeat rounds sent."""
+        self.spare: tuple[int, ...] = ()
+        """The followers that the last commit of any partition did not need."""
+        self.spare_until_ms = -1
+        """Until this time, the node counts as busy, so messages to `spare` may be delayed."""
         self.shutting_down = False
         """Whether the node is handing over its partitions and must not run in elections."""
         self.deferred: deque[tuple[int, DeferredReply | OwnWrite]] = deque()

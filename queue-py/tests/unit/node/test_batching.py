@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from contextlib import AbstractContextManager, nullcontext
-from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
-from message_queue.core.replication import Accepted, Effects
-from message_queue.node.partition_leader import (
+import pytest
+
+from message_queue.core.replication import Effects
+from message_queue.node.batching import (
     LARGE_BATCH_BYTES,
     MAX_BATCH_WAIT_ITERATIONS,
     BatchingPolicy,
+    Proposer,
 )
-from queue_support.isolated_node import isolated_node
+from message_queue.step_scheduler import StepScheduler
+from queue_support.solo_partition import until
 
 
 def test_single_client_is_not_delayed() -> None:
@@ -50,53 +53,67 @@ class FakeMachine:
         self.last_seq = first + len(batched) - 1
 
 
-class FakeCore:
-    """A replication core that accepts every proposal and has no effects."""
+class FakeNode:
+    """A node whose core accepts every proposal and has no effects."""
 
     def __init__(self) -> None:
-        self.batches: list[int] = []
-        self.last = 0
+        self.scheduler = StepScheduler()
+        self.proposer = Proposer(self)
+        self.waves: list[dict[int, int]] = []
+        """The number of operations of each partition in each wave."""
+        self.leaders: list[Any] = [
+            SimpleNamespace(
+                partition=n, machine=FakeMachine(), batches=deque(), flushing=False, ended=False
+            )
+            for n in range(3)
+        ]
 
-    def cluster_ms(self, _: int) -> int:
+    def cluster_ms(self) -> int:
         return 0
 
-    def propose(self, _: int, drafts: tuple[object, ...], __: int) -> Accepted:
-        first, self.last = self.last + 1, self.last + len(drafts)
-        self.batches.append(len(drafts))
-        return Accepted(64, first, Effects())
+    def propose_all(self, batches: list[tuple[int, Any]]) -> tuple[list[int], Effects]:
+        self.waves.append({partition: len(drafts) for partition, drafts in batches})
+        return [self.leaders[partition].machine.last_seq + 1 for partition, _ in batches], Effects()
 
-    def batching(self) -> AbstractContextManager[None]:
-        return nullcontext()
+    def apply(self, effects: Effects) -> None:
+        assert effects == Effects()
 
-
-async def test_operations_accumulate_while_two_batches_are_in_flight(
-    tmp_path: Path,
-) -> None:
-    core, machine = FakeCore(), FakeMachine()
-    leader = SimpleNamespace(
-        partition=3,
-        machine=machine,
-        batches=deque(),
-        flushing=False,
-        ended=False,
-        batching=BatchingPolicy(),
-    )
-
-    async def submit() -> None:
-        machine.batched += 1
-        node.flush_soon(leader)  # type: ignore[arg-type]  # partial fake
+    async def submit(self, *partitions: int) -> None:
+        """Add an operation to each of the partitions, and let the proposer run."""
+        for partition in partitions:
+            self.leaders[partition].machine.batched += 1
+            self.proposer.add(self.leaders[partition])
         for _ in range(MAX_BATCH_WAIT_ITERATIONS + 2):
             await asyncio.sleep(0)
 
-    async with isolated_node(tmp_path) as node:
-        node.replicator = node.links = core  # type: ignore[assignment]  # partial fake
-        for _ in range(5):
-            await submit()
-        assert core.batches == [1, 1]
-        assert list(leader.batches) == [1, 2]  # The last sequence number of each batch in flight.
-        leader.batches.popleft()  # Simulate the commit of the first batch.
-        await submit()
-        assert core.batches == [1, 1, 4], "the waiting operations form one batch"
+
+async def test_operations_accumulate_while_two_batches_are_in_flight() -> None:
+    node = FakeNode()
+    for _ in range(5):
+        await node.submit(0)
+    assert node.waves == [{0: 1}, {0: 1}]
+    node.leaders[0].batches.popleft()  # Simulate the commit of the first batch.
+    await node.submit(0)
+    assert node.waves[2:] == [{0: 4}], "the waiting operations form one batch"
+
+
+async def test_partitions_share_the_wave_after_a_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
+    node = FakeNode()
+    await node.submit(0, 1)
+    for partition in (2, 0, 2):
+        await node.submit(partition)
+    assert node.waves == [{0: 1, 1: 1}]
+    node.proposer.release()
+    await node.submit()
+    assert node.waves[1:] == [{2: 2, 0: 1}]
+
+
+async def test_partitions_without_a_quorum_do_not_block_others() -> None:
+    node = FakeNode()
+    await node.submit(0, 1)
+    await node.submit(2)
+    await until(lambda: node.waves[1:] == [{2: 1}])
 
 
 def test_large_batch_does_not_wait() -> None:

@@ -30,7 +30,6 @@ from message_queue.core.messages import (
 from message_queue.core.operations import Consume, NewMessage, Produce, Response
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.replication import (
-    Accepted,
     Committed,
     Draft,
     Effects,
@@ -94,13 +93,16 @@ class FakeReplicator:
     def cluster_ms(self, now_ms: int) -> int:
         return now_ms
 
-    def propose(self, partition: int, drafts: tuple[Draft, ...], _: int) -> Accepted:
+    def propose_all(
+        self, batches: list[tuple[int, tuple[Draft, ...]]], _: int
+    ) -> tuple[list[int], Effects]:
+        [(partition, drafts)] = batches
         epoch = self.epochs[partition]
         first = self.state(partition).records.context.last(epoch) + 1
         entries = to_log_entries(drafts, first)
         self.append(AppendRecord(partition, epoch, entries))
         self.proposed.append(last_seq(entries[-1]))
-        return Accepted(epoch, first, Effects())
+        return [first], Effects()
 
 
 class FakeTransport:
