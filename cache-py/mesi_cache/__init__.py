@@ -22,9 +22,15 @@ if TYPE_CHECKING:
         CacheUnavailable,
         Entry,
         KeyReused,
+        ListingUnsupportedError,
         NotAnInteger,
+        NotRunning,
+        UnreadableValue,
+        Untrusted,
         VersionMismatch,
+        WrongService,
     )
+    from mesi_cache.serializers import PickleSerializer, Serializer
 
 __version__ = "0.2.0"
 
@@ -36,8 +42,15 @@ _MODULE_BY_NAME = {
     "ConfigError": "config",
     "Entry": "errors",
     "KeyReused": "errors",
+    "ListingUnsupportedError": "errors",
     "NotAnInteger": "errors",
+    "NotRunning": "errors",
+    "PickleSerializer": "serializers",
+    "Serializer": "serializers",
+    "UnreadableValue": "errors",
+    "Untrusted": "errors",
     "VersionMismatch": "errors",
+    "WrongService": "errors",
 }
 __all__ = [
     "CacheClient",
@@ -47,8 +60,15 @@ __all__ = [
     "ConfigError",
     "Entry",
     "KeyReused",
+    "ListingUnsupportedError",
     "NotAnInteger",
+    "NotRunning",
+    "PickleSerializer",
+    "Serializer",
+    "UnreadableValue",
+    "Untrusted",
     "VersionMismatch",
+    "WrongService",
 ]
 
 

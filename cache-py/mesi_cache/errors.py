@@ -48,6 +48,14 @@ class CacheUnavailable(CacheError):
         self.key = key
 
 
+class Untrusted(CacheError):
+    """A node's TLS certificate could not be verified. The request and the token were not sent."""
+
+
+class WrongService(CacheError):
+    """The server is not a cache node, or it does not use the protocol of its URL."""
+
+
 class NotRunning(CacheUnavailable, RuntimeError):
     """The node has been stopped, or is running in another process."""
 
@@ -73,6 +81,21 @@ class VersionMismatch(CacheError):
 
 class NotAnInteger(CacheError):
     """`incr` failed because the value is not an integer or the sum exceeds 64 bits."""
+
+
+class UnreadableValue(CacheError):
+    """A value exists but cannot be decoded. It can still be overwritten or deleted.
+
+    The serializer rejected the value, for example because its signature is invalid, or the value in
+    the backing store is too large.
+
+    Attributes:
+        key: The affected key.
+    """
+
+    def __init__(self, key: str, reason: str) -> None:
+        super().__init__(f"cannot read the value of {key!r}: {reason}")
+        self.key = key
 
 
 class ListingUnsupportedError(CacheError):

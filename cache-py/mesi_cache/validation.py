@@ -1,16 +1,23 @@
-"""Validation and encoding of the keys, values and TTLs that Python callers pass in."""
+"""Validation of the keys and durations that Python callers pass in, and the JSON encoding."""
 
 from __future__ import annotations
 
-from typing import Any
+import re
+from datetime import timedelta
+from typing import Any, TypeAlias
 
 import msgspec
 
 from mesi_cache.core.records import compact
+from mesi_cache.core.stored_form import MAX_KEY_BYTES, MAX_PREFIX_BYTES, shorten_key
 from mesi_cache.vendor.nodekit.formats.json_codec import to_json
 
-MAX_KEY_BYTES = 256
 MAX_TTL_S = 10 * 365 * 86_400
+MAX_IDEMPOTENCY_KEY_LENGTH = 256
+HEADER_SAFE_TEXT = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
+
+Duration: TypeAlias = float | timedelta
+"""A number of seconds, or a `timedelta`."""
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder().decode
@@ -19,12 +26,38 @@ _decode_any_size = msgspec.json.Decoder(float_hook=float).decode
 
 
 def check_key(key: str) -> str:
-    """Return `key` if it is valid, or raise TypeError or ValueError."""
+    """Return the stored form of `key`, or raise TypeError or ValueError if it is invalid."""
     if not isinstance(key, str):
         raise TypeError(f"key: expected a string, got {type(key).__name__}")
     if not key or len(key.encode()) > MAX_KEY_BYTES or "\x00" in key:
-        raise ValueError("key: expected 1 to 256 bytes without NUL")
-    return key
+        raise ValueError(f"key: expected 1 to {MAX_KEY_BYTES} bytes without NUL")
+    return shorten_key(key)
+
+
+def check_prefix(prefix: str) -> str:
+    """Return a key prefix if it is valid, or raise TypeError or ValueError."""
+    if not isinstance(prefix, str):
+        raise TypeError(f"prefix: expected a string, got {type(prefix).__name__}")
+    if len(prefix.encode()) > MAX_PREFIX_BYTES or "\x00" in prefix:
+        raise ValueError(f"prefix: expected at most {MAX_PREFIX_BYTES} bytes without NUL")
+    return prefix
+
+
+def choose_idempotency_key(idempotency_key: str | None, once: str | None) -> str | None:
+    """Return the idempotency key that the caller passed under either of its two names."""
+    if idempotency_key is None:
+        idempotency_key = once
+    elif once is not None:
+        raise TypeError("once is an earlier name of idempotency_key: pass only one of them")
+    if idempotency_key is None:
+        return None
+    if not isinstance(idempotency_key, str):
+        raise TypeError(f"idempotency_key: expected a string, got {type(idempotency_key).__name__}")
+    if not 0 < len(idempotency_key) <= MAX_IDEMPOTENCY_KEY_LENGTH:
+        raise ValueError(
+            f"idempotency_key (once): expected 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters"
+        )
+    return idempotency_key
 
 
 def decode(text: bytes | msgspec.Raw) -> Any:
@@ -35,28 +68,28 @@ def decode(text: bytes | msgspec.Raw) -> Any:
         return _decode_any_size(text)
 
 
-def encode(value: Any, max_bytes: int) -> bytes:
+def encode(value: Any) -> bytes:
     """Encode `value` as JSON.
 
     Raises:
         TypeError: The value contains a type that would not survive a round trip.
-        ValueError: The value is not representable in JSON, or exceeds `max_bytes`.
+        ValueError: The value is not representable in JSON.
     """
     if type(value) is msgspec.Raw:  # Already JSON text.
-        encoded = compact(value)
-    else:
-        encoded = to_json(value, "value")
-        if type(value) is not str and encoded != _encode(value):  # They differ only for Decimal.
-            raise TypeError("value: a Decimal would be read back as a float: convert it with str()")
-    if len(encoded) > max_bytes:
-        raise ValueError(f"value of {len(encoded)} bytes exceeds max_body_bytes={max_bytes}")
+        return compact(value)
+    encoded = to_json(value, "value")
+    if type(value) is not str and encoded != _encode(value):  # They differ only for Decimal.
+        raise TypeError("value: a Decimal would be read back as a float: convert it with str()")
     return encoded
 
 
-def ttl_to_ms(ttl: float | None) -> int:
-    """Convert a TTL in seconds to milliseconds. None becomes 0, which means no expiry."""
+def ttl_to_ms(ttl: Duration | None) -> int:
+    """Convert a time to live to milliseconds. None becomes 0, which means no expiry."""
     if ttl is None:
         return 0
-    if not 0 < ttl <= MAX_TTL_S:
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    if not hasattr(seconds, "__float__"):
+        raise TypeError(f"ttl: expected seconds or a timedelta, got {ttl!r}")
+    if not 0 < seconds <= MAX_TTL_S:
         raise ValueError(f"ttl: expected more than 0 and at most {MAX_TTL_S} seconds, got {ttl!r}")
-    return max(1, round(ttl * 1000))
+    return max(1, round(seconds * 1000))

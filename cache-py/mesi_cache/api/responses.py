@@ -6,12 +6,13 @@ In the bodies, `state` is the MESI state (M, E, S or I) of this node's copy of t
 from __future__ import annotations
 
 import time
-from typing import assert_never
+from typing import Literal, assert_never
 
 import msgspec
 
 from mesi_cache.core.records import Cas, Claim, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
+from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 
 
@@ -28,7 +29,7 @@ class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class WriteResponse(msgspec.Struct, frozen=True):
-    """The body of a `POST /write`, `/cas` or `/incr` response."""
+    """The body of a `POST /write`, `/add`, `/cas` or `/incr` response."""
 
     status: str
     key: str
@@ -45,11 +46,50 @@ class DeleteResponse(msgspec.Struct, frozen=True):
     deleted: bool
 
 
+class VersionResponse(msgspec.Struct, frozen=True):
+    """The body of a `POST /touch` or `PUT /bytes` response."""
+
+    status: str
+    key: str
+    version: int
+
+
+class ClearResponse(msgspec.Struct, frozen=True):
+    """The body of a `POST /clear` response.
+
+    If `status` is `partial`, keys remain. Repeat the request with `next` as its `cursor`.
+    """
+
+    status: Literal["ok", "partial"]
+    deleted: int
+    next: str | None
+
+
+class DeleteResult(msgspec.Struct, frozen=True):
+    """One key's result in a `POST /mdelete` response: either `deleted` or an `error`."""
+
+    key: str
+    status: str = ""
+    deleted: bool = False
+    error: str = ""
+    reason: str = ""
+    definite: bool = True
+
+
+class DeleteManyResponse(msgspec.Struct, frozen=True):
+    """The body of a `POST /mdelete` response, with one result for each key."""
+
+    results: list[DeleteResult]
+
+
 ResponseBody = ReadResponse | WriteResponse | DeleteResponse
 
 
 def read_body(key: str, found: Found) -> ReadResponse:
-    """Return the response body for a successful read."""
+    """Return the response body for a key that has a value, or raise `ApiError`."""
+    if found.value == UNREADABLE:
+        error = "Value cannot be read"
+        raise ApiError(409, error, key=key, version=found.version, detail=UNREADABLE_REASON)
     source = "cache" if found.hit else "memory"
     value = msgspec.Raw(found.value)
     ttl_ms = max(0, found.expires_ms - int(time.time() * 1000)) if found.expires_ms else None

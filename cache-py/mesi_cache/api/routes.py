@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import hmac
 import re
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Literal, cast
 
 import msgspec
 
-from mesi_cache.api import schemas
+from mesi_cache.api import compound, responses, schemas
 from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
 from mesi_cache.api.schemas import check_key, convert, decode_json
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
-from mesi_cache.core.records import Operation
+from mesi_cache.core.records import Delete, Operation, Write
 from mesi_cache.core.step import Found, Response, Unavailable
+from mesi_cache.core.stored_form import MAX_PREFIX_BYTES, shorten_key, unwrap_bytes, wrap_bytes
+from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import not_ready
@@ -34,8 +36,11 @@ MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may 
 # are not known until they have been read.
 FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
+BINARY = "application/octet-stream"
 _SIMPLE_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many_decoder = msgspec.json.Decoder(schemas.ReadMany)
+_touch_decoder = msgspec.json.Decoder(schemas.Touch)
+_clear_decoder = msgspec.json.Decoder(schemas.Clear)
 _join_decoder = msgspec.json.Decoder(schemas.Join)
 _leave_decoder = msgspec.json.Decoder(schemas.Leave)
 _encode = msgspec.json.Encoder().encode
@@ -75,18 +80,25 @@ class Handlers:
         """Handle `GET /read`."""
         # Fast path: a short key of safe characters needs no decoding or validation.
         if simple_read := _SIMPLE_READ.fullmatch(request.target):
-            key = simple_read[1]
+            key = stored_key = simple_read[1]
         else:
-            key = check_key(convert(request.query(), schemas.KeyQuery).key)
-        hit = self._service.lookup(key)
+            key = _queried_key(request)
+            stored_key = shorten_key(key)
+        hit = self._service.lookup(stored_key)
         if hit is not None:
             request.respond(_encode(read_body(key, hit)))
         else:
-            self._service.begin(key, None, _ResponseWriter(request, key, None, self._metrics))
+            self._service.begin(
+                stored_key, None, _ResponseWriter(request, key, None, self._metrics)
+            )
 
     def write(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /write`."""
         return self._handle_write(request, schemas.decode_write)
+
+    def add(self, request: Request) -> MaybeCoroutine:
+        """Handle `POST /add`."""
+        return self._handle_write(request, schemas.decode_add)
 
     def cas(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /cas`."""
@@ -110,7 +122,8 @@ class Handlers:
         idempotency_key = schemas.idempotency_key(request.headers) if request.headers else None
         if idempotency_key is not None:
             return self._apply_write(request, key, operation, idempotency_key)
-        self._service.begin(key, operation, _ResponseWriter(request, key, operation, self._metrics))
+        writer = _ResponseWriter(request, key, operation, self._metrics)
+        self._service.begin(shorten_key(key), operation, writer)
         return None
 
     async def _handle_large_write(
@@ -122,21 +135,54 @@ class Handlers:
     async def _apply_write(
         self, request: Request, key: str, operation: Operation, idempotency_key: str | None
     ) -> None:
-        response = await self._service.change(key, operation, idempotency_key)
+        response = await self._service.change(shorten_key(key), operation, idempotency_key)
         request.respond(_encode(response_body(key, operation, response)))
+
+    async def touch(self, request: Request) -> None:
+        """Handle `POST /touch`."""
+        _reject_idempotency_key(request)
+        body = decode_json(request.body, _touch_decoder)
+        key = check_key(body.key)
+        response = await compound.touch(self._service, shorten_key(key), body.ttl_ms)
+        if isinstance(response, Unavailable):
+            raise unavailable(response, key)
+        if response.outcome.status == "absent":
+            raise ApiError(404, "Key not found")
+        request.respond(_encode(responses.VersionResponse("ok", key, response.outcome.version)))
+
+    # --- Binary values ---
+
+    async def read_bytes(self, request: Request) -> None:
+        """Handle `GET /bytes`."""
+        key = _queried_key(request)
+        stored_key = shorten_key(key)
+        response = self._service.lookup(stored_key) or await self._service.read(stored_key)
+        response_body(key, None, response)  # Raises the same errors as `GET /read`.
+        content = unwrap_bytes(response.value) if isinstance(response, Found) else None
+        if content is None:
+            raise ApiError(409, "Value is not binary", key=key, detail="Read it with GET /read")
+        request.respond(content, content_type=BINARY)
+
+    async def write_bytes(self, request: Request) -> None:
+        """Handle `PUT /bytes`."""
+        query = convert(request.query(), schemas.WriteBytesQuery)
+        key, operation = check_key(query.key), Write(wrap_bytes(request.body), query.ttl_ms or 0)
+        idempotency_key = schemas.idempotency_key(request.headers)
+        response = await self._service.change(shorten_key(key), operation, idempotency_key)
+        written = cast("responses.WriteResponse", response_body(key, operation, response))
+        request.respond(_encode(responses.VersionResponse("ok", key, written.version)))
 
     # --- Batches ---
 
     async def mread(self, request: Request) -> None:
         """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
-        raw_keys = decode_json(request.body, _read_many_decoder).keys
-        keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(raw_keys)]
+        keys = _decode_keys(request.body)
         results: list[object] = []
         size, chunk_size = 0, FIRST_READ_CHUNK
         while len(results) < len(keys) and size < MAX_READ_BYTES:
             chunk = keys[len(results) : len(results) + chunk_size]
-            responses = await self._service.read_many(chunk)
-            for key, response in zip(chunk, responses, strict=True):
+            reads = await self._service.read_many([shorten_key(key) for key in chunk])
+            for key, response in zip(chunk, reads, strict=True):
                 if size < MAX_READ_BYTES:
                     results.append(batch_item(key, None, response))
                     size += len(response.value) if isinstance(response, Found) else 0
@@ -148,21 +194,45 @@ class Handlers:
 
     async def mwrite(self, request: Request) -> None:
         """Handle `POST /mwrite`."""
-        if schemas.IDEMPOTENCY_KEY in request.headers:  # Ignoring it would make retries unsafe.
-            field = schemas.IDEMPOTENCY_KEY
-            raise ApiError(400, "Idempotency-Key is for single changes", field=field)
+        _reject_idempotency_key(request)
         decode = schemas.decode_write_many
         changes = (
             await run_offloaded(decode, request.body)
             if self._offload_parsing
             else decode(request.body)
         )
-        responses = await self._service.change_many(changes)
+        await self._apply_batch(request, changes)
+
+    async def mdelete(self, request: Request) -> None:
+        """Handle `POST /mdelete`."""
+        _reject_idempotency_key(request)
+        await self._apply_batch(request, [(key, Delete()) for key in _decode_keys(request.body)])
+
+    async def _apply_batch(self, request: Request, changes: Sequence[schemas.KeyOperation]) -> None:
+        writes = await self._service.change_many(
+            [(shorten_key(key), operation) for key, operation in changes]
+        )
         results = [
             batch_item(key, operation, response)
-            for (key, operation), response in zip(changes, responses, strict=True)
+            for (key, operation), response in zip(changes, writes, strict=True)
         ]
         request.respond(_encode({"results": results}))
+
+    async def clear(self, request: Request) -> None:
+        """Handle `POST /clear`."""
+        _reject_idempotency_key(request)
+        body = decode_json(request.body, _clear_decoder)
+        prefix = check_key(body.prefix, "prefix", MAX_PREFIX_BYTES)
+        try:
+            progress = await compound.clear_step(self._service, prefix, body.cursor)
+        except ListingUnsupportedError as e:
+            raise ApiError(501, "Cannot list keys", detail=str(e)) from None
+        if isinstance(progress, Unavailable):
+            raise unavailable(progress, prefix)
+        if progress.next_cursor is None:
+            request.respond(_encode(responses.ClearResponse("ok", *progress)))
+        else:
+            request.respond(_encode(responses.ClearResponse("partial", *progress)), 202)
 
     # --- Diagnostics ---
 
@@ -179,8 +249,8 @@ class Handlers:
 
     async def directory(self, request: Request) -> None:
         """Handle `GET /directory`."""
-        key = check_key(convert(request.query(), schemas.KeyQuery).key)
-        entry = await self._service.directory(key)
+        key = _queried_key(request)
+        entry = await self._service.directory(shorten_key(key))
         if isinstance(entry, Unavailable):
             raise unavailable(entry, key)
         request.respond(_encode(entry))
@@ -254,7 +324,13 @@ class Handlers:
                 self.read,
                 "Read a key",
                 query=schemas.KeyQuery,
-                responses={200: "The value", 404: "Key not found", **_COMMON_ERRORS},
+                response_types=(responses.ReadResponse,),
+                responses={
+                    200: "The value",
+                    404: "Key not found",
+                    409: "The value in the backing store is too large to read",
+                    **_COMMON_ERRORS,
+                },
             ),
             Route(
                 "POST",
@@ -263,8 +339,60 @@ class Handlers:
                 "Write a key",
                 "write",
                 body=schemas.Write,
+                response_types=(responses.WriteResponse,),
                 responses={200: "Written", **_IDEMPOTENCY_ERRORS, **_COMMON_ERRORS},
                 headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
+            ),
+            Route(
+                "POST",
+                "/add",
+                _as_handler(self.add),
+                "Write a key if it is absent",
+                "write",
+                body=schemas.Write,
+                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
+                response_types=(responses.WriteResponse,),
+                responses={
+                    200: "Written",
+                    409: "The key exists",
+                    **_IDEMPOTENCY_ERRORS,
+                    **_COMMON_ERRORS,
+                },
+            ),
+            Route(
+                "POST",
+                "/touch",
+                self.touch,
+                "Replace the expiry time of a key",
+                "write",
+                body=schemas.Touch,
+                response_types=(responses.VersionResponse,),
+                responses={200: "The new version", 404: "Key not found", **_COMMON_ERRORS},
+            ),
+            Route(
+                "GET",
+                "/bytes",
+                self.read_bytes,
+                "Read a binary value",
+                query=schemas.KeyQuery,
+                media_type=BINARY,
+                responses={
+                    200: "The value",
+                    404: "Key not found",
+                    409: "The value is not binary",
+                    **_COMMON_ERRORS,
+                },
+            ),
+            Route(
+                "PUT",
+                "/bytes",
+                self.write_bytes,
+                "Write the request body as a binary value",
+                "write",
+                query=schemas.WriteBytesQuery,
+                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
+                response_types=(responses.VersionResponse,),
+                responses={200: "Written", **_IDEMPOTENCY_ERRORS, **_COMMON_ERRORS},
             ),
             Route(
                 "POST",
@@ -273,6 +401,7 @@ class Handlers:
                 "Write if the version matches",
                 "write",
                 body=schemas.Cas,
+                response_types=(responses.WriteResponse,),
                 headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
                 responses={
                     200: "Written",
@@ -288,6 +417,7 @@ class Handlers:
                 "Delete a key",
                 "write",
                 body=schemas.Delete,
+                response_types=(responses.DeleteResponse,),
                 responses={
                     200: "The key no longer exists",
                     **_IDEMPOTENCY_ERRORS,
@@ -302,6 +432,7 @@ class Handlers:
                 "Add to an integer",
                 "write",
                 body=schemas.Incr,
+                response_types=(responses.WriteResponse,),
                 headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
                 responses={
                     200: "The new value",
@@ -326,6 +457,31 @@ class Handlers:
                 "write",
                 body=schemas.WriteMany,
                 responses={200: "One result per item", **_COMMON_ERRORS},
+            ),
+            Route(
+                "POST",
+                "/mdelete",
+                self.mdelete,
+                "Delete many keys",
+                "write",
+                body=schemas.ReadMany,
+                response_types=(responses.DeleteManyResponse,),
+                responses={200: "One result per key", **_COMMON_ERRORS},
+            ),
+            Route(
+                "POST",
+                "/clear",
+                self.clear,
+                "Delete all keys that start with a prefix",
+                "write",
+                body=schemas.Clear,
+                response_types=(responses.ClearResponse,),
+                responses={
+                    200: "No matching key remains",
+                    202: "Keys remain. Repeat the request with `next` as its `cursor`",
+                    501: "The backing store cannot list its keys",
+                    **_COMMON_ERRORS,
+                },
             ),
             Route(
                 "GET",
@@ -381,6 +537,21 @@ def check_secret(request: Request, secret: bytes | None) -> None:
     encodings = header.encode("utf-8", "surrogateescape"), header.encode("latin-1", "replace")
     if not any(hmac.compare_digest(candidate, secret) for candidate in encodings):
         raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET_HEADER)
+
+
+def _queried_key(request: Request) -> str:
+    return check_key(convert(request.query(), schemas.KeyQuery).key)
+
+
+def _decode_keys(body: bytes) -> list[str]:
+    keys = decode_json(body, _read_many_decoder).keys
+    return [check_key(key, f"keys[{i}]") for i, key in enumerate(keys)]
+
+
+def _reject_idempotency_key(request: Request) -> None:
+    """Reject the header on a route that lacks support, because ignoring it makes retries unsafe."""
+    if schemas.IDEMPOTENCY_KEY in request.headers:
+        raise ApiError(400, "Idempotency-Key is for single changes", field=schemas.IDEMPOTENCY_KEY)
 
 
 def _as_handler(handler: Callable[[Request], MaybeCoroutine]) -> Handler:

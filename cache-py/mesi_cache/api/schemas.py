@@ -11,11 +11,13 @@ from msgspec import Meta
 from multidict import MultiMapping
 
 from mesi_cache.core import records
+from mesi_cache.core.stored_form import MAX_KEY_BYTES, MAX_PREFIX_BYTES, UNREADABLE
+from mesi_cache.validation import HEADER_SAFE_TEXT
 from mesi_cache.vendor.nodekit.formats import encoding
 from mesi_cache.vendor.nodekit.http import json_body
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 
-MAX_KEY_BYTES = 256
+MAX_NAME_LENGTH = 256  # Of an address, a cursor or a search text.
 MAX_BATCH = 1000
 MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 IDEMPOTENCY_KEY = "Idempotency-Key"
@@ -27,12 +29,12 @@ IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
 MAX_TTL_MS = 10 * 365 * 86_400_000
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_BYTES)]
 Ttl = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
-Address = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_BYTES)]
+Address = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
+TtlOrZero = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
 Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
-_VALID_IDEMPOTENCY_KEY = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
 # Searching for a long run of digits first lets most values skip the slower regex. Every digit is
 # translated to "0" beforehand, so a substring search finds any such run.
@@ -42,7 +44,7 @@ _LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_DIGIT
 
 
 class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /write`, and one item of `POST /mwrite`."""
+    """The body of `POST /write` and `POST /add`, and one item of `POST /mwrite`."""
 
     key: Key
     value: msgspec.Raw
@@ -59,7 +61,7 @@ class Cas(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     key: Key
     expected_version: Version
     value: msgspec.Raw
-    ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] | None = None
+    ttl_ms: TtlOrZero | None = None
 
 
 class Delete(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -76,8 +78,27 @@ class Incr(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ttl_ms: Ttl | None = None
 
 
+class Touch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /touch`. A `ttl_ms` of 0 removes the expiry time."""
+
+    key: Key
+    ttl_ms: TtlOrZero
+
+
+class Clear(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /clear`.
+
+    An empty `prefix` matches all keys. `cursor` is the `next` field of the previous response.
+    """
+
+    prefix: Annotated[str, Meta(max_length=MAX_PREFIX_BYTES)]
+    cursor: Annotated[
+        str, Meta(max_length=MAX_NAME_LENGTH + 1, pattern="^(m[\\s\\S]*|o[0-9]{0,20})?$")
+    ] = ""
+
+
 class ReadMany(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /mread`."""
+    """The body of `POST /mread` and `POST /mdelete`."""
 
     keys: Annotated[list[Key], Meta(max_length=MAX_BATCH)]
 
@@ -106,9 +127,16 @@ class Leave(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class KeyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /read` and `GET /directory`."""
+    """The query of `GET /read`, `GET /bytes` and `GET /directory`."""
 
     key: Key
+
+
+class WriteBytesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `PUT /bytes`."""
+
+    key: Key
+    ttl_ms: Ttl | None = None
 
 
 class LinesQuery(msgspec.Struct, frozen=True):
@@ -121,8 +149,8 @@ class LinesQuery(msgspec.Struct, frozen=True):
 class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query of `GET /copies`: keys that contain `search` and sort after `after`."""
 
-    search: Annotated[str, Meta(max_length=MAX_KEY_BYTES)] = ""
-    after: Annotated[str, Meta(max_length=MAX_KEY_BYTES)] = ""
+    search: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)] = ""
+    after: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)] = ""
 
 
 def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
@@ -161,6 +189,8 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     ):
         detail = f"An integer has more than {MAX_DIGITS} digits"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail)
+    if compacted == UNREADABLE:
+        raise ApiError(400, "Invalid field", field=field, detail="This value is reserved")
     return compacted
 
 
@@ -175,6 +205,12 @@ def decode_write(body: bytes) -> KeyOperation:
     """Decode the body of `POST /write`."""
     write = decode_json(body, _write_decoder)
     return check_key(write.key), records.Write(compact(write.value), write.ttl_ms or 0)
+
+
+def decode_add(body: bytes) -> KeyOperation:
+    """Decode the body of `POST /add`."""
+    add = decode_json(body, _write_decoder)
+    return check_key(add.key), records.Cas(0, compact(add.value), add.ttl_ms or 0)
 
 
 def decode_write_many(body: bytes) -> list[KeyOperation]:
@@ -223,20 +259,21 @@ def idempotency_key(headers: Mapping[str, str]) -> str | None:
         if isinstance(headers, MultiMapping)
         else [headers[IDEMPOTENCY_KEY]]
     )
-    if len(values) != 1 or not _VALID_IDEMPOTENCY_KEY.fullmatch(values[0]):
+    if len(values) != 1 or not HEADER_SAFE_TEXT.fullmatch(values[0]):
         detail = "Expected a single header with 1 to 256 visible ASCII characters"
         raise ApiError(400, "Invalid field", field=IDEMPOTENCY_KEY, detail=detail)
     return values[0]
 
 
-def check_key(value: str, field: str = "key") -> str:
-    """Return a valid key, or raise a 400 `ApiError`.
+def check_key(value: str, field: str = "key", max_bytes: int = MAX_KEY_BYTES) -> str:
+    """Return a valid key or prefix, or raise a 400 `ApiError`.
 
     The length limit is in bytes, whereas the schema's limit counts characters.
     """
     # A character takes at most 4 bytes in UTF-8, so short keys need not be encoded.
-    if len(value) > 64 and len(value.encode()) > MAX_KEY_BYTES:
-        raise ApiError(400, "Invalid field", field=field, detail="Expected at most 256 bytes")
+    if len(value) * 4 > max_bytes and len(value.encode()) > max_bytes:
+        detail = f"Expected at most {max_bytes} bytes"
+        raise ApiError(400, "Invalid field", field=field, detail=detail)
     if "\x00" in value:
         raise ApiError(400, "Invalid field", field=field, detail="Must not contain NUL")
     return value

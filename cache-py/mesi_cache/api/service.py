@@ -67,6 +67,13 @@ class Service(MonitoredNode, Protocol):
     ) -> list[WriteResult | Unavailable]:
         """Apply several writes, with one round trip to each home, in order for each key."""
 
+    async def list_keys(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
+        """Return a page of the cluster's keys that start with `prefix`. The first cursor is "".
+
+        Raises:
+            ListingUnsupportedError: The backing store cannot list its keys.
+        """
+
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
 

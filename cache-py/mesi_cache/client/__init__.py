@@ -1,5 +1,10 @@
-"""An asyncio HTTP client for programs that use the cache without being a member of the cluster."""
+"""An HTTP client for programs that use the cache without being a member of the cluster.
 
-from mesi_cache.client.http_client import CacheClient, Row
+`http_client.py` is the public API. `protocol.py` translates between operations and HTTP messages,
+`cluster.py` sends those messages with retries, and `routing.py` finds the home of each key.
+"""
+
+from mesi_cache.client.http_client import CacheClient
+from mesi_cache.client.protocol import Row
 
 __all__ = ["CacheClient", "Row"]

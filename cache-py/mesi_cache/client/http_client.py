@@ -7,100 +7,99 @@ hour, so sending one with every write would fill that table at only 28 writes pe
 from __future__ import annotations
 
 import asyncio
-import os
-import ssl
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
-from types import EllipsisType
-from typing import Any, Self
+from collections.abc import Iterable, Sequence
+from typing import Self
 
-import aiohttp
 import msgspec
 
-from mesi_cache.core.step import Unavailable
-from mesi_cache.errors import (
-    CacheError,
-    CacheUnavailable,
-    Entry,
-    KeyReused,
-    NotAnInteger,
-    VersionMismatch,
+from mesi_cache.client import protocol
+from mesi_cache.client.cluster import DELETE_MANY, READ_MANY, WRITE_MANY, Cluster
+from mesi_cache.client.protocol import Row, encode_json
+from mesi_cache.core.records import Delete, Operation, Outcome
+from mesi_cache.core.step import Found, Unavailable, WriteResult
+from mesi_cache.errors import CacheUnavailable
+from mesi_cache.memoize import Cache, Memoizer, Shared
+from mesi_cache.operations import (
+    CacheOperations,
+    ReadResponse,
+    WriteResponse,
+    found_or_raise,
+    outcome_or_raise,
 )
-from mesi_cache.validation import check_key, decode, encode, ttl_to_ms
-from mesi_cache.vendor.nodekit.client import admin_client
-from mesi_cache.vendor.nodekit.config.addresses import strip_markdown_links
+from mesi_cache.serializers import Serializer
+from mesi_cache.validation import HEADER_SAFE_TEXT, Duration, check_key
+from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_settings, read_timeout
+from mesi_cache.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from mesi_cache.vendor.nodekit.client.messages import Request, Safety, encode_headers
+from mesi_cache.vendor.nodekit.client.transport import Transport
 
-MAX_BATCH = 1000
-BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
-NO_SIZE_LIMIT = 1 << 62  # Only the node knows its --max_body_bytes.
-
-
-class Row(msgspec.Struct, frozen=True):
-    """A node's result for one key or for a whole request.
-
-    `value` is JSON text, and is empty if the key is absent. `definite` is None if the node served
-    the request. If the key was unavailable, `definite` is True when the request certainly had no
-    effect, and False when it may have been applied.
-    """
-
-    key: str = ""
-    value: msgspec.Raw = msgspec.Raw()
-    version: int = 0
-    ttl_ms: int | None = None
-    deleted: bool = False
-    results: tuple[Row, ...] = ()
-    error: str = ""
-    field: str = ""
-    detail: str = ""
-    reason: str = ""
-    definite: bool | None = None
+DEFAULT_TIMEOUT_S = 5.0
+MISS_AFTER_S = 1.0  # With `miss_on_outage`, a read that takes this long is a miss.
+CLEAR_STEP_TIMEOUT_S = 5.0  # A node responds to one `/clear` request within this time.
+_BYPASS_PROXY_CACHES = encode_headers({"Cache-Control": "no-cache"})
 
 
-_encode = msgspec.json.Encoder().encode
-_decode_row = msgspec.json.Decoder(Row).decode
-
-
-class CacheClient:
+class CacheClient(CacheOperations, Memoizer):
     """An asyncio client for a running cache cluster.
 
-    The client caches nothing locally. Each request starts at the node that responded last, and
-    tries every node at most once. A write that may have been applied is retried on the next node
-    only if it has an idempotency key.
+    The client caches nothing locally, and connects on first use. It retries a failed request on the
+    other nodes until `timeout`, unless the request is a write that may have been applied and has no
+    idempotency key.
 
-    Every method can raise `CacheUnavailable` if no node can serve the request, `CacheError` if the
-    token lacks the permission, and `TypeError` or `ValueError` for an invalid key or value.
+    Every method can raise `CacheUnavailable` if no node can serve the request, `Untrusted` or
+    `WrongService` if the settings do not match the server, `CacheError` if the token lacks the
+    permission, and `TypeError` or `ValueError` for an invalid key or value.
 
     Example:
         async with CacheClient("127.0.0.1:8000,127.0.0.1:8001") as cache:
             await cache.set("city", "Balikpapan")
 
     Args:
-        urls: The URLs of one or more nodes, as a list or a comma-separated string.
-        token: A bearer token, for nodes that use `--tokens_file`.
-        tls: An SSL context, for example to trust a private certificate authority.
-        timeout_s: The timeout of each attempt on one node.
+        urls: The addresses of one or more nodes, as a list or a comma-separated string. The default
+            is the environment variable `MESI_CACHE_URL`, or else `127.0.0.1:8000`.
+        token: A bearer token, for nodes that use `--tokens_file`. The default is
+            `MESI_CACHE_TOKEN`.
+        tls: An SSL context, or the path of a file with the certificates to trust. The default is
+            `MESI_CACHE_CA`.
+        timeout: How long a call keeps trying, in seconds or as a `timedelta`. The default is 5 s.
+        serializer: An object with `dumps` and `loads` that encodes values and memoized results,
+            such as a `PickleSerializer`. The default is JSON.
+        miss_on_outage: Whether reads treat an unavailable key as absent, within one second, instead
+            of raising `CacheUnavailable`. Writes always raise.
+        route_to_home: Whether to send each request to the node that stores its key, even if that
+            node is not in `urls`. Pass False to use only `urls`, such as a node on the same
+            machine.
+        timeout_s: An earlier name of `timeout`.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: An argument or environment variable is invalid.
     """
 
     def __init__(
         self,
-        urls: str | Sequence[str],
+        urls: Urls | None = None,
         *,
         token: str | None = None,
-        tls: ssl.SSLContext | None = None,
-        timeout_s: float = admin_client.REQUEST_TIMEOUT_S,
+        tls: Tls | None = None,
+        timeout: Duration | None = None,
+        serializer: Serializer | None = None,
+        miss_on_outage: bool = False,
+        route_to_home: bool = True,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
-        joined = urls if isinstance(urls, str) else ",".join(urls)
-        addresses = strip_markdown_links(joined).replace(",", " ").split()
-        self._urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in addresses]
-        if not self._urls or not all(url.startswith(("http://", "https://")) for url in self._urls):
-            raise ValueError(f"urls: expected http://host:port, got {urls!r}")
-        self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-        self._tls = tls
-        self._timeout = aiohttp.ClientTimeout(
-            total=timeout_s, sock_connect=admin_client.CONNECT_TIMEOUT_S
+        super().__init__(serializer, miss_on_outage=miss_on_outage)
+        self._cluster = Cluster(
+            read_settings("mesi_cache", urls, token, tls),
+            self._create_transport(),
+            read_timeout(timeout, timeout_s),
+            route_to_home=route_to_home,
         )
-        self._session: aiohttp.ClientSession | None = None
-        self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._fail_reads_after_s = MISS_AFTER_S if miss_on_outage else None
+        self._memoize_cache = _MemoizeCache(self._cluster)
+
+    def _create_transport(self) -> Transport:
+        return AsyncioTransport()
 
     async def __aenter__(self) -> Self:
         return self
@@ -110,69 +109,8 @@ class CacheClient:
 
     async def close(self) -> None:
         """Close all connections. The client reconnects if it is used again."""
-        session, self._session = self._session, None
-        if session is not None:
-            await session.close()
-
-    # --- Reading ---
-
-    async def get(self, key: str, default: Any = None) -> Any:
-        """Read a value.
-
-        Args:
-            key: The key to read.
-            default: The value to return if the key is absent.
-
-        Returns:
-            The decoded value, or `default`.
-        """
-        return (await self.get_many((key,))).get(key, default)
-
-    async def entry(self, key: str) -> Entry | None:
-        """Read a value together with its version and remaining time to live.
-
-        Args:
-            key: The key to read.
-
-        Returns:
-            The entry, or None if the key is absent.
-        """
-        row = _raise_if_unavailable((await self.rows((key,)))[key])
-        if not row.value:
-            return None
-        ttl = None if row.ttl_ms is None else row.ttl_ms / 1000
-        return Entry(decode(row.value), row.version, ttl)
-
-    async def ttl(self, key: str) -> float | None:
-        """Read the remaining time to live of a value.
-
-        Args:
-            key: The key to read.
-
-        Returns:
-            The seconds until the value expires, or None if it does not expire.
-
-        Raises:
-            KeyError: The key is absent.
-        """
-        entry = await self.entry(key)
-        if entry is None:
-            raise KeyError(key)
-        return entry.ttl
-
-    async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """Read several values.
-
-        Args:
-            keys: The keys to read.
-
-        Returns:
-            The decoded values by key. Absent keys are omitted.
-        """
-        rows = await self.rows(keys)
-        return {
-            key: decode(row.value) for key, row in rows.items() if _raise_if_unavailable(row).value
-        }
+        await self._memoize_cache.memoized.stop_probing()
+        await self._cluster.group.close()
 
     async def rows(self, keys: Iterable[str]) -> dict[str, Row]:
         """Read several keys without decoding their values or raising for individual keys.
@@ -186,253 +124,109 @@ class CacheClient:
         Raises:
             CacheUnavailable: No node responded at all.
         """
-        unresolved = dict.fromkeys(map(check_key, keys))
-        rows: dict[str, Row] = {}
-        requested_keys, failures = list(unresolved), []
-        for url in self._urls:
-            to_request = dict(unresolved)
-            while to_request:
-                result = await self._post(
-                    url, "/mread", {"keys": list(islice(to_request, MAX_BATCH))}
-                )
-                if result.definite is not None:
-                    failures.append(f"{url}: {result.reason}")
-                    break
-                for row in result.results:
-                    # Keys that did not fit in the response stay in `to_request`.
-                    if row.error != "Answer is full":
-                        rows[row.key] = row
-                        del to_request[row.key]
-                        if row.definite is None:
-                            del unresolved[row.key]
-            if not unresolved:
-                self._prefer(url)
-                break
-        for key in requested_keys:
-            if key not in rows:
-                raise CacheUnavailable(Unavailable(True, "; ".join(failures)), key)
-        return {key: rows[key] for key in requested_keys}
-
-    # --- Writing ---
-
-    async def set(
-        self, key: str, value: Any, *, ttl: float | None = None, once: str | None = None
-    ) -> int:
-        """Write a value.
-
-        Args:
-            key: The key to write.
-            value: Any JSON-serializable value.
-            ttl: Seconds until the value expires, or None for no expiry.
-            once: An idempotency key of visible ASCII characters. Repeating the call with the same
-                key within an hour returns the same result and has no further effect.
-
-        Returns:
-            The new version.
-
-        Raises:
-            KeyReused: `once` was already used for a different write.
-        """
-        return (await self._send_write("/write", key, once, **_value_fields(value, ttl))).version
-
-    async def cas(
-        self,
-        key: str,
-        expected_version: int,
-        value: Any,
-        *,
-        ttl: float | EllipsisType | None = ...,
-        once: str | None = None,
-    ) -> int:
-        """Write a value if the key is at the expected version (compare-and-set).
-
-        Args:
-            key: The key to write.
-            expected_version: The required current version, or 0 if the key must be absent.
-            value: Any JSON-serializable value.
-            ttl: Seconds until the value expires, or None for no expiry. By default, the current
-                expiry time is kept.
-            once: An idempotency key. See `set`.
-
-        Returns:
-            The new version.
-
-        Raises:
-            VersionMismatch: The key is at a different version.
-            KeyReused: `once` was already used for a different write.
-        """
-        fields = _value_fields(value, None if isinstance(ttl, EllipsisType) else ttl)
-        if ttl is None:
-            fields["ttl_ms"] = 0  # Removes the current expiry time.
-        result = await self._send_write(
-            "/cas", key, once, expected_version=expected_version, **fields
-        )
-        if result.error:
-            raise VersionMismatch(key, result.version)
-        return result.version
-
-    async def delete(self, key: str, *, once: str | None = None) -> bool:
-        """Delete a key. When this returns, no node serves the old value.
-
-        Args:
-            key: The key to delete.
-            once: An idempotency key. See `set`.
-
-        Returns:
-            Whether the key existed.
-        """
-        return (await self._send_write("/delete", key, once)).deleted
-
-    async def incr(
-        self, key: str, by: int = 1, *, ttl: float | None = None, once: str | None = None
-    ) -> int:
-        """Atomically add to an integer. An absent key counts as 0.
-
-        Args:
-            key: The key to increment.
-            by: The amount to add, which may be negative.
-            ttl: Seconds until the value expires. This applies only if the key is created.
-            once: An idempotency key. See `set`.
-
-        Returns:
-            The new value.
-
-        Raises:
-            NotAnInteger: The value is not an integer, or the sum is out of range.
-        """
-        result = await self._send_write("/incr", key, once, by=by, ttl_ms=ttl_to_ms(ttl) or None)
-        if result.error:
-            raise NotAnInteger(f"the value of {key!r} is not an integer in range")
-        return int(bytes(result.value))
-
-    async def set_many(
-        self, values: Mapping[str, Any], *, ttl: float | None = None
-    ) -> dict[str, int]:
-        """Write several values. The batch is not a transaction.
-
-        Args:
-            values: The values by key.
-            ttl: Seconds until the values expire, or None for no expiry.
-
-        Returns:
-            The new versions by key.
-
-        Raises:
-            CacheUnavailable: At least one write failed. The others may have been applied.
-        """
-        items = {
-            key: _encode({"key": check_key(key), **_value_fields(value, ttl)})
-            for key, value in values.items()
+        stored_keys = {key: check_key(key) for key in keys}
+        rows = await self._read_rows(stored_keys.values(), self._fail_reads_after_s)
+        for key, stored_key in stored_keys.items():
+            if not rows[stored_key].key:  # The whole request has failed.
+                raise CacheUnavailable(Unavailable(True, rows[stored_key].reason), key)
+        return {
+            key: msgspec.structs.replace(rows[stored_key], key=key)
+            for key, stored_key in stored_keys.items()
         }
-        versions: dict[str, int] = {}
-        for keys in _split_into_batches(items):
-            for url in self._urls:
-                body = {"items": [msgspec.Raw(items[key]) for key in keys]}
-                result = await self._post(url, "/mwrite", body)
-                rows = result.results or [msgspec.structs.replace(result, key=key) for key in keys]
-                versions |= {row.key: row.version for row in rows if row.definite is None}
-                keys = [row.key for row in rows if row.definite is not None]
-                # Batches have no idempotency key, so never resend a write that may have been
-                # applied.
-                for row in rows:
-                    if row.definite is False:
-                        _raise_if_unavailable(row)
-                if not keys:
-                    self._prefer(url)
-                    break
-            for row in rows:
-                _raise_if_unavailable(row)
-        return versions
 
-    async def _send_write(self, path: str, key: str, once: str | None, **fields: object) -> Row:
-        """Send a write to each node in turn until one serves it or a retry would be unsafe."""
-        body = {"key": check_key(key), **fields}
-        definite, failures = True, []
-        for url in self._urls:
-            result = await self._post(url, path, body, once)
-            if result.definite is None:
-                self._prefer(url)
-                return result
-            definite &= result.definite
-            failures.append(f"{url}: {result.reason}")
-            if once is None and not definite:
-                # A retry could apply the write twice. Later requests try this node last.
-                self._urls = [*(other_url for other_url in self._urls if other_url != url), url]
-                break
-        raise CacheUnavailable(Unavailable(definite, "; ".join(failures)), key)
+    async def _read_rows(self, keys: Iterable[str], fail_after_s: float | None) -> dict[str, Row]:
+        items = {key: encode_json(key) for key in keys}
+        return await self._cluster.send_batch(READ_MANY, items, fail_after_s)
 
-    # --- Transport ---
+    async def _read(self, key: str) -> ReadResponse:
+        return await _read(self._cluster, key, self._fail_reads_after_s)
 
-    async def _post(
-        self, url: str, path: str, body: object, idempotency_key: str | None = None
-    ) -> Row:
-        """Send one request, and return a row for a success, a 409 or an unavailable node.
+    async def _read_many(self, keys: Sequence[str]) -> Sequence[ReadResponse]:
+        rows = await self._read_rows(keys, self._fail_reads_after_s)
+        return [protocol.to_read_response(rows[key]) for key in keys]
 
-        Any other response raises an exception.
-        """
-        context = os.getpid(), asyncio.get_running_loop()
-        if self._session is None:
-            self._session = aiohttp.ClientSession(headers=self._headers, timeout=self._timeout)
-            self._opened_in = context
-        elif context != self._opened_in:
-            # Users of a shared connection would receive each other's responses.
-            raise RuntimeError(
-                "this client is open in another process or event loop: create a separate client"
-            )
-        try:
-            async with self._session.post(
-                url + path,
-                data=_encode(body),
-                ssl=self._tls or True,
-                allow_redirects=False,
-                headers=None if idempotency_key is None else {"Idempotency-Key": idempotency_key},
-            ) as response:
-                status, text = response.status, await response.read()
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as e:
-            return Row(definite=True, reason=str(e))
-        except (aiohttp.ClientError, OSError) as e:
-            return Row(definite=False, reason=str(e) or "the request timed out")
-        try:
-            result = _decode_row(text)
-        except (msgspec.MsgspecError, UnicodeError):  # For example, an error page from a proxy.
-            result = Row()
-        if status >= 500:
-            reason = result.reason or result.error or f"HTTP status {status}"
-            return Row(definite=bool(result.definite), reason=reason)
-        if status in (200, 409) and (result.key or result.results):
-            return result
-        if status == 422:
-            raise KeyReused(f"{idempotency_key!r} was already used for a different write")
-        message = ": ".join(filter(None, (result.error, result.field, result.detail)))
-        raise (ValueError if status in (400, 413) else CacheError)(
-            message or f"{url} returned HTTP {status}, which is not a response of the cache"
-        )
+    async def _write(
+        self, key: str, operation: Operation, idempotency_key: str | None
+    ) -> WriteResponse:
+        return await _write(self._cluster, key, operation, idempotency_key)
 
-    def _prefer(self, url: str) -> None:
-        """Move `url` to the front of the list, so that later requests start there."""
-        if url != self._urls[0]:  # Build a new list, because other calls may be iterating.
-            self._urls = [url, *(other_url for other_url in self._urls if other_url != url)]
+    async def _write_many(
+        self, changes: Sequence[tuple[str, Operation]]
+    ) -> Sequence[WriteResponse]:
+        if changes and isinstance(changes[0][1], Delete):
+            route, items = DELETE_MANY, {key: encode_json(key) for key, _ in changes}
+        else:
+            route = WRITE_MANY
+            items = {key: protocol.encode_write(key, operation)[1] for key, operation in changes}
+        rows = await self._cluster.send_batch(route, items)
+        return [protocol.to_write_response(operation, rows[key]) for key, operation in changes]
+
+    async def _touch(self, key: str, ttl_ms: int) -> WriteResponse:
+        body = encode_json({"key": key, "ttl_ms": ttl_ms})
+        row = await self._cluster.send(key, Request("POST", "/touch", Safety.ONCE, body))
+        if row.definite is not None:
+            return Unavailable(row.definite, row.reason)
+        return WriteResult(Outcome("absent" if row.error else "done", row.version))
+
+    async def _clear(self, prefix: str) -> int:
+        deleted = 0
+        cursor: str | None = ""
+        while cursor is not None:
+            # A duplicate that arrived late would delete values that were written after the call.
+            body = encode_json({"prefix": prefix, "cursor": cursor})
+            request = Request("POST", "/clear", Safety.ONCE, body, wait_s=CLEAR_STEP_TIMEOUT_S)
+            row = await self._cluster.send_to_any_node(request)
+            if row.definite is not None:
+                raise CacheUnavailable(
+                    Unavailable(row.definite and not deleted, row.reason), prefix
+                )
+            deleted, cursor = deleted + row.deleted, row.next
+        return deleted
+
+    def _memoize_target(self) -> tuple[Cache, Serializer | None]:
+        return self._memoize_cache, self._codec.serializer
 
 
-def _value_fields(value: Any, ttl: float | None) -> dict[str, object]:
-    return {"value": msgspec.Raw(encode(value, NO_SIZE_LIMIT)), "ttl_ms": ttl_to_ms(ttl) or None}
+class _MemoizeCache:
+    """The cache interface that `memoize` needs, over HTTP."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.memoized = Shared()
+        self._cluster = cluster
+
+    def held(self, key: str) -> None:
+        """Return None, because a client has no local copies."""
+
+    def home(self, key: str) -> str:
+        return self._cluster.router.home(key)
+
+    async def read(self, key: str) -> Found | None:
+        return found_or_raise(await _read(self._cluster, key, None), key)
+
+    async def change(self, key: str, operation: Operation) -> Outcome:
+        return outcome_or_raise(await _write(self._cluster, key, operation, None), key)
+
+    async def delete(self, key: str) -> bool:
+        return (await self.change(key, Delete())).status == "done"
+
+    async def changed(self, key: str, within_s: float) -> None:
+        """Wait for the whole time, because a client receives no notifications."""
+        await asyncio.sleep(within_s)
 
 
-def _raise_if_unavailable(row: Row) -> Row:
-    if row.definite is not None:
-        raise CacheUnavailable(Unavailable(row.definite, row.reason), row.key)
-    return row
+async def _read(cluster: Cluster, key: str, fail_after_s: float | None) -> ReadResponse:
+    request = Request("GET", protocol.read_target(key), Safety.READ, b"", _BYPASS_PROXY_CACHES)
+    return protocol.to_read_response(await cluster.send(key, request, fail_after_s))
 
 
-def _split_into_batches(items: Mapping[str, bytes]) -> Iterator[list[str]]:
-    """Group the keys of `items` into batches of at most `MAX_BATCH` keys and `BATCH_BYTES`."""
-    keys: list[str] = []
-    size = 0
-    for key, item in items.items():
-        if keys and (len(keys) == MAX_BATCH or size + len(item) > BATCH_BYTES):
-            yield keys
-            keys, size = [], 0
-        keys.append(key)
-        size += len(item)
-    if keys:
-        yield keys
+async def _write(
+    cluster: Cluster, key: str, operation: Operation, idempotency_key: str | None
+) -> WriteResponse:
+    path, body = protocol.encode_write(key, operation)
+    request = Request("POST", path, Safety.ONCE, body)
+    if idempotency_key is not None:
+        if not HEADER_SAFE_TEXT.fullmatch(idempotency_key):
+            raise ValueError("idempotency_key: expected visible ASCII characters")
+        request.safety = Safety.IDEMPOTENT
+        request.headers = encode_headers({"Idempotency-Key": idempotency_key})
+    return protocol.to_write_response(operation, await cluster.send(key, request))

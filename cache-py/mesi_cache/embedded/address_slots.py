@@ -22,6 +22,7 @@ import aiohttp
 from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import archive_data_dir, has_local_data, startup_configs
+from mesi_cache.embedded.fork_guard import close_resources, delaying_forks, open_resources
 from mesi_cache.node.member import Member, MemberResources, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
@@ -61,7 +62,7 @@ async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResourc
 
 async def _open(slot: Config) -> MemberResources:
     """Open `slot` in a thread. If the caller is canceled, close the slot once it has opened."""
-    opening = asyncio.ensure_future(asyncio.to_thread(open_member, slot))
+    opening = asyncio.ensure_future(asyncio.to_thread(_open_resources, slot))
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:
@@ -69,10 +70,17 @@ async def _open(slot: Config) -> MemberResources:
         raise
 
 
+def _open_resources(slot: Config) -> MemberResources:
+    with delaying_forks():
+        resources = open_member(slot)
+        open_resources.add(resources)
+    return resources
+
+
 def _close_abandoned(opening: asyncio.Future[MemberResources]) -> None:
     """Release the resources that were opened for a caller that has been canceled."""
     if not opening.cancelled() and opening.exception() is None:
-        opening.result().close()
+        close_resources(opening.result())
 
 
 async def _request_release(slot: Config) -> None:
@@ -210,7 +218,7 @@ async def _close(stand_in: _StandIn) -> None:
     try:
         await stand_in.stop()
     finally:
-        await asyncio.to_thread(stand_in.resources.close)
+        await asyncio.to_thread(close_resources, stand_in.resources)
 
 
 def _member_urls(member: Member) -> tuple[set[str], bool]:
@@ -224,7 +232,8 @@ def _member_urls(member: Member) -> tuple[set[str], bool]:
 def _is_port_free(slot: Config) -> bool:
     """Return whether the port of `slot` can be bound."""
     try:
-        bind(slot.addr, "--addr").close()
+        with delaying_forks():
+            bind(slot.addr, "--addr").close()
     except ConfigError:
         return False
     return True

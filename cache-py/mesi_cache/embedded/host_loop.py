@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 import weakref
 from collections.abc import Callable, Coroutine
+from threading import get_ident  # Bound once, so that a later patch by gevent has no effect.
 from typing import Any, Protocol, TypeVar
 
 CALL_TIMEOUT_S = 5.0  # The node responds within this time unless its loop is blocked.
@@ -24,15 +24,19 @@ class HostLoop:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.thread = threading.get_ident()
+        self.thread = get_ident()
 
     def is_current(self) -> bool:
         """Return whether the caller is running on this loop."""
-        return threading.get_ident() == self.thread and self._loop.is_running()
+        return get_ident() == self.thread and self._loop.is_running()
 
     def has_ended(self) -> bool:
         """Return whether the loop has stopped running."""
         return not self._loop.is_running()
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
+        """Schedule `callback` on this loop, from any thread."""
+        self._loop.call_soon_threadsafe(self._loop.call_later, delay_s, callback)
 
     async def call(self, function: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         """Run `function` on this loop. Raise TimeoutError if the loop is blocked."""

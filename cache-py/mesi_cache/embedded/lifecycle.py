@@ -16,10 +16,12 @@ from typing import Any, TypeVar
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, claim_slot
+from mesi_cache.embedded.fork_guard import close_resources
 from mesi_cache.embedded.host_loop import HostLoop, running_members
 from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node import NodeDriver
 from mesi_cache.node.member import Member, MemberResources, SlotInUseError
+from mesi_cache.vendor.nodekit.client import forking
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +30,10 @@ SLOT_TIMEOUT_S = 0.5  # uvicorn stops the old worker only after the new one has 
 SLOT_WARNING_S = 6.0  # Log a warning after waiting this long for a slot.
 JOIN_TIMEOUT_S = 3.0
 READY_TIMEOUT_S = 4.0  # How long a call waits for a slot. Matches the core's call timeout.
+_HELD_LOCALLY = (
+    "an earlier CacheNode in this process is still running there: reuse that node, or call its "
+    "stop() first"
+)
 
 T = TypeVar("T")
 
@@ -60,12 +66,17 @@ class EmbeddedMember:
         self.halted = False
         self._not_running_reason = "it has not been started"
         self._was_started = False  # Use before the first start is a programming error.
-        self._inherited_resources: list[MemberResources] = []
 
     @property
     def config(self) -> Config:
         """The configuration of the claimed slot, or else of the first one."""
         return self._resources.config if self._resources is not None else self._slots[0]
+
+    @property
+    def is_worker_pool(self) -> bool:
+        """Whether all members of the cluster are processes that share one list of addresses."""
+        urls = {slot.url for slot in self._slots}
+        return self._config_for is not None and urls.issuperset(self._slots[0].members)
 
     # --- Startup ---
 
@@ -86,9 +97,11 @@ class EmbeddedMember:
             timeout_s = SLOT_TIMEOUT_S if has_several_slots else SINGLE_SLOT_TIMEOUT_S
         try:
             await self._serve(await claim_slot(self._slots, timeout_s))
-        except SlotInUseError:
+        except SlotInUseError as e:
             if all_held_locally or not has_several_slots:
                 self.host = None
+                if all_held_locally:
+                    raise type(e)(f"{e} ({_HELD_LOCALLY})") from None
                 raise
             self._not_running_reason = "no address is free: list one address for each process"
             self._spawn(self._claim_in_background())
@@ -121,7 +134,7 @@ class EmbeddedMember:
                 expect_replacement=shares_addresses,
             )
         except BaseException:
-            await asyncio.to_thread(resources.close)
+            await asyncio.to_thread(close_resources, resources)
             raise
         await _wait_until_joined(member)
         self._resources, self._member, self.node = resources, member, member.node
@@ -222,16 +235,12 @@ class EmbeddedMember:
             await asyncio.gather(*stopping)
         finally:
             for item in resources:
-                await asyncio.to_thread(item.close)
+                await asyncio.to_thread(close_resources, item)
 
     def after_fork(self) -> None:
         """Detach from the node, which keeps running in the parent process."""
-        self._inherited_resources = self._detach(
-            "it runs in the process that this one was forked from"
-        )
-        for resources in self._inherited_resources:  # SQLite files must not be closed in a child.
-            resources.listener.close()  # Otherwise the child would keep the port bound.
-            resources.data_dir.close()
+        forking.abandon((self._member, self._stand_ins))  # Their finalizers must not run here.
+        self._detach("it runs in the process that this one was forked from")
 
     def _detach(self, reason: str) -> list[MemberResources]:
         """Stop serving from the node, and return the resources that must still be closed."""

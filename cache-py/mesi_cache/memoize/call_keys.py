@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import gc
 import inspect
+import sys
 import types
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -63,11 +64,12 @@ class CallKeys:
     ) -> None:
         self._name = prefix or function_name(function)
         self._name_part = _shorten(self._name)
+        self.generation_key = f"memoize:generation:{self._name_part}"
         self._name_parts: dict[type, str] = {}  # For a method: one per class.
         self._has_prefix = prefix is not None
         self._function = function
         self._key_function = key_function
-        self._signature = inspect.signature(function)
+        self._signature = _signature(function)
         self.is_method = is_method(function)
         kinds = [parameter.kind for parameter in self._signature.parameters.values()]
         regular = inspect.Parameter.POSITIONAL_OR_KEYWORD
@@ -182,10 +184,19 @@ class CallKeys:
         return name_part
 
 
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of `function`, even if its annotations name classes defined later."""
+    if sys.version_info >= (3, 14):  # By default, deferred annotations would be evaluated.
+        import annotationlib
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
+
+
 def is_method(function: Callable[..., Any]) -> bool:
     """Return whether `function` is an unbound method that takes `self` or `cls`."""
     outer_scope = getattr(function, "__qualname__", "").rpartition(".")[0]
-    first_parameter = next(iter(inspect.signature(function).parameters), "")
+    first_parameter = next(iter(_signature(function).parameters), "")
     return (
         bool(outer_scope)
         and not outer_scope.endswith(_LOCALS)

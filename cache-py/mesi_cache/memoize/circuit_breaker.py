@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import count
 from typing import Protocol, TypeVar
 
 from mesi_cache.core.records import Operation, Outcome
@@ -19,6 +18,7 @@ from mesi_cache.errors import CacheUnavailable, NotRunning
 
 REQUEST_TIMEOUT_S = 0.5
 PROBE_INTERVAL_S = 0.5
+MAX_PROBE_CANDIDATES = 1_000
 
 T = TypeVar("T")
 
@@ -53,6 +53,13 @@ class CircuitBreaker:
         """Write through the breaker. After a timeout, the write may still take effect."""
         return await self._call(key, lambda: self._cache.change(key, operation))
 
+    async def reset(self) -> None:
+        """Stop probing, and close all circuits."""
+        probes = list(self._probes.values())
+        for probe in probes:
+            probe.cancel()
+        await asyncio.gather(*probes, return_exceptions=True)
+
     async def _call(self, key: str, request: Callable[[], Awaitable[T]]) -> T:
         if self._open_keys and (
             key in self._open_keys or self._cache.home(key) in self._open_homes
@@ -84,8 +91,10 @@ class CircuitBreaker:
 
     async def _probe_until_healthy(self, home: str) -> None:
         """Probe `home` and its failed keys until all of them respond."""
-        candidates = (f"memoize:is-it-back:{number}" for number in count())
-        probe_key = next(name for name in candidates if self._cache.home(name) == home)
+        candidates = (f"memoize:is-it-back:{number}" for number in range(MAX_PROBE_CANDIDATES))
+        probe_key = next((name for name in candidates if self._cache.home(name) == home), None)
+        if probe_key is None:
+            return  # A failover has moved the keys to other homes.
         while failed_keys := [key for key, key_home in self._open_keys.items() if key_home == home]:
             if home not in self._open_homes:  # The home is healthy, so probe the keys.
                 results = await asyncio.gather(*map(self._responds, failed_keys))

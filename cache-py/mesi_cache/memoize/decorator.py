@@ -1,21 +1,7 @@
-"""The `memoize` decorator, which computes each result once for the whole cluster.
+"""The `memoize` decorator for coroutine functions.
 
-A caller that finds no result first *claims* the key: it uses compare-and-set to write a marker with
-a unique token. Only that caller runs the function, while the others wait for the marker to change.
-A second compare-and-set replaces the marker with the result.
-
-An invalidation in between deletes the marker, so the second compare-and-set fails and the outdated
-result is not cached. This is a strict version of the leases in "Scaling Memcache at Facebook" (NSDI
-2013). Callers that were already waiting still receive that result. Later callers find no marker and
-start a new computation.
-
-A marker expires after `CLAIM_TTL_S` and is renewed while the function runs, so a crashed node
-delays the waiting callers by at most that time.
-
-Callers always receive a copy of the result that has been through JSON (see `results.py`). None is
-cached like any other result. An exception is not cached, and is raised to all callers in this
-process that were waiting for the computation. While the node that stores the key is unavailable
-(see `circuit_breaker.py`), every caller runs the function and nothing is cached.
+`computations.py` explains how each result is computed once for the whole cluster. Every caller
+receives its own copy of the result (see `results.py`). None is cached like any other result.
 """
 
 from __future__ import annotations
@@ -23,52 +9,31 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import logging
-import secrets
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
-from itertools import count
-from typing import (
-    Any,
-    Concatenate,
-    Generic,
-    ParamSpec,
-    Protocol,
-    Self,
-    TypeVar,
-    cast,
-    overload,
-)
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
-import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
-from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
-from mesi_cache.errors import CacheUnavailable
-from mesi_cache.memoize.call_keys import CallKeys, NameRegistry, function_name
-from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
+from mesi_cache.memoize.cached_function import CachedFunction, is_in_progress, mark_in_progress
+from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.memoize.computations import Computations, WatchableCache
 from mesi_cache.memoize.methods import MemoizedMethod
-from mesi_cache.memoize.results import ResultCodec, StoredResult
-from mesi_cache.validation import ttl_to_ms
-
-log = logging.getLogger(__name__)
-
-CLAIM_TTL_S = 5.0
-MAX_RESULT_BYTES = 16 << 20  # Larger values would hold up other peer messages.
-RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
+from mesi_cache.serializers import Serializer
+from mesi_cache.validation import Duration, ttl_to_ms
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 S = TypeVar("S")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-_encode = msgspec.json.Encoder().encode
 
 
-class Cache(GuardedCache, Protocol):
-    """The part of `CacheNode` that `memoize` uses."""
+class Cache(WatchableCache, Protocol):
+    """The part of a cache that `memoize` uses."""
 
     memoized: Shared
 
@@ -77,9 +42,6 @@ class Cache(GuardedCache, Protocol):
 
     async def delete(self, key: str) -> bool:
         """Delete `key`, and return whether it existed."""
-
-    async def changed(self, key: str, within_s: float) -> None:
-        """Wait until the local copy of `key` changes state, for at most `within_s` seconds."""
 
 
 class Memoized(Protocol[P, T_co]):
@@ -100,6 +62,13 @@ class Memoized(Protocol[P, T_co]):
             Whether there was a result or a computation in progress.
         """
 
+    def invalidate_all(self) -> Coroutine[Any, Any, None]:
+        """Invalidate the results for all arguments on all nodes, with a single write.
+
+        For a method, this covers all instances. Results that are currently being computed will not
+        be returned to later callers either.
+        """
+
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
@@ -111,33 +80,102 @@ class Memoized(Protocol[P, T_co]):
 
 
 class Shared:
-    """The state that all memoized functions of one node share."""
+    """The state that all memoized functions of one cache share."""
 
     def __init__(self) -> None:
         self.names = NameRegistry()
-        # One breaker per event loop, so that each loop detects an outage only once.
-        self._breakers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, CircuitBreaker]
-        self._breakers = weakref.WeakKeyDictionary()
+        # Tasks belong to one event loop, so each loop has its own state.
+        self._by_loop: weakref.WeakKeyDictionary[
+            asyncio.AbstractEventLoop, tuple[CircuitBreaker, Computations]
+        ] = weakref.WeakKeyDictionary()
 
     def breaker(self, cache: Cache) -> CircuitBreaker:
         """Return the circuit breaker of the running event loop."""
+        return self._loop_state(cache)[0]
+
+    def computations(self, cache: Cache) -> Computations:
+        """Return the computations of the running event loop."""
+        return self._loop_state(cache)[1]
+
+    async def stop_probing(self) -> None:
+        """Stop the background requests that check whether an outage has ended."""
+        if (state := self._by_loop.get(asyncio.get_running_loop())) is not None:
+            await state[0].reset()
+
+    def _loop_state(self, cache: Cache) -> tuple[CircuitBreaker, Computations]:
         loop = asyncio.get_running_loop()
-        breaker = self._breakers.get(loop)
-        if breaker is None:
-            breaker = self._breakers[loop] = CircuitBreaker(cache)
-        return breaker
+        state = self._by_loop.get(loop)
+        if state is None:
+            breaker = CircuitBreaker(cache)
+            state = self._by_loop[loop] = breaker, Computations(cache, breaker)
+        return state
+
+
+class Memoizer(ABC):
+    """A mixin that provides the `memoize` method."""
+
+    @abstractmethod
+    def _memoize_target(self) -> tuple[Cache, Serializer | None]:
+        """Return the cache that stores the results, and its serializer."""
+
+    @overload
+    def memoize(self, function: Callable[P, Awaitable[T]], /) -> Memoized[P, T]: ...
+    @overload
+    def memoize(
+        self,
+        /,
+        *,
+        ttl: Duration | None = None,
+        prefix: str | None = None,
+        key: Callable[..., str] | None = None,
+        type: Any = Any,
+    ) -> Callable[[Callable[P, Awaitable[T]]], Memoized[P, T]]: ...
+    def memoize(
+        self,
+        function: Any = None,
+        /,
+        *,
+        ttl: Duration | None = None,
+        prefix: str | None = None,
+        key: Callable[..., str] | None = None,
+        type: Any = Any,
+    ) -> Any:
+        """Cache the results of a coroutine function, and compute each one in a single process.
+
+        Call `invalidate(...)` on the decorated function to delete the result for some arguments, or
+        `invalidate_all()` for all of them. A call raises TypeError if the cache cannot store a
+        faithful copy of the result.
+
+        Args:
+            function: The function, if the decorator is used without arguments.
+            ttl: Seconds or a `timedelta` until a result expires, or None to keep it until it is
+                invalidated.
+            prefix: The prefix of the cache keys. The default is the function's qualified name.
+            key: A function that takes the same arguments and returns a string that identifies them.
+            type: The exact type of the results. The default is based on the return annotation.
+
+        Returns:
+            A `Memoized` function, or a decorator that returns one.
+
+        Raises:
+            TypeError: The function is not a coroutine function, or its name is ambiguous.
+        """
+        cache, serializer = self._memoize_target()
+        decorate = memoize(cache, ttl=ttl, prefix=prefix, key=key, type=type, serializer=serializer)
+        return decorate if function is None else decorate(function)
 
 
 def memoize(
     cache: Cache,
     *,
-    ttl: float | None,
+    ttl: Duration | None,
     prefix: str | None,
     key: Callable[..., str] | None,
     type: Any,
+    serializer: Serializer | None = None,
 ) -> Callable[[Callable[P, Awaitable[T]]], Memoized[P, T]]:
-    """Create the decorator. `CacheNode.memoize` documents the arguments."""
-    ttl_ms = ttl_to_ms(ttl)
+    """Create the decorator. `Memoizer.memoize` documents the arguments."""
+    ttl_to_ms(ttl)  # Reject an invalid value before any function is decorated.
 
     def decorate(function: Callable[P, Awaitable[T]]) -> Memoized[P, T]:
         decorated: Any = function
@@ -148,33 +186,25 @@ def memoize(
             return cast("Memoized[P, T]", MemoizedMethod(method.__wrapped__, is_classmethod=True))
         if not inspect.iscoroutinefunction(function):
             raise TypeError(f"memoize: {function!r} is not a coroutine function")
-        key_of = CallKeys(function, prefix, key)
-        results: ResultCodec[T] = ResultCodec(function, type)
-        # Tasks belong to one event loop, so each loop has its own state.
-        computations_by_loop: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Computations[T]]
-        computations_by_loop = weakref.WeakKeyDictionary()
+        cached = CachedFunction(function, serializer, ttl=ttl, prefix=prefix, key=key, type=type)
+        key_of = cached.key_of
 
         @functools.wraps(function)
-        async def memoized(*args: P.args, **kwargs: P.kwargs) -> T:
+        async def memoized(*args: P.args, **kwargs: P.kwargs) -> Any:
             cache_key = key_of(*args, **kwargs)
-            local_hit = cache.held(cache_key)
-            if local_hit is not None:
-                value = _decode_stored(results, local_hit)[0].result()
-                if value is not UNSET:
-                    return value  # type: ignore[no-any-return]  # decoded from a T
-            loop = asyncio.get_running_loop()
-            computations = computations_by_loop.get(loop)
-            if computations is None:
-                computations = computations_by_loop[loop] = _Computations(cache, ttl_ms, results)
-            return await computations.result(
-                cache_key, functools.partial(function, *args, **kwargs)
-            )
+            value = cached.decode_hit(cache.held(cache_key), cache.held(cached.generation_key))
+            if value is not UNSET:
+                return value
+            call = functools.partial(function, *args, **kwargs)
+            return await _load_or_compute(cache, cached, cache_key, call)
 
         async def invalidate(*args: P.args, **kwargs: P.kwargs) -> bool:
             return await cache.delete(key_of(*args, **kwargs))
 
-        memoized.key = key_of  # type: ignore[attr-defined]  # see Memoized
-        memoized.invalidate = invalidate  # type: ignore[attr-defined]  # see Memoized
+        async def invalidate_all() -> None:
+            await cache.delete(cached.generation_key)
+
+        vars(memoized).update(key=key_of, invalidate=invalidate, invalidate_all=invalidate_all)
         if prefix is None:
             cache.memoized.names.register(function_name(function), function, memoized)
         return cast("Memoized[P, T]", MemoizedMethod(memoized) if key_of.is_method else memoized)
@@ -182,136 +212,19 @@ def memoize(
     return decorate
 
 
-def _decode_stored(
-    results: ResultCodec[Any], found: Found | None
-) -> tuple[StoredResult[Any, Any], int]:
-    """Return the stored result and its version. Treat a missing or invalid value as unclaimed."""
-    if found is None:
-        return StoredResult(pending=""), 0
-    try:
-        return results.decode(found.value), found.version
-    except msgspec.MsgspecError:  # Stored by another version of the program.
-        return StoredResult(pending=""), found.version
+async def _load_or_compute(
+    cache: Cache, cached: CachedFunction, key: str, call: Callable[[], Awaitable[Any]]
+) -> Any:
+    """Return the result of a call that is not a local hit."""
 
+    async def compute() -> bytes:
+        with mark_in_progress(key):
+            return cached.results.encode(await call())
 
-class _Computations(Generic[T]):
-    """The computations in progress for one function on one event loop.
-
-    The function is called only after its token has been stored under the key. Any caller that reads
-    that token may therefore use the computation's result.
-    """
-
-    def __init__(self, cache: Cache, ttl_ms: int, results: ResultCodec[T]) -> None:
-        self._node = cache
-        self._breaker = cache.memoized.breaker(cache)
-        self._ttl_ms = ttl_ms
-        self._results = results
-        self._token_prefix = secrets.token_hex(8)
-        self._token_numbers = count()
-        self._running: dict[str, asyncio.Task[T]] = {}  # By token.
-        self._claims: dict[str, asyncio.Task[asyncio.Task[T] | None]] = {}  # By cache key.
-
-    async def result(self, key: str, compute: Callable[[], Awaitable[T]]) -> T:
-        """Return the cached result for `key`, or else claim the key and call `compute`."""
-        try:
-            while True:
-                stored, version = _decode_stored(self._results, await self._breaker.read(key))
-                value = stored.result()
-                if value is not UNSET:
-                    return cast("T", value)
-                token = "" if isinstance(stored.pending, UnsetType) else stored.pending
-                computation = self._running.get(token)
-                if computation is None:
-                    claim = self._claims.get(key)
-                    if claim is not None:
-                        # Another task in this process is claiming the key. Its result may be
-                        # invalidated before this task resumes, so read the key again.
-                        await asyncio.wait((claim,))
-                        continue
-                    # Wait only for a claim of another process. A token of this process that has no
-                    # running computation was orphaned by an outage, so it is replaced below.
-                    if token and not token.startswith(self._token_prefix):
-                        await self._node.changed(key, RECHECK_INTERVAL_S)
-                        continue
-                    computation = await asyncio.shield(self._start_claim(key, version, compute))
-                if computation is not None:
-                    break
-        except CacheUnavailable:
-            return self._results.encode(await compute())[1]
-        # Canceling one caller must not cancel the computation for the others.
-        return await asyncio.shield(computation)
-
-    def _start_claim(
-        self, key: str, version: int, compute: Callable[[], Awaitable[T]]
-    ) -> asyncio.Task[asyncio.Task[T] | None]:
-        claim = asyncio.ensure_future(self._claim(key, version, compute))
-        self._claims[key] = claim
-        claim.add_done_callback(lambda _: self._claims.pop(key, None))
-        claim.add_done_callback(_consume_exception)
-        return claim
-
-    async def _claim(
-        self, key: str, version: int, compute: Callable[[], Awaitable[T]]
-    ) -> asyncio.Task[T] | None:
-        """Claim the key and start the computation. Return None if another caller was first.
-
-        The function is called only after the claim has been stored, so the data that it reads is at
-        least as new as the last invalidation.
-        """
-        token = f"{self._token_prefix}-{next(self._token_numbers)}"
-        version = await self._replace(key, version, _encode_claim(token), CLAIM_TTL_S)
-        if not version:
-            return None
-        computation = asyncio.ensure_future(self._compute(key, token, version, compute))
-        self._running[token] = computation
-        computation.add_done_callback(lambda _: self._running.pop(token, None))
-        computation.add_done_callback(_consume_exception)
-        return computation
-
-    async def _compute(
-        self, key: str, token: str, version: int, compute: Callable[[], Awaitable[T]]
-    ) -> T:
-        """Run `compute`, renew the claim until it finishes, and replace the claim with its result.
-
-        `version` is the version of the claim. It becomes 0 once the claim has been lost.
-        """
-        task = asyncio.ensure_future(compute())
-        try:
-            while not (await asyncio.wait((task,), timeout=CLAIM_TTL_S / 3))[0]:
-                version = await self._try_replace(key, version, _encode_claim(token), CLAIM_TTL_S)
-            encoded, result = self._results.encode(task.result())
-            if len(encoded) > MAX_RESULT_BYTES:
-                log.warning("%s: a result of %d bytes is too large to cache", key, len(encoded))
-                encoded = b""  # Cache nothing, and release the claim.
-                await self._try_replace(key, version, _encode_claim(""), 0.001)
-        except BaseException:
-            task.cancel()
-            # Release the claim, so that the next caller can take it. An empty token marks the key
-            # as unclaimed, and expires after 1 ms.
-            await self._try_replace(key, version, _encode_claim(""), 0.001)
-            raise
-        if encoded:
-            await self._try_replace(key, version, encoded, self._ttl_ms / 1000)
-        return result
-
-    async def _try_replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
-        """Like `_replace`, but return 0 if the claim is already lost or the cache is down."""
-        try:
-            return await self._replace(key, version, value, ttl) if version else 0
-        except CacheUnavailable:
-            return 0
-
-    async def _replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
-        """Compare-and-set `key`. Return the new version, or 0 if `version` is outdated."""
-        outcome = await self._breaker.change(key, Cas(version, value, round(ttl * 1000)))
-        return outcome.version if outcome.status == "done" else 0
-
-
-def _encode_claim(token: str) -> bytes:
-    return _encode(StoredResult(pending=token))
-
-
-def _consume_exception(task: asyncio.Task[Any]) -> None:
-    """Mark the task's exception as retrieved. Waiting callers have already received it."""
-    if not task.cancelled():
-        task.exception()
+    if not is_in_progress(key):
+        text = None
+        for _ in range(2):  # The second attempt replaces a result that cannot be decoded.
+            text = await cache.memoized.computations(cache).result(cached, key, compute, text)
+            if (value := cached.results.decode(text)) is not UNSET:
+                return value
+    return await call()

@@ -1,36 +1,34 @@
-"""Serialization of memoized results, such that a cached result equals the original.
+"""Serialization of memoized results, such that a cached result is a faithful copy of the original.
 
-A result is stored in the first of these forms that preserves it:
+If the cache has a serializer, results are stored with it. Otherwise a result is stored in the first
+of these forms that preserves its types and values:
 
 1. As plain JSON.
 2. As JSON that is decoded with the return annotation, such as `-> City` or `-> tuple[int, int]`.
-3. As JSON with type tags, which supports common types such as dates, decimals and UUIDs.
+3. As JSON with type tags, which supports common types such as dates, decimals and enums.
 
-If no form preserves the result, every caller receives the plain JSON form. An instance of an
-unannotated class is thus returned as a dict. With `type=`, results are always decoded as that type.
+With `type=`, only the second form is used, with that type. Every result is decoded and compared
+with the original before it is stored. If no form preserves it, the call raises TypeError.
 """
 
 from __future__ import annotations
 
-import datetime
-import decimal
 import inspect
-import math
-import uuid
-from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mesi_cache.memoize.arguments import (
-    UnsupportedArgumentError,
-    canonical_text,
-    resolve_annotations,
-)
+from mesi_cache.memoize.arguments import resolve_annotations
+from mesi_cache.memoize.equivalence import are_equivalent
+from mesi_cache.memoize.type_tags import add_tags, remove_tags
+from mesi_cache.serializers import Serializer, serialize
 
-T = TypeVar("T")
-V = TypeVar("V")
+log = logging.getLogger(__name__)
+
 A = TypeVar("A")
 
 
@@ -48,185 +46,109 @@ def _decode_hook(cls: Any, content: Any) -> Any:
 
 
 _encode = msgspec.json.Encoder(enc_hook=_encode_hook).encode
-_decode_plain = msgspec.json.Decoder().decode
-
-_STRING_TYPES: Final = (
-    bytes,
-    datetime.date,
-    datetime.datetime,
-    datetime.time,
-    datetime.timedelta,
-    uuid.UUID,
-    decimal.Decimal,
-)
-_CONTAINERS: Final = (tuple, set, frozenset)
-_TYPES_BY_TAG: Final[dict[str, Any]] = {
-    item.__name__: item for item in (*_STRING_TYPES, *_CONTAINERS)
-}
 
 
-class StoredResult(msgspec.Struct, Generic[V, A], omit_defaults=True):
-    """The value under a call's key: a result in one of three forms, or a claim.
+class StoredResult(msgspec.Struct, Generic[A], omit_defaults=True):
+    """A result in one of its forms. These field names are stored and must not change.
 
-    `value` is plain JSON, `annotated` is decoded with the return annotation, and `written_out` has
-    type tags. `pending` is the token of the claim, or "" if the claim has been released. These
-    field names are stored and must not change.
+    `value` is plain JSON, `annotated` is decoded with the return annotation, `tagged` has type
+    tags, and `serialized` is the output of a serializer. `generation` is added when the result is
+    stored (see `computations.py`).
     """
 
-    value: V | UnsetType = UNSET
+    generation: str = ""
+    value: Any = UNSET
     annotated: A | UnsetType = UNSET
-    written_out: Any = UNSET
-    pending: str | UnsetType = UNSET
-
-    def result(self) -> Any:
-        """Return the decoded result, or UNSET if there is none."""
-        if self.value is not UNSET:
-            return self.value
-        return self.annotated if self.written_out is UNSET else _remove_tags(self.written_out)
+    tagged: Any = UNSET
+    serialized: bytes | UnsetType = UNSET
 
 
-class ResultCodec(Generic[T]):
+class ResultCodec:
     """The codec for one function's results. `result_type` is its `type=` argument, or Any."""
 
-    def __init__(self, function: Callable[..., Any], result_type: Any) -> None:
+    def __init__(
+        self, function: Callable[..., Any], result_type: Any, serializer: Serializer | None
+    ) -> None:
         self._function = function
         self._name = getattr(function, "__qualname__", repr(function))
         self._has_explicit_type = result_type is not Any
+        self._serializer = None if self._has_explicit_type else serializer
         # The return annotation is resolved at the first call, because it may refer to names defined
         # later.
         self._decoder = (
-            msgspec.json.Decoder(StoredResult[result_type, None], dec_hook=_decode_hook)
+            msgspec.json.Decoder(StoredResult[result_type], dec_hook=_decode_hook)
             if self._has_explicit_type
             else None
         )
 
-    def decode(self, text: bytes) -> StoredResult[Any, Any]:
-        """Decode a stored value. Raise MsgspecError if it does not match the current type."""
+    def decode(self, text: bytes, generation: str | None = None) -> Any:
+        """Return the result that `text` stores, or UNSET if it holds no usable result.
+
+        A result is unusable if it belongs to another generation than `generation`, or if it was
+        stored by a version of the program with another result type or secret.
+        """
         decoder = self._decoder
         if decoder is None:
             decoder = self._decoder = self._create_decoder()
-        return decoder.decode(text)
+        try:
+            stored = decoder.decode(text)
+            if generation is not None and stored.generation != generation:
+                return UNSET
+            if self._has_explicit_type or stored.annotated is not UNSET:
+                return stored.annotated
+            if stored.value is not UNSET:
+                return stored.value
+            if stored.tagged is not UNSET:
+                return remove_tags(stored.tagged)
+            if self._serializer is not None and not isinstance(stored.serialized, UnsetType):
+                return self._serializer.loads(stored.serialized)
+        except Exception as e:  # noqa: BLE001 - serializers and validators raise any exception
+            log.debug("cannot decode a result of %s: %r", self._name, e)
+        return UNSET
 
-    def encode(self, result: T) -> tuple[bytes, T]:
-        """Return the encoded result, and the decoded copy that every caller receives.
+    def encode(self, result: Any) -> bytes:
+        """Return the stored form of `result`.
 
         Raises:
-            TypeError: The result cannot be represented as JSON.
+            TypeError: No form preserves the result.
         """
-        if result is UNSET:
-            raise TypeError("memoize: a result must not be msgspec.UNSET")
+        if self._serializer is not None:
+            return _encode(StoredResult(serialized=serialize(self._serializer, result)))
+        for stored in self._candidate_forms(result):
+            with suppress(TypeError, ValueError, OverflowError):  # Try the next form.
+                text = _encode(stored)
+                copy = self.decode(text)
+                if copy is not UNSET and are_equivalent(copy, result):
+                    return text
+        remedy = (
+            "pass its exact type as type=, or omit type= and"
+            if self._has_explicit_type
+            else "annotate the function with its exact type, or"
+        )
+        raise TypeError(
+            f"memoize: the result of {self._name}, a {type(result).__qualname__}, would change if "
+            f"it were stored as JSON: {remedy} create the cache with "
+            "serializer=PickleSerializer(secret)"
+        )
+
+    def _candidate_forms(self, result: Any) -> Iterator[StoredResult[Any]]:
         if self._has_explicit_type:
-            encoded = self._encode_as_json(result)
-            return encoded, self.decode(encoded).result()
+            yield StoredResult(annotated=result)
+            return
+        yield StoredResult(value=result)
+        yield StoredResult(annotated=result)
         try:
-            encoded = _encode(StoredResult(value=result))
-            decoded = _decode_plain(encoded)["value"]
-            if decoded == result:
-                return encoded, decoded
-        except TypeError:  # Try the other forms.
-            pass
-        stored = self._encode_annotated(result) or self._encode_tagged(result)
-        if stored is None:
-            encoded = self._encode_as_json(result)
-            stored = encoded, _decode_plain(encoded)["value"]
-        return stored
-
-    def _encode_as_json(self, result: T) -> bytes:
-        try:
-            encoded = _encode(StoredResult(value=result))
-        except TypeError as e:
-            raise TypeError(f"memoize: the result of {self._name}: {e}") from None
-        if b"null" in encoded and not _is_finite(result):
-            raise TypeError(
-                f"memoize: the result of {self._name}: JSON cannot represent infinity or NaN"
-            )
-        return encoded
-
-    def _encode_annotated(self, result: T) -> tuple[bytes, T] | None:
-        """Return the encoded and decoded result, or None if the return annotation alters it."""
-        try:
-            encoded = _encode(StoredResult(annotated=result))
-            decoded = self.decode(encoded).result()
-        except (TypeError, msgspec.MsgspecError):
-            return None
-        return (encoded, decoded) if _round_trips(decoded, result) else None
-
-    def _encode_tagged(self, result: T) -> tuple[bytes, T] | None:
-        """Return the encoded and decoded result, or None if one of its types has no tag."""
-        try:
-            encoded = _encode(StoredResult(written_out=_add_tags(result)))
+            tagged = add_tags(result)
         except TypeError:
-            return None
-        return encoded, self.decode(encoded).result()
+            return
+        yield StoredResult(tagged=tagged)
 
-    def _create_decoder(self) -> msgspec.json.Decoder[StoredResult[Any, Any]]:
+    def _create_decoder(self) -> msgspec.json.Decoder[StoredResult[Any]]:
         return_type = resolve_annotations(inspect.unwrap(self._function)).get("return", Any)
         try:
             return msgspec.json.Decoder(
-                StoredResult[Any, return_type],  # type: ignore[valid-type]  # known at run time
+                StoredResult[return_type],  # type: ignore[valid-type]  # known at run time
                 dec_hook=_decode_hook,
             )
-        except TypeError:  # msgspec does not support the annotated type.
-            return msgspec.json.Decoder(StoredResult[Any, Any])
-
-
-def _round_trips(decoded: Any, result: Any) -> bool:
-    """Return whether `decoded` matches `result`, even if the class compares by identity."""
-    if decoded == result:
-        return type(decoded) is type(result)
-    try:
-        return canonical_text(decoded) == canonical_text(result)
-    except UnsupportedArgumentError:
-        return False
-
-
-def _is_finite(value: Any) -> bool:
-    """Return whether `value` contains no infinity or NaN, which JSON would turn into null."""
-    match msgspec.to_builtins(value, str_keys=True, enc_hook=lambda model: model.model_dump()):
-        case float() as number:
-            return math.isfinite(number)
-        case dict() as items:
-            return all(map(_is_finite, items.values()))
-        case list() | tuple() as items:
-            return all(map(_is_finite, items))
-        case _:
-            return True
-
-
-def _add_tags(value: Any) -> Any:
-    """Wrap each non-JSON value in an object whose only key is the name of its type.
-
-    Raises:
-        TypeError: The value contains an unsupported type.
-    """
-    cls = type(value)
-    if cls in (str, int, bool, type(None)) or (cls is float and math.isfinite(value)):
-        return value
-    if cls is float:
-        return {"float": str(value)}
-    if cls in _STRING_TYPES:
-        return {cls.__name__: msgspec.to_builtins(value)}
-    if cls in _CONTAINERS:
-        return {cls.__name__: [_add_tags(item) for item in value]}
-    if cls is list:
-        return [_add_tags(item) for item in value]
-    if cls is dict:
-        return {"dict": [[_add_tags(key), _add_tags(item)] for key, item in value.items()]}
-    raise TypeError(f"{cls.__name__} has no type tag")
-
-
-def _remove_tags(tagged: Any) -> Any:
-    """Reverse `_add_tags`."""
-    if isinstance(tagged, list):
-        return [_remove_tags(item) for item in tagged]
-    if not isinstance(tagged, dict):
-        return tagged
-    ((name, content),) = tagged.items()
-    if name == "float":
-        return float(content)
-    if name == "dict":
-        return {_remove_tags(key): _remove_tags(item) for key, item in content}
-    cls = _TYPES_BY_TAG[name]
-    if cls in _CONTAINERS:
-        return cls(map(_remove_tags, content))
-    return msgspec.convert(content, cls)
+        except (TypeError, NameError):  # msgspec does not support the annotated type.
+            return msgspec.json.Decoder(StoredResult[Any])

@@ -354,7 +354,7 @@ def _hash(text: bytes) -> bytes:
     return blake2b(text, digest_size=16).digest()
 
 
-def as_json(body: bytes, max_bytes: int) -> bytes:
+def as_json(body: bytes, max_bytes: int = MAX_VALUE_BYTES) -> bytes:
     """Return the stored form of an origin's content: JSON, plain text or binary data.
 
     Content above `max_bytes` becomes a placeholder, so that its key can still be overwritten.

@@ -49,6 +49,12 @@ class FakeOrigin:
     async def set_marker(self, home: str, marker: int) -> None:
         self.marker = marker
 
+    def check_listable(self) -> None:
+        pass
+
+    async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        return [key for key in self.values if key.startswith(prefix)], None
+
     async def check(self) -> None:
         if self.unavailable:
             raise StoreUnavailableError("connection refused")

@@ -20,7 +20,7 @@ from cache_support.origin_servers import (
     redis_command,
     redis_server,
 )
-from mesi_cache import CacheNode, CacheUnavailable
+from mesi_cache import CacheNode, CacheUnavailable, UnreadableValue
 from mesi_cache.core.settings import Settings
 from mesi_cache.storage.store import StoreUnavailableError
 
@@ -96,18 +96,18 @@ async def test_writes_rejected_by_origin_are_kept_locally(
 
 
 async def test_unreadable_value_fails_only_its_key(
-    tmp_path: Path, origin: HttpOriginServer, short_timeout: None
+    tmp_path: Path, origin: HttpOriginServer
 ) -> None:
-    origin.values = {"good": b"1", "long": b"1" * 5000, "binary": b"\xff\xfe"}
+    origin.values = {"good": b"1", "long": b"x" * (17 << 20), "binary": b"\xff\xfe"}
     async with nodes(1, tmp_path, store=origin.url, max_body_bytes=2000) as (a,):
-        errors = await asyncio.gather(a.get("long"), a.get("binary"), return_exceptions=True)
-        assert all(isinstance(error, CacheUnavailable) for error in errors)
+        with pytest.raises(UnreadableValue):
+            await a.get("long")
+        assert await a.get("binary") == b"\xff\xfe"
         assert await a.get("good") == 1
         # The key ".." must not be resolved to the origin's parent path.
         assert await a.get("..") is None
         assert await a.set("..", 7) == 1
         assert await a.get("good") == 1
-        assert a.metrics()["store_failures"]
 
 
 async def test_write_through_stores_before_responding(

@@ -134,7 +134,7 @@ async def test_ttl_is_visible_on_every_node(tmp_path: Path) -> None:
         assert await b.ttl("new") is not None
 
 
-@pytest.mark.parametrize("key", ["", "x" * 257, "ö" * 129, "a\x00b"])
+@pytest.mark.parametrize("key", ["", "x" * 65_537, "ö" * 32_769, "a\x00b"], ids=len)
 async def test_invalid_key_is_rejected(key: str, tmp_path: Path) -> None:
     async with nodes(1, tmp_path) as (a,):
         for call in (a.get(key), a.set(key, 1), a.delete(key), a.get_many([key])):
@@ -167,7 +167,7 @@ async def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
         ((1, {2}), TypeError, r"value\[1\]: JSON cannot represent set"),
         ({1: 2}, TypeError, "JSON keys must be strings, got 1"),
         ({"at": dt.date(2026, 12, 18)}, TypeError, "value.at: JSON cannot represent date"),
-        (b"bytes", TypeError, "cannot represent bytes"),
+        ([b"bytes"], TypeError, "cannot represent bytes"),
         (Entry(1, 2, None), TypeError, "cannot represent Entry"),
         ({"price": Decimal("0.10")}, TypeError, "Decimal would be read back as a float"),
     ],

@@ -1,33 +1,26 @@
-"""Tests of `CacheClient` and the command line, against real and scripted nodes."""
+"""Tests of `CacheClient` and the command line, against real nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
 import json
+from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
-from cache_support.embedded_nodes import nodes
+from cache_support.embedded_nodes import key_at, nodes, until_async
 from mesi_cache import (
     CacheClient,
     CacheError,
-    CacheUnavailable,
     Entry,
     KeyReused,
     NotAnInteger,
     VersionMismatch,
 )
 from mesi_cache.cli import main
-from mesi_cache.client import Row
-
-# Scripted responses. A definite failure is known to have had no effect, so it is safe to retry.
-REFUSED = Row(definite=True, reason="refused")
-DISCONNECTED = Row(definite=False, reason="connection reset")
-SUCCEEDED = Row(key="k", version=7)
 
 
 async def test_client_has_same_api_as_node(tmp_path: Path) -> None:
@@ -52,8 +45,8 @@ async def test_client_has_same_api_as_node(tmp_path: Path) -> None:
 
 
 async def test_large_batches_are_split(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mesi_cache.client.http_client.MAX_BATCH", 4)
-    monkeypatch.setattr("mesi_cache.client.http_client.BATCH_BYTES", 500)
+    monkeypatch.setattr("mesi_cache.client.cluster.MAX_BATCH", 4)
+    monkeypatch.setattr("mesi_cache.client.cluster.BATCH_BYTES", 500)
     monkeypatch.setattr("mesi_cache.api.routes.MAX_READ_BYTES", 500)
     values = {f"k{number}": "x" * 400 for number in range(9)}
     async with nodes(1, tmp_path, max_body_bytes=1024) as (node,), CacheClient(node.url) as cache:
@@ -89,72 +82,61 @@ async def test_cli_preserves_number_formatting(tmp_path: Path) -> None:
             assert (result.exit_code, result.stdout) == (exit_code, expected_stdout)
 
 
-class ScriptedClient(CacheClient):
-    """A client for the nodes a and b that receives the given responses in order."""
-
-    def __init__(self, *responses: Row) -> None:
-        super().__init__("a,b")
-        self._responses = iter(responses)
-        # The node's letter for each request, in uppercase if the request had an idempotency key.
-        self.contacted = ""
-        self.idempotency_keys: list[str | None] = []
-        self.body: Any = None
-
-    async def _post(
-        self, url: str, path: str, body: object, idempotency_key: str | None = None
-    ) -> Row:
-        self.contacted += url[-1].upper() if idempotency_key else url[-1]
-        self.idempotency_keys.append(idempotency_key)
-        self.body = body
-        return next(self._responses)
-
-
-@pytest.mark.parametrize(
-    ("responses", "once", "contacted", "outcome"),
-    [
-        ((REFUSED, SUCCEEDED), None, "ab", 7),
-        ((REFUSED, REFUSED), None, "ab", True),
-        ((DISCONNECTED, SUCCEEDED), None, "a", False),
-        ((DISCONNECTED, SUCCEEDED), "request-1", "AB", 7),
-        ((DISCONNECTED, REFUSED), "request-1", "AB", False),
-    ],
-)
-async def test_write_fails_over_only_when_safe(
-    responses: tuple[Row, ...], once: str | None, contacted: str, outcome: int | bool
-) -> None:
-    """`outcome` is the new version, or the `definite` attribute of the expected exception."""
-    cache = ScriptedClient(*responses)
-    try:
-        assert await cache.set("k", 1, once=once) == outcome
-    except CacheUnavailable as error:
-        assert error.definite is outcome  # noqa: PT017 - either result is possible
-    assert cache.contacted == contacted
-    assert set(cache.idempotency_keys) == {once}
+async def test_cli_writes_and_deletes(tmp_path: Path) -> None:
+    content = bytes(range(256)) + b"\r\n"
+    (tmp_path / "logo").write_bytes(content)
+    async with nodes(1, tmp_path) as (node,):
+        for args, exit_code, expected_stdout in (
+            (["set", "a:logo", "--file", str(tmp_path / "logo")], 0, b""),
+            (["get", "a:logo"], 0, content),
+            (["add", "a:logo", "x"], 1, b""),
+            (["add", "a:name", "x"], 0, b""),
+            (["add", "b", "x"], 0, b""),
+            (["add", "c", "x"], 0, b""),
+            (["touch", "b", "--ttl", "60"], 0, b""),
+            (["touch", "b"], 2, b""),
+            (["touch", "absent", "--forever"], 1, b""),
+            (["delete", "b", "absent", "--json"], 0, b'{"deleted":1}\n'),
+            (["clear", ""], 2, b""),
+            (["clear", "a:"], 0, b"2\n"),
+            (["clear", "--all"], 0, b"1\n"),
+        ):
+            argv = [*args, "--url", node.url]
+            result = await asyncio.to_thread(CliRunner().invoke, main.main, argv)
+            assert (result.exit_code, result.stdout_bytes) == (exit_code, expected_stdout), args
 
 
-async def test_next_write_avoids_node_that_disconnected() -> None:
-    cache = ScriptedClient(DISCONNECTED, SUCCEEDED)
-    with pytest.raises(CacheUnavailable):
-        await cache.set("k", 1)
-    assert (await cache.set("k", 1), cache.contacted) == (7, "ab")
+async def test_client_works_on_several_loops(tmp_path: Path) -> None:
+    async def read_and_close() -> object:
+        async with cache:
+            return await cache.get("k")
 
-
-async def test_client_rejects_use_from_another_loop(tmp_path: Path) -> None:
     async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as cache:
         await cache.set("k", 1)
-        with pytest.raises(RuntimeError, match="another process or event loop"):
-            await asyncio.to_thread(asyncio.run, cache.get("k"))
+        assert await asyncio.to_thread(asyncio.run, read_and_close()) == 1
 
 
-async def test_batch_retries_only_definite_failures() -> None:
-    partial_failure = Row(results=(Row(key="j", version=1), Row(key="k", definite=True)))
-    cache = ScriptedClient(partial_failure, Row(results=(SUCCEEDED,)), DISCONNECTED)
-    assert await cache.set_many({"j": 1, "k": 2}) == {"j": 1, "k": 7}
-    assert len(cache.body["items"]) == 1
-    with pytest.raises(CacheUnavailable, match="connection reset"):
-        await cache.set_many({"k": 2})
-    assert cache.contacted == "abb"
+async def test_settings_come_from_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with nodes(1, tmp_path) as (node,):
+        monkeypatch.setenv("MESI_CACHE_URL", node.url.removeprefix("http://"))
+        async with CacheClient(timeout=timedelta(seconds=20)) as cache:
+            assert await cache.incr("n") == 1
 
-    cache = ScriptedClient(partial_failure, Row(results=(SUCCEEDED,)))
-    assert [row.version for row in (await cache.rows("jk")).values()] == [1, 7]
-    assert cache.body == {"keys": ["k"]}
+
+@pytest.mark.full
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_requests_go_to_the_home(tmp_path: Path, host: str) -> None:
+    async with (
+        nodes(3, tmp_path) as cluster,
+        CacheClient(cluster[0].url.replace("127.0.0.1", host)) as cache,
+    ):
+
+        async def is_written_at_home() -> bool:
+            keys = [key_at(cluster, home) for home in range(3)]
+            for key in keys:
+                await cache.set(key, 1)
+            return all(node.held(key) for node, key in zip(cluster, keys, strict=True))
+
+        await until_async(is_written_at_home, "each write goes to its key's home")

@@ -149,7 +149,7 @@ async def test_result_expires_after_ttl(pair: list[CacheNode]) -> None:
 async def test_claim_is_renewed_during_long_computation(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.decorator.CLAIM_TTL_S", 3.0)
+    monkeypatch.setattr("mesi_cache.memoize.computations.CLAIM_TTL_S", 3.0)
     source = Source()
     memoized = [node.memoize(prefix="long")(source.load) for node in pair]
     source.proceed.clear()
@@ -218,7 +218,8 @@ async def test_result_is_decoded_as_explicit_type(pair: list[CacheNode]) -> None
 
     assert [await city("x") for _ in range(2)] == [City("x")] * 2
     assert calls == 1
-    await pair[1].set(city.key("x"), {"value": 7})  # A result in an outdated format.
+    stored = await pair[1].get(city.key("x"))
+    await pair[1].set(city.key("x"), {**stored, "annotated": 7})  # A result of an earlier type.
     assert await city("x") == City("x")
     assert calls == 2
 
@@ -307,22 +308,63 @@ async def test_pydantic_models_as_arguments_and_results(pair: list[CacheNode]) -
     assert calls == 3  # One memoized call and two direct ones.
 
 
-async def test_unannotated_objects_are_returned_as_dicts(pair: list[CacheNode]) -> None:
+@pytest.mark.skipif(find_spec("pydantic") is None, reason="pydantic is not installed")
+async def test_pydantic_model_that_would_change_raises(pair: list[CacheNode]) -> None:
+    import pydantic
+
+    class Login(pydantic.BaseModel):
+        password: pydantic.SecretStr
+
+    class Price(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.field_validator("cents")
+        @classmethod
+        def to_cents(cls, value: int) -> int:
+            return value * 100
+
+    class Visit(pydantic.BaseModel):
+        at: dt.datetime
+        count: int = 1
+
     source = Source()
-    plain = pair[0].memoize(prefix="plain")(source.load)
-    as_dict = pair[0].memoize(prefix="as dict", type=dict)(source.load)
-    source.value = [City("x")]
-    assert await plain("x") == [{"name": "x"}]
-    source.value = None
-    assert await plain("x") == [{"name": "x"}]
-    source.value = [City(math.inf)]
-    with pytest.raises(TypeError, match="cannot represent infinity or NaN"):
-        await plain("z")
-    source.value = {"city": City("x"), "born": dt.date(2001, 2, 3)}
-    assert await as_dict("x") == {"city": {"name": "x"}, "born": "2001-02-03"}
-    source.value = {"city": math.nan}
-    with pytest.raises(TypeError, match="cannot represent infinity or NaN"):
-        await as_dict("y")
+    for source.value in (Login(password=pydantic.SecretStr("hunter2")), Price(cents=1)):
+        with pytest.raises(TypeError, match="would change"):
+            await pair[0].memoize(prefix="lossy", type=type(source.value))(source.load)("x")
+    source.value = Visit(at=dt.datetime.now(dt.UTC))
+    assert await pair[0].memoize(prefix="visit", type=Visit)(source.load)("x") == source.value
+
+
+async def test_invalidate_all_covers_running_computations(pair: list[CacheNode]) -> None:
+    source = Source()
+    memoized = [node.memoize(prefix="all")(source.load) for node in pair]
+    unrelated = pair[0].memoize(prefix="all:other")(source.load)
+    assert [await memoized[0]("cached"), await unrelated("x")] == ["first"] * 2
+    source.proceed.clear()
+    earlier_call = asyncio.ensure_future(memoized[0]("running"))
+    await until(lambda: source.calls == 3, "the computation has started")
+    source.value = "second"
+    await memoized[1].invalidate_all()
+    later_call = asyncio.ensure_future(memoized[0]("running"))
+    await until(lambda: source.calls == 4, "a new computation has started")
+    source.proceed.set()
+    assert [await earlier_call, await later_call] == ["first", "second"]
+    assert [await load(name) for load in memoized for name in ("cached", "running")] == [
+        "second"
+    ] * 4
+    assert await unrelated("x") == "first"
+
+
+async def test_call_that_reenters_itself_returns(pair: list[CacheNode]) -> None:
+    calls = 0
+
+    @pair[0].memoize(prefix="reenter")
+    async def flag(name: str) -> str:
+        nonlocal calls
+        calls += 1
+        return await asyncio.create_task(flag(name)) if calls == 1 else "on"
+
+    assert [await flag("a"), await flag("a"), calls] == ["on", "on", 2]
 
 
 async def test_method_is_invalidated_per_instance(pair: list[CacheNode]) -> None:
@@ -364,7 +406,7 @@ async def test_unserializable_result_raises_type_error(pair: list[CacheNode]) ->
 async def test_oversized_result_is_returned_but_not_cached(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.decorator.MAX_RESULT_BYTES", 1000)
+    monkeypatch.setattr("mesi_cache.memoize.computations.MAX_RESULT_BYTES", 1000)
     source = Source()
     source.value = "x" * 1000
     load = pair[0].memoize(source.load)
@@ -378,9 +420,12 @@ async def test_oversized_result_is_returned_but_not_cached(
 async def test_expired_claim_is_taken_over(pair: list[CacheNode]) -> None:
     source = Source()
     load = pair[0].memoize(prefix="dead")(source.load)
-    await pair[1].set(load.key("x"), {"pending": "token of a dead process"}, ttl=0.5)
+    await load("y")
+    generation = (await pair[1].get(load.key("y")))["generation"]
+    claim = {"generation": generation, "pending": "token of a dead process"}
+    await pair[1].set(load.key("x"), claim, ttl=0.5)
     assert await load("x") == "first"
-    assert source.calls == 1
+    assert source.calls == 2
 
 
 async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:

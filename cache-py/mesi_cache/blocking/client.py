@@ -1,0 +1,74 @@
+"""The blocking HTTP client."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Self
+
+from mesi_cache import client
+from mesi_cache.blocking.base import BlockingCache
+from mesi_cache.blocking.memoized import ResultSource
+from mesi_cache.client.protocol import to_read_response
+from mesi_cache.core.step import Found
+from mesi_cache.memoize import circuit_breaker
+from mesi_cache.memoize.call_keys import NameRegistry
+from mesi_cache.operations import CacheOperations
+from mesi_cache.vendor.nodekit.client.blocking import Blocking, signature_of
+from mesi_cache.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
+from mesi_cache.vendor.nodekit.client.transport import Transport
+
+
+class _SocketClient(client.CacheClient):
+    """The client on plain sockets. Its coroutines block instead of suspending."""
+
+    def _create_transport(self) -> Transport:
+        return SocketTransport()
+
+    def find(self, *keys: str) -> Sequence[Found | None]:
+        """Read `keys` in one request. Return None for those that are absent or unavailable."""
+        rows = run_inline(self._read_rows(keys, circuit_breaker.REQUEST_TIMEOUT_S))
+        responses = [to_read_response(rows[key]) for key in keys]
+        return [response if isinstance(response, Found) else None for response in responses]
+
+    def disconnect(self) -> None:
+        """Close the idle connections."""
+        run_inline(self._cluster.group.close())
+
+
+class CacheClient(BlockingCache, Blocking[client.CacheClient]):
+    """A blocking HTTP client. See `mesi_cache.CacheClient` for the arguments and methods.
+
+    Requests use plain sockets in the calling thread. Only a memoized function that has no cached
+    result starts a background thread, which renews its claim on the key.
+    """
+
+    @signature_of(client.CacheClient)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._socket_client = _SocketClient(*args, **kwargs)
+        super().__init__(partial(client.CacheClient, *args, **kwargs))
+        self._source = ResultSource(
+            self._socket_client.find,
+            self.delete,
+            lambda: self.inner()._memoize_target()[0],
+            kwargs.get("serializer"),
+            NameRegistry(),
+        )
+
+    def __enter__(self) -> Self:
+        return self  # The base class would start the background thread.
+
+    def close(self, within_s: float | None = None) -> None:
+        """Close all connections. The client reconnects if it is used again.
+
+        Args:
+            within_s: Maximum time to wait, in seconds. None waits indefinitely.
+        """
+        self._socket_client.disconnect()
+        super().close(within_s)
+
+    def _operations(self) -> CacheOperations:
+        return self._socket_client
+
+    def _result_source(self) -> ResultSource:
+        return self._source

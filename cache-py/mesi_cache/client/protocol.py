@@ -1,0 +1,132 @@
+"""Translation between cache operations and the messages of the HTTP API."""
+
+from __future__ import annotations
+
+import re
+import time
+from urllib.parse import quote
+
+import msgspec
+
+from mesi_cache.core.records import KEEP_TTL, Cas, Delete, Incr, Operation, Outcome, Write
+from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
+from mesi_cache.core.stored_form import UNREADABLE
+from mesi_cache.errors import CacheError, ListingUnsupportedError, WrongService
+from mesi_cache.vendor.nodekit.client.messages import Response
+
+# Values of the `error` field that describe the state of a key.
+NOT_FOUND = "Key not found"
+RESPONSE_FULL = "Answer is full"
+CANNOT_READ = "Value cannot be read"
+KEY_REUSED = "Idempotency-Key was used for another request"
+
+_URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
+_MISSING = Missing()
+
+
+class Row(msgspec.Struct, frozen=True):
+    """A node's result for one key or for a whole request.
+
+    `value` is JSON text, and is empty if the key is absent. `definite` is None if the node served
+    the request. If the key was unavailable, `definite` is True when the request certainly had no
+    effect, and False when it may have been applied. `deleted` is a count for `clear`.
+    """
+
+    key: str = ""
+    value: msgspec.Raw = msgspec.Raw()
+    version: int = 0
+    ttl_ms: int | None = None
+    deleted: bool | int = False
+    results: tuple[Row, ...] = ()
+    error: str = ""
+    field: str = ""
+    detail: str = ""
+    reason: str = ""
+    definite: bool | None = None
+    status: str | int = ""
+    next: str | None = None
+
+
+encode_json = msgspec.json.Encoder().encode
+_decode_row = msgspec.json.Decoder(Row).decode
+
+
+def read_target(key: str) -> str:
+    """Return the request target that reads `key`."""
+    return f"/read?key={key if _URL_SAFE_KEY.fullmatch(key) else quote(key, safe='')}"
+
+
+def encode_write(key: str, operation: Operation) -> tuple[str, bytes]:
+    """Return the path and the body of the request that applies `operation`."""
+    fields: dict[str, object] = {"key": key}
+    match operation:
+        case Write(value, ttl_ms):
+            path, fields["value"] = "/write", msgspec.Raw(value)
+            if ttl_ms:
+                fields["ttl_ms"] = ttl_ms
+        case Cas(expected_version, value, ttl_ms):
+            path = "/cas"
+            fields |= {"expected_version": expected_version, "value": msgspec.Raw(value)}
+            if ttl_ms != KEEP_TTL:
+                fields["ttl_ms"] = ttl_ms
+        case Incr(by, ttl_ms):
+            path = "/incr"
+            fields |= {"by": by, "ttl_ms": ttl_ms or None}
+        case Delete():
+            path = "/delete"
+        case _:
+            raise TypeError(f"the HTTP API has no request for {type(operation).__name__}")
+    return path, encode_json(fields)
+
+
+def parse_response(response: Response) -> Row:
+    """Return the row of a response that reports a result or the state of a key.
+
+    Raises:
+        ValueError: The node rejected an argument.
+        CacheError: The node rejected the request for another reason, such as a missing permission.
+    """
+    status = response.status
+    try:
+        row = _decode_row(response.body)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        row = Row()
+    if status < 300 and (row.key or row.results or row.status):
+        return row
+    if (status == 409 and row.key) or row.error in (NOT_FOUND, KEY_REUSED):
+        return row
+    message = ": ".join(filter(None, (row.error, row.field, row.detail)))
+    if status in (400, 413):
+        raise ValueError(message or f"{response.url} returned HTTP {status}")
+    if status >= 500 and status != 501:
+        return Row(definite=bool(row.definite), reason=message or f"HTTP status {status}")
+    if not message:
+        raise WrongService(f"{response.url} returned HTTP {status}, but not as a cache node would")
+    if status == 501:
+        raise ListingUnsupportedError(message)
+    hint = ": the node may run a release that lacks this operation" if status == 404 else ""
+    raise CacheError(f"{message}{hint}")
+
+
+def to_read_response(row: Row) -> Found | Missing | Unavailable:
+    """Convert the result of a read."""
+    if row.value:
+        expires_ms = 0 if row.ttl_ms is None else int(time.time() * 1000) + row.ttl_ms
+        return Found(bytes(row.value), row.version, "", False, expires_ms)
+    if row.definite is not None:
+        return Unavailable(True, row.reason)
+    return Found(UNREADABLE, row.version, "", False) if row.error == CANNOT_READ else _MISSING
+
+
+def to_write_response(operation: Operation, row: Row) -> WriteResult | Unavailable:
+    """Convert the result of a write."""
+    if row.definite is not None:
+        return Unavailable(row.definite, row.reason)
+    if row.error == KEY_REUSED:
+        return WriteResult(Outcome("reused", 0))
+    if isinstance(operation, Delete):
+        return WriteResult(Outcome("done" if row.deleted else "absent", 0))
+    if isinstance(operation, Incr):
+        value = bytes(row.value) or None
+        return WriteResult(Outcome("not_integer" if row.error else "done", row.version, value))
+    return WriteResult(Outcome("mismatch" if row.error else "done", row.version))

@@ -1,0 +1,136 @@
+"""The choice of the node that receives a request.
+
+A key's *home* is the member that stores it. Any node can serve any key, but the home needs no
+further network hop. The client therefore computes homes from the member list, which it refreshes in
+the background. An outdated list only costs that hop.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+
+import msgspec
+
+from mesi_cache.core.placement import Placement
+from mesi_cache.vendor.nodekit.client.errors import NodeError
+from mesi_cache.vendor.nodekit.client.failover import Limits
+from mesi_cache.vendor.nodekit.client.group import NodeGroup
+from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
+
+log = logging.getLogger(__name__)
+
+REFRESH_INTERVAL_S = 10.0
+UNSETTLED_REFRESH_INTERVAL_S = 1.0  # Used while a member is down or has failed a request.
+AVOID_S = 1.0  # How long a home receives no requests after another node had to serve its key.
+_DISCOVERY_LIMITS = Limits(timeout_s=2.0, retry_s=0.0)
+
+
+class _Member(msgspec.Struct):
+    """An entry of `GET /members`. Earlier releases omit `name` and `serving`."""
+
+    url: str
+    id: str | None = None
+    name: str = ""
+    serving: bool = True
+
+
+class _MemberList(msgspec.Struct):
+    members: list[_Member]
+
+
+_decode_members = msgspec.json.Decoder(_MemberList).decode
+
+
+class HomeRouter:
+    """A client's view of the members. Several threads may use it at the same time."""
+
+    def __init__(self, group: NodeGroup, *, is_enabled: bool) -> None:
+        self._group = group
+        self._now = group.transport.now
+        self._placement: Placement | None = None
+        self._urls: dict[str, str] = {}  # Member name -> URL at which this client reaches it.
+        self._avoid_until_s: dict[str, float] = {}  # By URL.
+        self._refresh_at_s = -math.inf
+        self._is_enabled = is_enabled
+
+    def home(self, key: str) -> str:
+        """Return the member name of the key's home, or "" if the members are not known yet."""
+        placement = self._placement
+        return "" if placement is None else placement.home(key)
+
+    def choose_url(self, key: str) -> str | None:
+        """Return the URL that a request for `key` should try first, or None for any node."""
+        url = self._urls.get(self.home(key))
+        if url in self._avoid_until_s and self._now() < self._avoid_until_s[url]:
+            return None
+        return url
+
+    def record_response(self, chosen_url: str | None, response: Response) -> None:
+        """Learn from a final response, and refresh the member list if that is due."""
+        if chosen_url is not None and response.url != chosen_url:
+            self.avoid(chosen_url)
+            monitor = self._group.monitor
+            monitor.preferred = monitor.find(response.url) or monitor.preferred
+        if response.sent_s >= self._refresh_at_s:
+            self.refresh_if_due()
+
+    def avoid(self, url: str) -> None:
+        """Stop choosing a node for a while. It may be shutting down and about to disconnect."""
+        now_s = self._now()
+        self._avoid_until_s[url] = now_s + AVOID_S
+        self._refresh_at_s = min(self._refresh_at_s, now_s + UNSETTLED_REFRESH_INTERVAL_S)
+
+    def refresh_if_due(self) -> None:
+        """Fetch the member list in the background, unless that was done recently."""
+        now_s = self._now()
+        if now_s >= self._refresh_at_s:
+            self._refresh_at_s = now_s + UNSETTLED_REFRESH_INTERVAL_S
+            self._group.transport.spawn(self._refresh())
+
+    async def _refresh(self) -> None:
+        try:
+            response = await self._get("/members", None)
+            members = _decode_members(response.body).members
+            urls = await self._find_urls(members) if self._is_enabled else {}
+        except (NodeError, msgspec.MsgspecError, UnicodeError) as error:
+            log.debug("cannot fetch the member list: %s", error)
+            return
+        names = sorted(member.name or member.url for member in members if member.serving)
+        if names and (self._placement is None or self._placement.members != names):
+            self._placement = Placement(names)
+        self._urls = urls
+        if len(names) == len(members):
+            self._refresh_at_s = self._now() + REFRESH_INTERVAL_S
+
+    async def _find_urls(self, members: list[_Member]) -> dict[str, str]:
+        """Return the URL at which this client reaches each member, where that is known.
+
+        The members' own URLs are used only if the application listed one of them. Otherwise the
+        client is behind a proxy, a tunnel or NAT, where those URLs may lead to other machines.
+        """
+        configured = {_normalize(url): url for url in self._group.settings.urls}
+        if any(_normalize(member.url) in configured for member in members):
+            urls = {
+                member.name or member.url: configured.get(_normalize(member.url), member.url)
+                for member in members
+            }
+            self._group.monitor.add(urls.values())
+            return urls
+        urls_by_id = {}
+        for url in self._group.settings.urls if len(configured) > 1 else ():
+            response = await self._get("/status", url)
+            urls_by_id[str(response.fields().get("id"))] = response.url
+        return {
+            member.name or member.url: urls_by_id[member.id]
+            for member in members
+            if member.id is not None and member.id in urls_by_id
+        }
+
+    async def _get(self, path: str, url: str | None) -> Response:
+        request = Request("GET", path, Safety.READ, prefer=url)
+        return await self._group.send(request, _DISCOVERY_LIMITS)
+
+
+def _normalize(url: str) -> str:
+    return url.lower().replace("//localhost:", "//127.0.0.1:")

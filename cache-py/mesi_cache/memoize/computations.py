@@ -1,0 +1,241 @@
+"""The protocol that computes each memoized result once for the whole cluster.
+
+A caller that finds no result first *claims* the key: it uses compare-and-set to write a marker with
+a unique token. Only that caller runs the function, while the others wait for the marker to change.
+A second compare-and-set replaces the marker with the result.
+
+An invalidation in between deletes the marker, so the second compare-and-set fails and the outdated
+result is not cached. This is a strict version of the leases in "Scaling Memcache at Facebook" (NSDI
+2013). Callers that were already waiting still receive that result. Later callers find no marker and
+start a new computation.
+
+A marker expires after `CLAIM_TTL_S` and is renewed while the function runs, so a crashed node
+delays the waiting callers by at most that time.
+
+Each function has a *generation*, a random number that is stored under a key of its own. Markers and
+results record the generation that was current before the function was called, and count as absent
+in any other generation. `invalidate_all` therefore only has to delete that one key.
+
+An exception is not cached, and is raised to all callers in this process that were waiting for the
+computation. While the node that stores a key is unavailable (see `circuit_breaker.py`), every
+caller runs the function and nothing is cached.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+
+from mesi_cache.core.records import Cas
+from mesi_cache.core.step import Found
+from mesi_cache.core.stored_form import MAX_VALUE_BYTES
+from mesi_cache.errors import CacheUnavailable
+from mesi_cache.memoize.cached_function import CachedFunction
+from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
+from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+
+log = logging.getLogger(__name__)
+
+CLAIM_TTL_S = 5.0
+MAX_RESULT_BYTES = MAX_VALUE_BYTES
+RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
+
+Compute = Callable[[], Awaitable[bytes]]
+"""Runs the function and returns its encoded result, which is a JSON object."""
+
+
+class WatchableCache(GuardedCache, Protocol):
+    """The part of a cache that computations use."""
+
+    async def changed(self, key: str, within_s: float) -> None:
+        """Wait until `key` may have changed, for at most `within_s` seconds."""
+
+
+class ComputationAbandonedError(Exception):
+    """The caller that was to run the function has been interrupted. Another caller takes over."""
+
+
+class _Header(msgspec.Struct):
+    """The fields of a stored value that the protocol reads.
+
+    `pending` is the token of a claim, "" for a released claim, or None for a result.
+    """
+
+    generation: str = ""
+    pending: str | None = None
+
+
+class _Call(NamedTuple):
+    """A call that has no cached result."""
+
+    key: str
+    generation: str
+    ttl_ms: int
+    compute: Compute
+
+
+_encode = msgspec.json.Encoder().encode
+_decode_header = msgspec.json.Decoder(_Header).decode
+
+
+class Computations:
+    """The computations in progress for one cache on one event loop.
+
+    A function is called only after its token has been stored under the key. Any caller that reads
+    that token may therefore use the computation's result.
+    """
+
+    def __init__(self, cache: WatchableCache, breaker: CircuitBreaker) -> None:
+        self._cache = cache
+        self._breaker = breaker
+        self._token_prefix = secrets.token_hex(8)
+        self._token_numbers = count()
+        self._running: dict[str, asyncio.Task[bytes]] = {}  # By token.
+        self._claims: dict[str, asyncio.Task[asyncio.Task[bytes] | None]] = {}  # By cache key.
+
+    async def result(
+        self, function: CachedFunction, key: str, compute: Compute, unusable: bytes | None
+    ) -> bytes:
+        """Return the encoded result for `key`, from the cache or else from a computation.
+
+        `unusable` is a stored result that the caller could not decode. It is replaced.
+        """
+        while True:
+            try:
+                source = await self._find_or_start(function, key, compute, unusable)
+            except CacheUnavailable:
+                break
+            if isinstance(source, bytes):
+                return source
+            try:
+                # Canceling one caller must not cancel the computation for the others.
+                return await asyncio.shield(source)
+            except ComputationAbandonedError:
+                continue
+        return await compute()
+
+    async def _find_or_start(
+        self, function: CachedFunction, key: str, compute: Compute, unusable: bytes | None
+    ) -> bytes | asyncio.Task[bytes]:
+        """Return the cached result, or a computation in this process that will produce it."""
+        while True:
+            found, generation = await asyncio.gather(
+                self._breaker.read(key), self._read_generation(function.generation_key)
+            )
+            token = _claim_token(found, generation)
+            if token is None and found is not None and found.value != unusable:
+                return found.value
+            if token in self._running:
+                return self._running[token]
+            if key in self._claims:
+                # Another task in this process is claiming the key. Its result may be invalidated
+                # before this task resumes, so read the key again.
+                await asyncio.wait((self._claims[key],))
+            elif token and not token.startswith(self._token_prefix):
+                # Wait only for a claim of another process. A token of this process that has no
+                # running computation was orphaned by an outage, so it is replaced below.
+                await self._cache.changed(key, RECHECK_INTERVAL_S)
+            else:
+                call = _Call(key, generation, function.ttl_ms, compute)
+                claim = self._start_claim(call, found.version if found else 0)
+                if (computation := await asyncio.shield(claim)) is not None:
+                    return computation
+
+    async def _read_generation(self, key: str) -> str:
+        """Return the generation that is stored under `key`, and create one if there is none."""
+        while (found := await self._breaker.read(key)) is None:
+            # A counter would restart after an eviction, and so revive invalidated results.
+            generation = b"%d" % secrets.randbits(53)
+            if (await self._breaker.change(key, Cas(0, generation))).status == "done":
+                return generation.decode()
+        return found.value.decode()
+
+    def _start_claim(self, call: _Call, version: int) -> asyncio.Task[asyncio.Task[bytes] | None]:
+        claim = asyncio.ensure_future(self._claim(call, version))
+        self._claims[call.key] = claim
+        claim.add_done_callback(lambda _: self._claims.pop(call.key, None))
+        claim.add_done_callback(consume_exception)
+        return claim
+
+    async def _claim(self, call: _Call, version: int) -> asyncio.Task[bytes] | None:
+        """Claim the key and start the computation. Return None if another caller was first.
+
+        The function is called only after the claim has been stored, so the data that it reads is at
+        least as new as the last invalidation.
+        """
+        token = f"{self._token_prefix}-{next(self._token_numbers)}"
+        marker = _encode(_Header(call.generation, token))
+        version = await self._replace(call.key, version, marker, CLAIM_TTL_S)
+        if not version:
+            return None
+        computation = asyncio.ensure_future(self._compute(call, marker, version))
+        self._running[token] = computation
+        computation.add_done_callback(lambda _: self._running.pop(token, None))
+        computation.add_done_callback(consume_exception)
+        return computation
+
+    async def _compute(self, call: _Call, marker: bytes, version: int) -> bytes:
+        """Run the function, renew the claim until it returns, and store its result.
+
+        `version` is the version of the claim. It becomes 0 once the claim has been lost.
+        """
+        key = call.key
+        task = asyncio.ensure_future(call.compute())
+        try:
+            while not (await asyncio.wait((task,), timeout=CLAIM_TTL_S / 3))[0]:
+                version = await self._try_replace(key, version, marker, CLAIM_TTL_S)
+            result = task.result()
+        except BaseException:
+            task.cancel()
+            await self._release_claim(key, version)
+            raise
+        stored = b'{"generation":%s,%s' % (_encode(call.generation), result[1:])
+        if len(stored) <= MAX_RESULT_BYTES:
+            try:
+                await self._try_replace(key, version, stored, call.ttl_ms / 1000)
+            except ValueError as e:  # A client is also subject to the node's --max_body_bytes.
+                log.debug("%s: %s", key, e)
+            else:
+                return result
+        log.warning("%s: a result of %d bytes is too large to cache", key, len(stored))
+        await self._release_claim(key, version)
+        return result
+
+    async def _release_claim(self, key: str, version: int) -> None:
+        """Let the next caller claim `key`. The marker of a released claim expires after 1 ms."""
+        await self._try_replace(key, version, _encode(_Header(pending="")), 0.001)
+
+    async def _try_replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
+        """Like `_replace`, but return 0 if the claim is already lost or the cache is down."""
+        try:
+            return await self._replace(key, version, value, ttl) if version else 0
+        except CacheUnavailable:
+            return 0
+
+    async def _replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
+        """Compare-and-set `key`. Return the new version, or 0 if `version` is outdated."""
+        outcome = await self._breaker.change(key, Cas(version, value, round(ttl * 1000)))
+        return outcome.version if outcome.status == "done" else 0
+
+
+def _claim_token(found: Found | None, generation: str) -> str | None:
+    """Return the token of a claim, None for a result, or "" if the key is free to be claimed."""
+    if found is None:
+        return ""
+    try:
+        header = _decode_header(found.value)
+    except msgspec.MsgspecError:  # The value was not written by `memoize`.
+        return ""
+    return header.pending if header.generation == generation else ""
+
+
+def consume_exception(future: asyncio.Future[Any]) -> None:
+    """Mark the future's exception as retrieved. Waiting callers have already received it."""
+    if not future.cancelled():
+        future.exception()

@@ -1,0 +1,159 @@
+"""Conversion between Python values and the JSON text that the cache stores."""
+
+from __future__ import annotations
+
+import hmac
+import pickle
+from collections.abc import Iterable
+from typing import Any, Protocol
+
+from mesi_cache import validation
+from mesi_cache.core.records import MAX_INTEGER
+from mesi_cache.core.stored_form import (
+    MARKER_START,
+    UNREADABLE,
+    UNREADABLE_REASON,
+    unwrap_bytes,
+    wrap_bytes,
+)
+from mesi_cache.errors import UnreadableValue
+
+_SIGNATURE_BYTES = 32
+_SIGNING_CONTEXT = b"mesi_cache.PickleSerializer"
+# Loading data with these modules can run arbitrary code.
+_UNSAFE_MODULES = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "jsonpickle", "marshal"})
+
+
+class Serializer(Protocol):
+    """An object that converts values to bytes and back, such as the `msgpack` module."""
+
+    def dumps(self, value: Any, /) -> bytes | str:
+        """Return the serialized form of `value`."""
+
+    def loads(self, data: bytes, /) -> Any:
+        """Return the value that `data` represents."""
+
+
+class PickleSerializer:
+    """A serializer for any picklable value, which signs each value with HMAC-SHA256.
+
+    Unpickling can run arbitrary code, so a value is unpickled only if its signature is valid. A
+    client that can write to the cache but lacks the secret therefore cannot run code in its
+    readers. That client can still delete a value, or replace it with plain JSON or with another
+    signed value. Values are not encrypted.
+
+    Example:
+        cache = CacheClient(urls, serializer=PickleSerializer(os.environ["SECRET_KEY"]))
+
+    Args:
+        secret: A long random secret, which all readers and writers share. Nodes do not need it.
+        fallback_secrets: Earlier secrets, which are still accepted for reading.
+
+    Raises:
+        TypeError: A secret is neither a string nor bytes.
+        ValueError: A secret is empty.
+    """
+
+    def __init__(
+        self, secret: str | bytes, *, fallback_secrets: Iterable[str | bytes] = ()
+    ) -> None:
+        if isinstance(fallback_secrets, str | bytes):  # Each character would become a secret.
+            raise TypeError("fallback_secrets: expected a list of secrets")
+        self._keys = [_derive_key(each) for each in (secret, *fallback_secrets)]
+
+    def dumps(self, value: Any, /) -> bytes:
+        """Pickle and sign a value.
+
+        Args:
+            value: Any picklable value.
+
+        Returns:
+            The signature, followed by the pickle.
+        """
+        payload = pickle.dumps(value, protocol=5)  # Every supported Python version can read it.
+        return hmac.digest(self._keys[0], payload, "sha256") + payload
+
+    def loads(self, data: bytes, /) -> Any:
+        """Verify and unpickle a value.
+
+        Args:
+            data: The result of `dumps`.
+
+        Returns:
+            The value.
+
+        Raises:
+            ValueError: The signature does not match any secret.
+        """
+        signature, payload = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
+        for key in self._keys:
+            if hmac.compare_digest(signature, hmac.digest(key, payload, "sha256")):
+                return pickle.loads(payload)  # noqa: S301 - the signature is verified
+        raise ValueError("the signature is invalid: the value was not written with this secret")
+
+
+def _derive_key(secret: str | bytes) -> bytes:
+    """Derive a key, so that signatures made with `secret` for other purposes are not valid here."""
+    if not isinstance(secret, str | bytes):
+        raise TypeError(f"secret: expected a string or bytes, got {type(secret).__name__}")
+    if not secret:
+        raise ValueError("secret: must not be empty")
+    secret_bytes = secret.encode() if isinstance(secret, str) else secret
+    return hmac.digest(secret_bytes, _SIGNING_CONTEXT, "sha256")
+
+
+def serialize(serializer: Serializer, value: Any) -> bytes:
+    """Return the bytes that `serializer` produces for `value`."""
+    data = serializer.dumps(value)
+    return data.encode() if isinstance(data, str) else data
+
+
+class ValueCodec:
+    """The encoding of one client's values: JSON and bytes, or the output of a serializer.
+
+    Integers are always stored as JSON numbers, so that `incr` works on them.
+    """
+
+    def __init__(self, serializer: Serializer | None) -> None:
+        name = str(getattr(serializer, "__name__", serializer))
+        if name in _UNSAFE_MODULES:
+            raise ValueError(
+                "serializer: unsigned pickles would let every writer run code in this process: "
+                "use mesi_cache.PickleSerializer(secret)"
+            )
+        has_methods = hasattr(serializer, "dumps") and hasattr(serializer, "loads")
+        if serializer is not None and not has_methods:
+            raise TypeError(
+                f"serializer: expected an object with dumps and loads, got {serializer!r}"
+            )
+        self.serializer = serializer
+
+    def encode(self, value: Any) -> bytes:
+        """Return the JSON text that stores `value`, or raise TypeError or ValueError."""
+        if self.serializer is not None:
+            if type(value) is int and abs(value) <= MAX_INTEGER:
+                return b"%d" % value
+            return wrap_bytes(serialize(self.serializer, value))
+        if isinstance(value, bytes | bytearray | memoryview):
+            return wrap_bytes(bytes(value))
+        try:
+            text = validation.encode(value)
+        except TypeError as e:
+            raise TypeError(f"{e} (pass serializer= to store other types)") from None
+        if text.startswith(MARKER_START):
+            raise ValueError("value: an object's first key must not start with '$mesi_'")
+        return text
+
+    def decode(self, key: str, text: bytes) -> Any:
+        """Return the value that `text` stores, or raise `UnreadableValue`."""
+        data = unwrap_bytes(text)
+        if data is None:
+            if text == UNREADABLE:
+                raise UnreadableValue(key, UNREADABLE_REASON)
+            return validation.decode(text)
+        if self.serializer is None:
+            return data
+        try:
+            return self.serializer.loads(data)
+        except Exception as e:  # Each serializer has its own exceptions.
+            raise UnreadableValue(key, str(e) or type(e).__name__) from e

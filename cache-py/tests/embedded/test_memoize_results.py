@@ -1,0 +1,107 @@
+"""A memoized result is a faithful copy of the original, or else the call raises TypeError."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import enum
+import math
+from collections import Counter, OrderedDict, defaultdict, namedtuple
+from decimal import Decimal
+from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
+
+import pytest
+from msgspec import UNSET
+
+from mesi_cache.memoize.results import ResultCodec
+
+
+class Size(enum.StrEnum):
+    SMALL = "s"
+
+
+class Sale(NamedTuple):
+    day: dt.date
+    price: Decimal
+
+
+@dataclasses.dataclass
+class Animal:
+    name: str
+
+
+class Dog(Animal):
+    pass
+
+
+@dataclasses.dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+
+
+@dataclasses.dataclass
+class Event:
+    at: dt.datetime
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+def round_trip(result: Any, annotation: Any = Any, explicit_type: Any = Any) -> Any:
+    def function() -> None:
+        """Never called."""
+
+    function.__annotations__["return"] = annotation
+    codec = ResultCodec(function, explicit_type, None)
+    return codec.decode(codec.encode(result))
+
+
+@pytest.mark.parametrize(
+    "result",
+    [
+        {"size": Size.SMALL, "price": Decimal("1.50")},
+        [Sale(dt.date(2026, 1, 2), Decimal("2.0"))],
+        dt.datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=1),
+        [1, 1.0, True, -0.0, math.nan, (1,), bytearray(b"x")],
+        [Counter("aab"), OrderedDict(b=1, a=2), defaultdict(list, a=[1])],
+        {1: "one", "1": "text"},
+    ],
+    ids=repr,
+)
+@pytest.mark.parametrize("annotation", [Any, dict, list, dt.datetime])
+def test_types_and_values_are_preserved(result: Any, annotation: Any) -> None:
+    assert repr(round_trip(result, annotation)) == repr(result)
+
+
+@pytest.mark.parametrize(
+    ("result", "annotation"),
+    [
+        (Dog("Rex"), Animal),
+        (Price(1), Price),
+        (Event(dt.datetime(2026, 3, 28, tzinfo=BERLIN)), Event),
+        (namedtuple("Row", "day")(dt.date(2026, 1, 2)), list),  # Django creates such classes.
+    ],
+)
+def test_result_that_would_change_raises(result: Any, annotation: Any) -> None:
+    for types in ((Any, Any), (annotation, Any), (Any, annotation)):
+        with pytest.raises(TypeError, match="would change"):
+            round_trip(result, *types)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b'{"tagged":{"enum":["os","_wrap_close",1]}}',
+        b'{"tagged":{"namedtuple":["antigravity","X",[],[]]}}',
+        b'{"tagged":{"zoned":["2026-01-01T00:00","../../etc/passwd",0]}}',
+        b'{"tagged":{"defaultdict":["eval",{"dict":[]}]}}',
+        b'{"serialized":"AAAA"}',
+        b"[]",
+    ],
+)
+def test_invalid_stored_result_is_a_miss(text: bytes) -> None:
+    assert ResultCodec(round_trip, Any, None).decode(text) is UNSET
