@@ -25,7 +25,7 @@ from mesi_cache.core.stored_form import MAX_PREFIX_BYTES, shorten_key, unwrap_by
 from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.http.errors import ApiError
-from mesi_cache.vendor.nodekit.http.health import not_ready
+from mesi_cache.vendor.nodekit.http.health import respond_with_readiness
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Handler, Route
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
@@ -262,12 +262,7 @@ class Handlers:
 
     def readyz(self, request: Request) -> None:
         """Handle `GET /readyz`."""
-        reason, warnings = self._service.not_ready_reason(), self._service.warnings()
-        if reason is not None:
-            raise not_ready(reason)
-        request.respond(
-            _encode({"status": "ready", **({"warnings": warnings} if warnings else {})})
-        )
+        respond_with_readiness(request, self._service.not_ready_reason(), self._service.warnings())
 
     # --- Membership ---
 

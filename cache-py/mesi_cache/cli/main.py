@@ -16,7 +16,7 @@ from mesi_cache.client import CacheClient, Row
 from mesi_cache.client.protocol import CANNOT_READ
 from mesi_cache.core.stored_form import unwrap_bytes
 from mesi_cache.errors import CacheError, CacheUnavailable, Untrusted, WrongService
-from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal
+from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal, token_commands
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -51,6 +51,7 @@ main = commands.create_program(
     ),
     "A distributed cache that never returns stale values.",
 )
+token_commands.add_to(main)
 
 
 def _common_options(command: F) -> F:

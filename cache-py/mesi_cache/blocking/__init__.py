@@ -1,0 +1,55 @@
+"""The cache for programs without asyncio, with the same methods and exceptions.
+
+Example:
+    from mesi_cache.blocking import CacheNode
+
+    cache = CacheNode(addr=["127.0.0.1:9000", "127.0.0.1:9001"])  # One per process.
+
+    @cache.memoize(ttl=60)
+    def profile(user: int) -> dict: ...
+
+    profile.invalidate(7)  # After this, no process returns the old profile.
+
+The classes are safe to use from several threads or greenlets, and across forks. Each process gets
+its own node or connections on first use, so a server can import the program before it forks its
+workers. They are closed when the interpreter exits.
+"""
+
+from mesi_cache.blocking.client import CacheClient
+from mesi_cache.blocking.memoized import Memoized
+from mesi_cache.blocking.node import CacheNode
+from mesi_cache.config import ConfigError
+from mesi_cache.errors import (
+    CacheError,
+    CacheUnavailable,
+    Entry,
+    KeyReused,
+    ListingUnsupportedError,
+    NotAnInteger,
+    NotRunning,
+    UnreadableValue,
+    Untrusted,
+    VersionMismatch,
+    WrongService,
+)
+from mesi_cache.serializers import PickleSerializer, Serializer
+
+__all__ = [
+    "CacheClient",
+    "CacheError",
+    "CacheNode",
+    "CacheUnavailable",
+    "ConfigError",
+    "Entry",
+    "KeyReused",
+    "ListingUnsupportedError",
+    "Memoized",
+    "NotAnInteger",
+    "NotRunning",
+    "PickleSerializer",
+    "Serializer",
+    "UnreadableValue",
+    "Untrusted",
+    "VersionMismatch",
+    "WrongService",
+]
