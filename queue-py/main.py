@@ -5,6 +5,10 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from pathlib import Path
+
+MIN_PYTHON = (3, 11)
+REQUIREMENTS = Path(__file__).resolve().parent / "requirements.txt"
 
 
 def exit_immediately(*_: object) -> None:
@@ -17,10 +21,17 @@ def exit_immediately(*_: object) -> None:
 
 
 if __name__ == "__main__":
+    if sys.version_info < MIN_PYTHON:
+        sys.exit(f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}.")
+
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, exit_immediately)
 
     # The import takes a few tenths of a second, so install the signal handlers first.
-    from message_queue.server import main
+    try:
+        from message_queue.server import main
 
-    sys.exit(main(sys.argv[1:]))
+        sys.exit(main(sys.argv[1:]))
+    except ModuleNotFoundError as error:
+        install = f'python -m pip install -r "{REQUIREMENTS}"'
+        sys.exit(f"The package {error.name} is missing, so run: {install}")

@@ -9,6 +9,10 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from pathlib import Path
+
+MIN_PYTHON = (3, 11)
+REQUIREMENTS = Path(__file__).resolve().parent / "requirements.txt"
 
 
 def exit_immediately(*_: object) -> None:
@@ -21,6 +25,9 @@ def exit_immediately(*_: object) -> None:
 
 
 if __name__ == "__main__":
+    if sys.version_info < MIN_PYTHON:
+        sys.exit(f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}.")
+
     # Only a server needs these handlers. Admin commands keep the default signal behavior.
     if not sys.argv[1:] or sys.argv[1].startswith("-") or sys.argv[1] == "witness":
         for signum in (signal.SIGTERM, signal.SIGINT):
@@ -30,6 +37,10 @@ if __name__ == "__main__":
             signal.signal(signal.SIGHUP, lambda *_: None)
 
     # Importing takes a few tenths of a second, so the handlers are installed first.
-    from secure_store.cli.script import main
+    try:
+        from secure_store.cli.script import main
 
-    sys.exit(main(sys.argv[1:]))
+        sys.exit(main(sys.argv[1:]))
+    except ModuleNotFoundError as error:
+        install = f'python -m pip install -r "{REQUIREMENTS}"'
+        sys.exit(f"The package {error.name} is missing, so run: {install}")

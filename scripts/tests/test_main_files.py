@@ -55,3 +55,29 @@ def test_signal_during_imports_exits_cleanly(
         process.kill()
         process.wait()
     assert (process.returncode, stderr) == (0, b"")
+
+
+@pytest.mark.parametrize(("directory", "package_name", "module"), ENTRY_POINTS)
+def test_missing_dependency_is_reported_with_the_install_command(
+    directory: str, package_name: str, module: str
+) -> None:
+    # -S hides the installed packages.
+    message = _failure_message(sys.executable, "-S", ROOT / directory / "main.py")
+    assert Path(message.partition("pip install -r ")[2].strip('"')).is_file()
+
+
+@pytest.mark.parametrize("minor", [8, 9, 10])
+@pytest.mark.parametrize(("directory", "package_name", "module"), ENTRY_POINTS)
+def test_old_python_is_reported(directory: str, package_name: str, module: str, minor: int) -> None:
+    python = next(Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python3"), None)
+    if python is None:
+        pytest.skip(f"pyenv has no Python 3.{minor}")
+    assert "Python 3.11 or newer" in _failure_message(python, ROOT / directory / "main.py")
+
+
+def _failure_message(*command: str | Path) -> str:
+    """Run a command that must fail with a single line on stderr, and return that line."""
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 1
+    (message,) = result.stderr.splitlines()
+    return message

@@ -30,7 +30,14 @@ def test_readme_walkthrough_and_lock_example(checkout):
     )
     code = shlex.quote(python_program("distributed-lock-py/docs/python.md"))
     output = checkout.shell(f"python -c {code}", PYTHONPATH="distributed-lock-py/src")
-    assert output == "write with fencing token 2\nboth are held\n"
+    assert output.splitlines() == [
+        "write with fencing token 2",
+        "both are held",
+        "fencing token 4",
+        "shipping 42",
+        "the leader is http://10.0.0.7:9000",
+        "no leader",
+    ]
     assert "Every response was as expected: lock queue cache secure" in checkout.shell(demo)
     # Without --version, the command would run this test suite recursively.
     assert "pytest" in checkout.shell(f"{test} --version")
