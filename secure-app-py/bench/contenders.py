@@ -119,6 +119,13 @@ class SecureStore(Contender):
     def __init__(self, directory: Path, disabled_part: str = "") -> None:
         super().__init__(directory)
         self.disabled_part = disabled_part
+        self.replica_port = free_port()
+        self.extra_flags: list[str] = []
+
+    @property
+    def urls(self) -> list[str]:
+        """The URLs of the primary and the replica."""
+        return [f"https://127.0.0.1:{port}" for port in (self.port, self.replica_port)]
 
     def start(self) -> None:
         """Start the nodes and wait until the primary is ready."""
@@ -129,14 +136,13 @@ class SecureStore(Contender):
         )
         primary_flags = [f"--id=A{self.port}", f"--addr=127.0.0.1:{self.port}"]
         if self.disabled_part != "replication":
-            replica_port = free_port()
-            primary_flags.append(f"--replica=https://127.0.0.1:{replica_port}")
-        self.launch(sys.executable, *main, *primary_flags)
+            primary_flags.append(f"--replica={self.urls[1]}")
+        self.launch(sys.executable, *main, *primary_flags, *self.extra_flags)
         wait_for_success(self.port)
         if self.disabled_part != "replication":
-            replica_flags = [f"--id=B{self.port}", f"--addr=127.0.0.1:{replica_port}"]
-            self.launch(sys.executable, *main, *replica_flags)
-            wait_for_success(replica_port)
+            replica_flags = [f"--id=B{self.port}", f"--addr=127.0.0.1:{self.replica_port}"]
+            self.launch(sys.executable, *main, *replica_flags, *self.extra_flags)
+            wait_for_success(self.replica_port)
         wait_for_success(self.port, "/readyz")
         # Let the replication link open. Without a replica, let the primary stop waiting for it.
         time.sleep(1.2)
@@ -155,6 +161,21 @@ class SecureStore(Contender):
             f"POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer token-admin-123\r\n"
             f"Content-Length: {len(body)}\r\n\r\n"
         ).encode() + body
+
+
+class WitnessedStore(SecureStore):
+    """A primary and a replica that fail over automatically."""
+
+    name = "witness"
+
+    def start(self) -> None:
+        """Start the witness and the nodes. The primary is the first of `processes`."""
+        port = free_port()
+        flags = [f"--addr=127.0.0.1:{port}", f"--data_dir=witness{port}"]
+        self.launch(sys.executable, str(MAIN), "witness", *flags)
+        self.extra_flags = [f"--witness=https://127.0.0.1:{port}"]
+        super().start()
+        self.processes.append(self.processes.pop(0))
 
 
 class Floor(Contender):

@@ -23,6 +23,7 @@ from secure_store.client import (
     Entry,
     Forbidden,
     Misconfigured,
+    NewSecretId,
     NewToken,
     NotFound,
     Refused,
@@ -48,6 +49,7 @@ __all__ = [
     "Entry",
     "Forbidden",
     "Misconfigured",
+    "NewSecretId",
     "NewToken",
     "NotFound",
     "Refused",
@@ -127,3 +129,17 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     put_policy = wrap_inline(client.SecureClient.put_policy)
     check_policy = wrap_inline(client.SecureClient.check_policy)
     ask = wrap_inline(client.SecureClient.ask)
+    get_bytes = wrap_inline(client.SecureClient.get_bytes)
+    set_bytes = wrap_inline(client.SecureClient.set_bytes)
+    login = wrap_inline(client.SecureClient.login)
+    renew_self = wrap_inline(client.SecureClient.renew_self)
+    revoke_self = wrap_inline(client.SecureClient.revoke_self)
+    create_child_token = wrap_inline(client.SecureClient.create_child_token)
+    capabilities = wrap_inline(client.SecureClient.capabilities)
+    put_approle = wrap_inline(client.SecureClient.put_approle)
+    approle = wrap_inline(client.SecureClient.approle)
+    approles = wrap_inline(client.SecureClient.approles)
+    delete_approle = wrap_inline(client.SecureClient.delete_approle)
+    create_secret_id = wrap_inline(client.SecureClient.create_secret_id)
+    secret_ids = wrap_inline(client.SecureClient.secret_ids)
+    destroy_secret_id = wrap_inline(client.SecureClient.destroy_secret_id)

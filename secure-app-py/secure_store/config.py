@@ -33,7 +33,9 @@ MAX_NAME_BYTES = 64
 DEFAULT_CERT = "server.crt"
 DEFAULT_KEY = "server.key"
 ABOUT = "Run one node of the secure key-value store. For the admin commands, see:\n"
-COMMANDS = "witness|cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
+COMMANDS = (
+    "init|witness|cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
+)
 
 
 def command_line(command: str) -> str:

@@ -14,6 +14,7 @@ import msgspec
 
 from secure_store.api.events import Subscriber
 from secure_store.core.changes import Change, Destroy, KeySettings, MarkDeleted, PutValue
+from secure_store.core.large_values import MANIFEST_MARK
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.events import Streams
@@ -75,6 +76,8 @@ def parse_event_id(text: str) -> tuple[int, str] | None:
 def _format_event(change: PutValue | MarkDeleted | Destroy) -> bytes:
     data: dict[str, object] = {"key": change.key, "version": change.version}
     match change:
+        case PutValue() if change.value.startswith(MANIFEST_MARK):
+            kind, data["value"], data["too_large"] = b"set", None, True
         case PutValue():
             kind, data["value"] = b"set", msgspec.Raw(change.value)
         case MarkDeleted(settings=KeySettings()):

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import click
 
@@ -31,7 +32,7 @@ from secure_store.cli.common import (
 from secure_store.cli.parsing import Callback, Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import SecureClient, SecureError
-from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, command_line
+from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, command_line, https_url
 from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.changes import PutToken
 from secure_store.core.effects import DurableState
@@ -43,7 +44,8 @@ from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, read_master_key
 from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.static_access import read_tokens_file
-from secure_store.transport.tls import certificate_problems, key_problems
+from secure_store.transport.public_url import covers
+from secure_store.transport.tls import certificate_hosts, certificate_problems, key_problems
 
 MAX_BACKUP_AGE_DAYS = 8
 MIN_FREE_BYTES = 1 << 30
@@ -60,7 +62,6 @@ _IGNORED_NODE_FLAGS = (
     "--replication",
     "--policies_file",
     "--audit_keys",
-    "--advertise_url",
     "--max_body_bytes",
     "--log_format",
     "--log_level",
@@ -78,6 +79,9 @@ class DoctorContext:
     cert: str
     key: str
     peer_certs: tuple[str, ...]
+    witness: str | None
+    witness_certs: tuple[str, ...]
+    advertise_url: str | None
     tokens_file: str | None
     tls_min: str
     backups: str | None
@@ -143,11 +147,26 @@ def _check_master_key(context: DoctorContext) -> list[str]:
 def _check_certificates(context: DoctorContext) -> list[str]:
     cert = expand_path(context.cert)
     problems = certificate_problems(cert) + key_problems(cert, expand_path(context.key))
-    for path in context.peer_certs:
+    for path in (*context.peer_certs, *context.witness_certs):
         problems += certificate_problems(expand_path(path))
+    if not problems:
+        problems += _check_certificate_hosts(context, certificate_hosts(cert))
     if not context.peer_certs:
         problems.append("no --peer_cert: both nodes share one private key")
+    if context.witness is not None and not context.witness_certs:
+        problems.append("no --witness_cert: the witness shares this node's private key")
     return problems
+
+
+def _check_certificate_hosts(context: DoctorContext, hosts: tuple[str, ...]) -> list[str]:
+    """Check that clients which verify host names can follow a redirect to this node."""
+    if context.advertise_url is not None:
+        host = urlsplit(https_url(context.advertise_url, "--advertise_url")).hostname or ""
+        if not covers(hosts, host):
+            return [f"{context.cert} is not valid for {host}, the host in --advertise_url"]
+    elif not any("*" not in host for host in hosts):
+        return [f"{context.cert} names no host to which clients can be sent: use --advertise_url"]
+    return []
 
 
 def _check_tls_version(context: DoctorContext) -> list[str]:
@@ -292,6 +311,8 @@ def _check_service(context: DoctorContext) -> list[str]:
             problems.append(f"the peer is unreachable: {status['apart']}")
         if status["degraded"]:
             problems.append("the node is degraded: writes are stored on one disk")
+        if reason := status.get("witness", {}).get("reason"):
+            problems.append(f"the pair cannot fail over: {reason}")
         if status["demo_tokens"]:
             problems.append("the demo tokens are enabled")
         for name in ("audit_refusals", "writes_unknown", "damaged_reads"):
@@ -353,6 +374,11 @@ def _ignore_node_flags(callback: Callback) -> Callback:
 @click.option(
     "--peer_cert", "peer_certs", multiple=True, help="A pinned peer certificate. Can be repeated."
 )
+@click.option("--witness", metavar="URL", help="URL of the node's witness.")
+@click.option(
+    "--witness_cert", "witness_certs", multiple=True, help="A pinned witness certificate."
+)
+@click.option("--advertise_url", metavar="URL", help="The URL that the node gives to clients.")
 @click.option("--tokens_file", metavar="FILE", help="The node's static tokens.")
 @click.option("--audit_file", multiple=True, help="An audit log of the node. Can be repeated.")
 @click.option(
@@ -391,7 +417,7 @@ def doctor_command(
 
 def _run_basic_checks(context: DoctorContext) -> int:
     problems = _check_database(context) + _check_audit_chain(context)
-    for path in (context.cert, *context.peer_certs):
+    for path in (context.cert, *context.peer_certs, *context.witness_certs):
         problems += certificate_problems(expand_path(path))
     key = expand_path(context.key)
     # The default key file is not expected to match a certificate that was given explicitly.

@@ -158,7 +158,10 @@ def resolve_trust(connection: ConnectionOptions) -> Trust:
 
 
 def run_with_client(
-    connection: ConnectionOptions, operation: Callable[[SecureClient], Awaitable[T]]
+    connection: ConnectionOptions,
+    operation: Callable[[SecureClient], Awaitable[T]],
+    *,
+    needs_token: bool = True,
 ) -> T:
     """Open a client, run `operation` with it and return the result.
 
@@ -168,7 +171,7 @@ def run_with_client(
     """
     urls = resolve_urls(connection)
     trust = resolve_trust(connection)
-    token = read_token(connection.token_file)
+    token = read_token(connection.token_file) if needs_token else None
     if not connection.timeout >= 0:
         raise ConfigError(f"--timeout: expected a number of seconds, got {connection.timeout}")
 
@@ -180,11 +183,14 @@ def run_with_client(
 
 
 def run_admin_request(
-    connection: ConnectionOptions, operation: Callable[[SecureClient], Awaitable[T]]
+    connection: ConnectionOptions,
+    operation: Callable[[SecureClient], Awaitable[T]],
+    *,
+    needs_token: bool = True,
 ) -> T:
     """Run `operation` with a client, and report a failed request as a `CommandError`."""
     try:
-        return run_with_client(connection, operation)
+        return run_with_client(connection, operation, needs_token=needs_token)
     except SecureError as e:
         raise CommandError(describe_error(e), "refused") from None
 

@@ -11,6 +11,7 @@ Example:
 `secure_store.blocking` offers the same interface for programs that do not use asyncio.
 """
 
+from secure_store.client.credentials import NewSecretId
 from secure_store.client.errors import (
     Conflict,
     Forbidden,
@@ -32,6 +33,7 @@ __all__ = [
     "Entry",
     "Forbidden",
     "Misconfigured",
+    "NewSecretId",
     "NewToken",
     "NotFound",
     "Refused",

@@ -59,11 +59,13 @@ class NewToken(msgspec.Struct, frozen=True):
         token: The secret. It cannot be retrieved again, and `repr` omits it.
         accessor: The public identifier, used to list and revoke the token.
         expires_ms: The expiry time in UTC milliseconds, or None if the token never expires.
+        undefined_roles: The token's roles that have no policy, and therefore grant nothing.
     """
 
     token: str
     accessor: str
     expires_ms: int | None = None
+    undefined_roles: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"NewToken(accessor={self.accessor!r})"

@@ -15,6 +15,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from secure_store.client.binary import decode_binary, encode_binary
+from secure_store.client.credentials import CredentialMethods, to_new_token
 from secure_store.client.errors import Misconfigured
 from secure_store.client.models import Change, Entry, NewToken, Written
 from secure_store.client.response import NodeResponse
@@ -36,7 +38,7 @@ Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a 
 Versions = list[int]
 
 
-class SecureClient:
+class SecureClient(CredentialMethods):
     """An asyncio client for a pair of secure store nodes.
 
     The client finds the primary and follows it after a failover. If it cannot reach the primary, it
@@ -223,6 +225,57 @@ class SecureClient:
         body["value"] = _encode_json(value, "value")
         return await self._write("/set", body, idempotency_key)
 
+    async def get_bytes(self, key: str, *, version: int | None = None) -> Entry:
+        """Read a binary value, which `set_bytes` or `secure-store set --binary` has stored.
+
+        Args:
+            key: The key to read.
+            version: The version to read. The default is the current one.
+
+        Returns:
+            The value as `bytes`, and its version.
+
+        Raises:
+            NotFound: The key or version does not exist, is deleted or has expired.
+            ValueError: The value is not binary.
+        """
+        entry = await self.get_json(key, version=version)
+        data = decode_binary(entry.value)
+        if data is None:
+            raise ValueError(f"the value of {key!r} is not binary: read it with get()")
+        return Entry(data, entry.version, entry.stale)
+
+    async def set_bytes(
+        self,
+        key: str,
+        data: bytes,
+        *,
+        expected_version: int | None = None,
+        ttl: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Written:
+        """Store bytes as a new version of a key.
+
+        Args:
+            key: The key to write.
+            data: The bytes. They are stored as base64, so the limit is about 767 KiB.
+            expected_version: Write only if this is the current version. With 0, write only if the
+                key has no value.
+            ttl: Lifetime of the value, in seconds or as a `timedelta`.
+            idempotency_key: As for `set`.
+
+        Returns:
+            The result, with the new version number.
+
+        Raises:
+            Conflict: `expected_version` is not the current version.
+            TypeError: `data` is not a bytes-like object.
+        """
+        value = encode_binary(bytes(memoryview(data)))
+        return await self.set(
+            key, value, expected_version=expected_version, ttl=ttl, idempotency_key=idempotency_key
+        )
+
     async def delete(
         self, key: str, *, expected_version: int | None = None, idempotency_key: str | None = None
     ) -> Written:
@@ -389,6 +442,8 @@ class SecureClient:
         ttl_ms: int | None = None,
         uses: int | None = None,
         name: str = "",
+        renewable: bool = False,
+        max_ttl: Duration | None = None,
     ) -> NewToken:
         """Create a child of the client's token.
 
@@ -400,17 +455,25 @@ class SecureClient:
             ttl: Lifetime in seconds or as a `timedelta`. A token never outlives its parent.
             ttl_ms: The same in milliseconds.
             uses: Maximum number of requests that the token may make.
-            name: A label for the token list.
+            name: A label for the token list and the audit log.
+            renewable: Whether the token may extend its lifetime with `renew_self`.
+            max_ttl: The longest total lifetime, including renewals. The default is no limit.
 
         Returns:
             The new token.
         """
         ttl_ms = merge_milliseconds("ttl", ttl, ttl_ms)
         role_list = [roles] if isinstance(roles, str) else list(roles)
-        body = _encode_fields(roles=role_list, name=name, ttl_ms=ttl_ms, uses=uses)
+        body = _encode_fields(
+            roles=role_list,
+            name=name,
+            ttl_ms=ttl_ms,
+            uses=uses,
+            renewable=renewable or None,
+            max_ttl_ms=merge_milliseconds("max_ttl", max_ttl, None),
+        )
         response = await self._mutate("POST", "/tokens", body, repeatable=False)
-        fields = response.body
-        return NewToken(fields["token"], fields["accessor"], fields.get("expires_ms"))
+        return to_new_token(response)
 
     async def tokens(self) -> Rows:
         """List all tokens.

@@ -342,6 +342,12 @@ def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = 
         .add_extension(
             x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
         )
+        # All generated certificates have the same subject. Without this extension, OpenSSL would
+        # accept only the first of them in a CA file.
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(private_key.public_key()),
+            critical=False,
+        )
         .sign(private_key, hashes.SHA256())
     )
     pem = private_key.private_bytes(
