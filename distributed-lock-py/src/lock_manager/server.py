@@ -21,6 +21,7 @@ from lock_manager.node.address_check import address_warnings
 from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreError
 from lock_manager.transport.peers import LINK_PATH, PeerTransport
+from lock_manager.vendor.nodekit.config.reloading import accept_reload_signal
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.config.tls import TlsContexts
 from lock_manager.vendor.nodekit.http import health
@@ -59,7 +60,7 @@ def main(argv: Sequence[str]) -> int:
 
 def run(config: Config) -> int:
     """Bind the sockets, open the store, and serve until the node stops."""
-    config.check_tokens("--http_addr", config.http_addr)
+    accept_reload_signal(config)
     logs.configure(config.node_id, config.log_format, config.log_level)
     # Open the data directory last, so that an earlier startup error leaves nothing on disk.
     with (
@@ -126,7 +127,13 @@ async def serve(
         Api(
             NAME,
             health.with_common_routes(
-                node, events, static_files, service_routes, "Lock manager", __version__
+                node,
+                events,
+                static_files,
+                service_routes,
+                "Lock manager",
+                __version__,
+                warnings=config.token_warnings(config.http_addr),
             ),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Iterable, Mapping
+from contextlib import aclosing
 from typing import Any
 from urllib.parse import quote
 
 import click
 
-from lock_manager.cli.program import Connection, check_utf8, connection_options
+from lock_manager.cli.program import Connection, check_utf8, connection_options, fail_with
+from lock_manager.client import Holder, LockError
 from lock_manager.vendor.nodekit.cli import commands, terminal
 from lock_manager.vendor.nodekit.client import admin_client
 
@@ -38,6 +41,47 @@ def locks(connection: Connection, as_json: bool) -> None:
             lock["holders"] = describe_holders(lock["holders"])
             lock["waiters"] = len(lock["waiters"])
     terminal.print_table(("lock_name", "holders", "waiters"), rows, always_json=as_json)
+
+
+@click.command(short_help="Print the leader of an election, or the holder of a lock.")
+@connection_options
+@click.argument("name", callback=check_utf8)
+@click.option(
+    "--watch",
+    is_flag=True,
+    help="Keep running, and print a line after each change. An empty line means no leader.",
+)
+@commands.as_json
+def leader(connection: Connection, name: str, watch: bool, as_json: bool) -> None:
+    """Print the value of the leader of the election NAME, or its client ID if it has no value.
+
+    The exit code is 1 if there is no leader.
+    """
+
+    async def print_leaders() -> None:
+        client = connection.create_client()
+        async with client, aclosing(client.observe(name)) as leaders:
+            async for holder in leaders:
+                if holder is None and not watch:
+                    commands.fail(f"{name} has no leader", 1)
+                _print_leader(holder, as_json)
+                if not watch:
+                    return
+
+    try:
+        asyncio.run(print_leaders())
+    except LockError as error:
+        fail_with(f"read the leader of {name!r}", error)
+
+
+def _print_leader(holder: Holder | None, as_json: bool) -> None:
+    if holder is None:
+        terminal.print_value(None if as_json else "", always_json=as_json)
+    elif as_json:
+        fields = ("client_id", "value", "fencing_token")
+        terminal.print_value({field: getattr(holder, field) for field in fields}, always_json=True)
+    else:
+        terminal.print_value(holder.value or holder.client_id)
 
 
 @click.command(short_help="Release a lock.")

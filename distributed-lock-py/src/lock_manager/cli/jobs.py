@@ -1,133 +1,202 @@
-"""The subcommands that run a command while they hold a lock."""
+"""The subcommands that hold a lock: `run` and `elect`."""
 
 from __future__ import annotations
 
-import math
-import os
-import secrets
-import socket
-import sys
-from contextlib import AsyncExitStack
-from functools import partial
+import shutil
 
 import click
 
-from lock_manager.cli.program import check_utf8, main
-from lock_manager.client import (
-    LeaseLost,
-    LockClient,
-    LockError,
-    LockHeld,
-    LockTimeout,
-    Refused,
-    Unavailable,
+from lock_manager.cli.holding import (
+    WARNING_SHARE,
+    HeldLock,
+    JobOptions,
+    LockOptions,
+    hold_and_exit,
 )
-from lock_manager.vendor.nodekit.cli import commands, subprocesses
+from lock_manager.cli.program import Connection, check_utf8, connection_options, duration_type
+from lock_manager.client import LeaseLost
+from lock_manager.vendor.nodekit.cli import commands, subprocesses, terminal
 
-EXIT_LOCK_LOST = 70
-MAX_WAIT_S = 86_400
+DEFAULT_TTL_S = 10.0
+MIN_TTL_S = 0.5
 
-
-def _check_finite(_: click.Context, __: click.Parameter, value: float | None) -> float | None:
-    if value is not None and not math.isfinite(value):
-        raise click.BadParameter(f"{value} is not a finite number of seconds")
-    return value
-
-
-@click.command(
-    cls=commands.WrapperCommand,
-    short_help="Run a command while holding a lock.",
+_ttl_option = click.option(
+    "--ttl",
+    "ttl_s",
+    type=duration_type(MIN_TTL_S),
+    help="Duration of the lease. If this machine dies, the lock is freed after this time. "
+    "Default: 10 s, or three times --grace if that is longer.",
 )
-@commands.url_option(main)
-@commands.auth_options(main)
+_grace_option = click.option(
+    "--grace",
+    "grace_s",
+    type=duration_type(),
+    help="Time between SIGTERM and SIGKILL when COMMAND must be stopped. If the lease is about to "
+    "expire, the time is at most a third of --ttl. Default: 5 s.",
+)
+
+
+def _choose_ttl(ttl_s: float | None, grace_s: float | None) -> float:
+    """Return the lease duration. The default leaves room for an explicit grace period."""
+    return ttl_s or max(DEFAULT_TTL_S, (grace_s or 0) / WARNING_SHARE)
+
+
+def _choose_grace(grace_s: float | None) -> float:
+    return subprocesses.GRACE_S if grace_s is None else grace_s
+
+
+def _choose_lock_type(shared: bool, limit: int | None, permits: int | None) -> str:
+    """Return the lock type that the options select, or raise a usage error if they conflict."""
+    if limit is None:
+        if permits is not None:
+            raise click.UsageError("--permits requires --limit.")
+        return "shared" if shared else "exclusive"
+    if shared:
+        raise click.UsageError("--shared cannot be combined with --limit.")
+    if permits is not None and permits > limit:
+        raise click.UsageError(f"--permits ({permits}) must not exceed --limit ({limit}).")
+    return "semaphore"
+
+
+@click.command(cls=commands.WrapperCommand, short_help="Run a command while holding a lock.")
+@connection_options
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(0, MAX_WAIT_S),
-    callback=_check_finite,
-    help="Seconds to wait for the lock. With 0, fail if it is held. Default: one day, "
-    "provided that a node responds within 30 s.",
+    type=duration_type(),
+    help="How long to wait for the lock. With 0, fail if it is held. Default: 0 with --min_hold, "
+    "and otherwise no limit.",
 )
 @click.option(
-    "--ttl",
-    "ttl_s",
-    type=click.FloatRange(0.5),
-    default=10.0,
-    show_default=True,
-    callback=_check_finite,
-    help="Duration of the lease in seconds. If this machine dies, the lock is freed after "
-    "this time.",
+    "--min_hold",
+    "min_hold_s",
+    type=duration_type(),
+    help="Keep the lock unavailable for this long after acquiring it, even if COMMAND ends sooner. "
+    "Other machines then skip the same scheduled job.",
 )
+@click.option(
+    "--max_time",
+    "max_time_s",
+    type=duration_type(0.001),
+    help="Stop COMMAND after this time, and exit with 124.",
+)
+@_ttl_option
+@_grace_option
 @click.option("--shared", is_flag=True, help="Acquire a shared lock instead of an exclusive one.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 1 << 31),
+    metavar="NUMBER",
+    help="Use the lock as a semaphore with this many permits.",
+)
+@click.option(
+    "--permits",
+    type=click.IntRange(1),
+    metavar="NUMBER",
+    help="Number of the semaphore's permits to take. Default: 1.",
+)
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Release the lock when COMMAND exits, even if it leaves processes in the background.",
+)
 @click.argument("name", callback=check_utf8)
 @click.argument(
     "command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
 )
 def run(
-    url: tuple[str, ...],
-    token: str | None,
+    connection: Connection,
+    *,
     wait_s: float | None,
-    ttl_s: float,
+    min_hold_s: float | None,
+    max_time_s: float | None,
+    ttl_s: float | None,
+    grace_s: float | None,
     shared: bool,
+    limit: int | None,
+    permits: int | None,
+    detach: bool,
     name: str,
     command: tuple[str, ...],
 ) -> None:
     """Wait for the lock NAME, run COMMAND while holding it, and exit with its exit code.
 
     \b
-    lock-manager run nightly-backup --wait 0 -- ./backup.sh   # in the crontab of every machine
+    lock-manager run nightly-backup --min_hold 5m -- ./backup.sh   # in the crontab of every machine
 
     Put options before COMMAND. All arguments after COMMAND are passed to it unchanged. COMMAND
-    receives LOCK_NAME and LOCK_FENCING_TOKEN in its environment.
+    receives LOCK_NAME and LOCK_FENCING_TOKEN in its environment. A DURATION is a number of seconds,
+    or has a unit as in 500ms, 30s, 5m, 2h or 1d.
 
-    If the lock is lost, for example because this machine was disconnected for longer than --ttl,
-    COMMAND and its child processes are terminated.
+    The lock is held until COMMAND and all processes that it started have exited. If the lease
+    cannot be renewed, they are stopped before it expires.
 
     Other exit codes: 75 if the lock is held by another client, 70 if it was lost, 69 if no node is
-    available, and 126 or 127 if COMMAND cannot be run or found.
+    available, 124 after --max_time, and 126 or 127 if COMMAND cannot be run or found.
+    """  # noqa: D301 - click needs the backspace character
+    lock = LockOptions(
+        name=name,
+        # A request that waited would run the job again as soon as the minimum hold time ended.
+        wait_s=0 if min_hold_s and wait_s is None else wait_s,
+        ttl_s=_choose_ttl(ttl_s, grace_s),
+        lock_type=_choose_lock_type(shared, limit, permits),
+        permits=permits,
+        limit=limit,
+        min_hold_s=min_hold_s,
+    )
+    if min_hold_s and shutil.which(command[0]) is None:
+        # Acquiring the lock would keep the other machines from running the job.
+        message = f"{command[0]}: not found, or not executable"
+        commands.fail(message, subprocesses.EXIT_NOT_FOUND)
+    job = JobOptions(
+        command=command, grace_s=_choose_grace(grace_s), max_time_s=max_time_s, detach=detach
+    )
+    hold_and_exit(connection, lock, lambda held, runner: held.run_job(runner, job))
+
+
+@click.command(cls=commands.WrapperCommand, short_help="Become the leader of an election.")
+@connection_options
+@click.option(
+    "--wait",
+    "wait_s",
+    type=duration_type(),
+    help="How long to wait to be elected. Default: no limit.",
+)
+@_ttl_option
+@_grace_option
+@click.argument("name", callback=check_utf8)
+@click.argument("value", callback=check_utf8)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[[--] COMMAND [ARGUMENT]...]")
+def elect(
+    connection: Connection,
+    *,
+    wait_s: float | None,
+    ttl_s: float | None,
+    grace_s: float | None,
+    name: str,
+    value: str,
+    command: tuple[str, ...],
+) -> None:
+    """Wait to become the leader of the election NAME, and publish VALUE while leading.
+
+    \b
+    lock-manager elect scheduler 10.0.0.5:80 -- ./scheduler   # on every machine
+    lock-manager leader scheduler                             # prints the leader's VALUE
+
+    With COMMAND, run it as `lock-manager run` does, and resign when it exits. Without COMMAND,
+    print a line when elected, and lead until Ctrl-C or SIGTERM.
+
+    The exit code is 70 if the leadership was lost, 75 after --wait, and 69 if no node is available.
     """  # noqa: D301 - click needs the backspace character
 
-    async def run_with_lock(runner: subprocesses.CommandRunner) -> int:
-        lock_type = "shared" if shared else "exclusive"
-        client_id = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        client = LockClient(url, client_id=client_id, token=token, ssl=commands.tls_context())
-        async with client, AsyncExitStack() as stack:
-            lock_context = partial(
-                client.lock, name, lock_type=lock_type, ttl_ms=round(ttl_s * 1000)
-            )
-            # Without --wait, first try once without waiting. An unreachable URL then fails quickly
-            # instead of being retried for a whole day.
-            try:
-                lock_handle = await stack.enter_async_context(
-                    lock_context(wait_ms=round((wait_s or 0) * 1000))
-                )
-            except LockHeld:
-                if wait_s is not None:
-                    raise
-                lock_handle = await stack.enter_async_context(
-                    lock_context(wait_ms=MAX_WAIT_S * 1000)
-                )
-            fencing_token = str(lock_handle.fencing_token)
-            return await runner.run(
-                command, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fencing_token}
-            )
+    async def lead(held: HeldLock, runner: subprocesses.CommandRunner) -> int:
+        if command:
+            job = JobOptions(command=command, grace_s=_choose_grace(grace_s))
+            return await held.run_job(runner, job)
+        token = held.handle.fencing_token
+        terminal.echo(f"elected leader of {terminal.escape(name)} with fencing token {token}")
+        await held.revoked.wait()  # A signal or an expired lease cancels this wait.
+        raise LeaseLost(name)
 
-    try:
-        exit_code = subprocesses.run(run_with_lock)
-    except LockHeld as error:
-        holders = ", ".join(str(holder.get("client_id")) for holder in error.holders)
-        commands.fail(f"{name} is held by {holders}", commands.EXIT_TEMPFAIL)
-    except LockTimeout:
-        commands.fail(
-            f"timed out after {wait_s or MAX_WAIT_S:g} s waiting for {name}", commands.EXIT_TEMPFAIL
-        )
-    except LeaseLost:
-        commands.fail(f"{name} was lost before the command finished", EXIT_LOCK_LOST)
-    except Unavailable as error:
-        commands.fail(f"cannot acquire {name}: {error}", commands.EXIT_UNAVAILABLE)
-    except Refused as error:
-        reason = "; ".join([str(error), *getattr(error, "__notes__", ())])
-        commands.fail(f"cannot acquire {name!r}: {reason}", 1)
-    except LockError as error:
-        commands.fail(f"cannot acquire {name}: {error}", 1)
-    sys.exit(exit_code)
+    lock = LockOptions(name=name, wait_s=wait_s, ttl_s=_choose_ttl(ttl_s, grace_s), value=value)
+    hold_and_exit(connection, lock, lead)

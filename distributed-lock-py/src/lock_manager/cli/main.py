@@ -9,6 +9,8 @@ __all__ = ["main"]
 
 for subcommand in (
     jobs.run,
+    jobs.elect,
+    holders.leader,
     holders.locks,
     holders.release,
     cluster.members,

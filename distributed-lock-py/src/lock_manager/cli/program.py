@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import click
 
-from lock_manager.vendor.nodekit.cli import commands, dev_cluster
+from lock_manager.client import LockClient, LockError, Misconfigured, Unavailable
+from lock_manager.vendor.nodekit.cli import commands, dev_cluster, token_commands
 from lock_manager.vendor.nodekit.client import admin_client
 
 RAFT_PORT_OFFSET = 50  # In a development cluster, from each node's HTTP port to its Raft port.
+MAX_DURATION_S = 365 * 86_400
+_SECONDS_PER_UNIT = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
 def _plan_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
@@ -44,6 +47,7 @@ main = commands.create_program(
     ),
     "A fault-tolerant lock service.",
 )
+token_commands.add_to(main)
 
 
 class Connection(NamedTuple):
@@ -51,6 +55,13 @@ class Connection(NamedTuple):
 
     urls: tuple[str, ...]
     token: str | None
+
+    def create_client(self) -> LockClient:
+        """Return a client for these nodes. If the settings are invalid, print why and exit."""
+        try:
+            return LockClient(self.urls, token=self.token, tls=commands.tls_context())
+        except ValueError as error:
+            commands.fail(str(error), 2)
 
     def request(self, method: str, path: str, **options: Any) -> Any:
         """Send a request and return the body of the response. If it fails, print why and exit.
@@ -79,6 +90,15 @@ def describe_rejection(error: admin_client.RejectedError) -> str:
     return f"{error} ({text})" if text else str(error)
 
 
+def fail_with(action: str, error: LockError) -> NoReturn:
+    """Print why the client could not perform `action`, and exit with the corresponding code."""
+    reason = (
+        commands.describe_misconfiguration(error) if isinstance(error, Misconfigured) else error
+    )
+    code = commands.EXIT_UNAVAILABLE if isinstance(error, Unavailable) else 1
+    commands.fail(f"cannot {action}: {reason}", code)
+
+
 def connection_options(function: Callable[..., None]) -> Callable[..., None]:
     """Add `--url`, `--token_file` and `--ca` to a subcommand, which receives a `Connection`."""
 
@@ -89,6 +109,23 @@ def connection_options(function: Callable[..., None]) -> Callable[..., None]:
         function(Connection(url, token), **parameters)
 
     return call
+
+
+def duration_type(minimum_s: float = 0.0) -> Callable[[str], float]:
+    """Return the type of an option that takes seconds, or a number with a unit such as `5m`."""
+
+    def duration(text: str) -> float:  # click shows this function's name in the help.
+        number = text.rstrip("mshd")
+        try:
+            seconds = float(number) * _SECONDS_PER_UNIT[text[len(number) :] or "s"]
+        except (ValueError, KeyError):
+            message = f"{text!r} is not a duration such as 30, 500ms, 5m, 2h or 1d"
+            raise click.BadParameter(message) from None
+        if not minimum_s <= seconds <= MAX_DURATION_S:
+            raise click.BadParameter(f"{text} is not between {minimum_s:g} s and one year")
+        return seconds
+
+    return duration
 
 
 def check_utf8(_: click.Context, __: click.Parameter, value: str | None) -> str | None:

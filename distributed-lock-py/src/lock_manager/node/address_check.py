@@ -13,11 +13,7 @@ def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator
 
     `raft_host` and `http_host` are the IP addresses that the listening sockets are bound to.
     """
-    if config.lacks_tokens(config.http_addr):
-        yield (
-            f"--http_addr: {config.http_addr} accepts requests without authentication: see "
-            "--tokens_file"
-        )
+    yield from config.token_warnings(config.http_addr)
     if len(config.peers) == 1:
         return
     for kind, listen_addr, public_addr, host, peer_addrs in (

@@ -1,0 +1,67 @@
+"""Run the lock manager's examples for the command, for watches and for the Python client."""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from scripts.tests.manual_pages import (
+    code_blocks,
+    matches_example,
+    python_program,
+    shell_commands,
+    shell_lines,
+)
+from scripts.tests.releases import MAIN_FILES, service_cluster
+from scripts.tests.sandbox import ROOT
+from scripts.tests.session_runner import SessionRunner
+
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.cluster,
+    pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
+    pytest.mark.skipif(not shutil.which("curl"), reason="requires curl"),
+]
+
+
+async def test_command_manual(tmp_path):
+    page = "".join(block.text for block in code_blocks("distributed-lock-py/docs/command.md"))
+    expected_outputs = iter(re.findall(r"^[^#].*\n(?:#   (.*)\n)?", page, re.MULTILINE))
+    # The examples start the command from nested shells, so it must be a file on the PATH.
+    program = tmp_path / "lock-manager"
+    program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m lock_manager "$@"\n')
+    program.chmod(0o755)
+    main_file = ROOT / MAIN_FILES["lock"]
+    async with service_cluster("lock", main_file, tmp_path) as cluster:
+        env = os.environ | {
+            "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(main_file.parent),
+            "LOCK_MANAGER_URL": ",".join(cluster.urls),
+        }
+        for line in shell_lines("distributed-lock-py/docs/command.md"):
+            output = run_bash(line, env)
+            assert matches_example(output, next(expected_outputs) or output.strip()), line
+
+
+def run_bash(line, env):
+    command = ["bash", "-c", line]
+    result = subprocess.run(
+        command, env=env, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 0, (line, result.stderr)
+    return result.stdout
+
+
+async def test_http_manual_and_readme_program(tmp_path):
+    with SessionRunner("lock", tmp_path) as runner:
+        for command, _ in shell_commands("distributed-lock-py/README.md", "Run"):
+            await runner.run(command)
+        await runner.run_examples("distributed-lock-py/docs/http.md")
+        program = shlex.quote(python_program("distributed-lock-py/README.md"))
+        source_dir = shlex.quote(str((ROOT / MAIN_FILES["lock"]).parent))
+        output = await runner.run(f"(cd {source_dir} && python -c {program})")
+        assert matches_example(output, "writing with fencing token …")
