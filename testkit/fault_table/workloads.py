@@ -47,7 +47,7 @@ class Session:
     cleanup: AsyncExitStack
 
 
-async def _get(cluster: Cluster, index: int, path: str, **query: str) -> Any:
+async def _get(cluster: Cluster, index: int, path: str, **query: Any) -> Any:
     """Return a node's JSON response, or an empty dict if the request fails."""
     async with cluster.client(index) as client:
         reply = await client.get(path, **query)
