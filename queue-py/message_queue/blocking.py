@@ -8,31 +8,38 @@
         with message:  # Acks on success. Nacks if the block raises.
             resize(message.body)
 
-The client is thread-safe, and a forked process opens its own connection. Prefetched messages stay
-leased to this client, so use `prefetch=1` to leave waiting messages to other consumers.
+Threads and the greenlets of gevent or eventlet can share a client, and a forked process opens its
+own connection. Prefetched messages stay leased to this client, so use `prefetch=1` to leave waiting
+messages to other consumers.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing
+from copy import copy
+from functools import partial, wraps
 from threading import current_thread
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Concatenate, ParamSpec, Self
 
-from message_queue import client
+from message_queue import _compat, client
 from message_queue.client import (
     LeaseLost,
     MessageId,
     OutcomeUnknown,
+    Published,
     QueueError,
     Refused,
     Unavailable,
+    Untrusted,
+    WrongService,
 )
 from message_queue.client.leases import install_sigterm_handler
+from message_queue.client.message import delivery_of
 from message_queue.vendor.nodekit.client.blocking import (
     Blocking,
     Wrapped,
-    run,
     signature_of,
     submit,
     wrap_coroutine,
@@ -44,11 +51,63 @@ __all__ = [
     "Message",
     "MessageId",
     "OutcomeUnknown",
+    "Published",
     "QueueClient",
     "QueueError",
     "Refused",
     "Unavailable",
+    "Untrusted",
+    "WrongService",
 ]
+
+
+P = ParamSpec("P")
+
+
+def _wrap_settlement(
+    function: Callable[Concatenate[client.Message, P], Coroutine[Any, Any, None]],
+) -> Callable[Concatenate[Message, P], None]:
+    """Wrap a method that settles a message, so that it completes even if the caller is interrupted.
+
+    If an exception from a signal handler canceled the call before it had started, the client would
+    keep extending the message's lease.
+    """
+
+    @wraps(function)
+    def call(self: Message, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        submit(function(self.inner(), *args, **kwargs)).result()
+
+    return call
+
+
+def _release_unreceived(
+    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message, None]],
+) -> Callable[Concatenate[client.QueueClient, P], AsyncGenerator[Message, None]]:
+    """Wrap `consume`, so that a message that never reaches the caller returns to its queue.
+
+    That happens if an exception from a signal handler interrupts the caller just as a message
+    arrives.
+    """
+
+    @wraps(consume)
+    async def call(
+        self: client.QueueClient, /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[Message, None]:
+        message = None
+        try:
+            async with aclosing(consume(self, *args, **kwargs)) as messages:
+                async for inner in messages:
+                    yield (message := Message(inner))
+        finally:
+            if message is not None and not message._is_received:
+                delivery_of(message.inner()).settle_in_background("release")
+
+    return call
+
+
+def _mark_received(message: Message) -> Message:
+    message._is_received = True
+    return message
 
 
 class Message(Wrapped[client.Message]):
@@ -61,18 +120,22 @@ class Message(Wrapped[client.Message]):
 
     def __init__(self, inner: client.Message) -> None:
         self._inner = inner
+        self._is_received = False
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
 
     def inner(self) -> client.Message:
         """Return the underlying asyncio message."""
         return self._inner
 
-    ack = wrap_coroutine(client.Message.ack)
-    nack = wrap_coroutine(client.Message.nack)
+    ack = _wrap_settlement(client.Message.ack)
+    nack = _wrap_settlement(client.Message.nack)
     extend = wrap_coroutine(client.Message.extend)
-    give_back = wrap_coroutine(client.Message.give_back)
+    give_back = _wrap_settlement(client.Message.give_back)
 
     def __enter__(self) -> Self:
-        self._inner.worker = current_thread()
+        delivery_of(self._inner).worker = current_thread()
         return self
 
     def __exit__(
@@ -81,7 +144,7 @@ class Message(Wrapped[client.Message]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        run(self._inner.__aexit__(exc_type, error, traceback))
+        submit(self._inner.__aexit__(exc_type, error, traceback)).result()
 
     @property
     def lost(self) -> bool:
@@ -97,6 +160,11 @@ class Message(Wrapped[client.Message]):
     def queue(self) -> str:
         """The name of the queue that delivered the message."""
         return self._inner.queue
+
+    @property
+    def topic(self) -> str | None:
+        """The topic to which the message was published, or None if it was produced directly."""
+        return self._inner.topic
 
     @property
     def body(self) -> Any:
@@ -143,7 +211,8 @@ class QueueClient(Blocking[client.QueueClient]):
 
     @signature_of(client.QueueClient)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(partial(client.QueueClient, *args, **kwargs))
+        # Validate the arguments now. Each process then opens its own copy of the client.
+        super().__init__(partial(copy, client.QueueClient(*args, **kwargs)))
         install_sigterm_handler()
 
     def close(self, within_s: float | None = None) -> None:
@@ -155,14 +224,22 @@ class QueueClient(Blocking[client.QueueClient]):
         Args:
             within_s: Maximum time to wait, in seconds.
         """
-        inner, thread = self._client, current_thread()
-        if inner is not None and any(
-            message.worker is thread for message in list(inner.held.values())
-        ):
+        inner = self._client
+        if inner is not None and inner._is_processing_in(current_thread()):
             submit(inner.close())
         else:
             super().close(within_s)
 
     produce = wrap_coroutine(client.QueueClient.produce)
     produce_many = wrap_coroutine(client.QueueClient.produce_many)
-    consume = wrap_iterator(client.QueueClient.consume, Message)
+    consume = wrap_iterator(_release_unreceived(client.QueueClient.consume), _mark_received)
+    publish = wrap_coroutine(client.QueueClient.publish)
+    publish_many = wrap_coroutine(client.QueueClient.publish_many)
+    create_topic = wrap_coroutine(client.QueueClient.create_topic)
+    delete_topic = wrap_coroutine(client.QueueClient.delete_topic)
+    subscribe = wrap_coroutine(client.QueueClient.subscribe)
+    unsubscribe = wrap_coroutine(client.QueueClient.unsubscribe)
+    subscriptions = wrap_coroutine(client.QueueClient.subscriptions)
+
+
+_compat.add_blocking_internals(QueueClient)

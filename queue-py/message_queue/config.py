@@ -19,6 +19,7 @@ from message_queue.vendor.nodekit.config.settings import (
     ConfigError,
     NodeConfig,
     bounded_int,
+    existing_file,
     load,
     one_of,
     path,
@@ -97,6 +98,11 @@ class Config(NodeConfig):
         "Memory limit for messages. Bodies above the limit are kept only on disk.",
         default=128 << 20,
         default_text="128 MiB",
+    )
+    queues_file: Path | None = setting(
+        existing_file,
+        "JSON file with queues, topics and their settings, which the node creates at startup.",
+        default=None,
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     position: int = -1

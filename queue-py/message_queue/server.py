@@ -12,6 +12,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from message_queue.api.routes import NAME, build_api
@@ -19,13 +20,15 @@ from message_queue.api.stream import Streams
 from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
 from message_queue.node import bootstrap
+from message_queue.node.declarations import Declarations, DeclaringService
 from message_queue.node.memory_budget import retain_freed_memory
 from message_queue.node.node import AnyMessage, QueueNode
-from message_queue.node.service import NodeService
-from message_queue.sqs import dispatch
+from message_queue.sqs.dispatch import Dispatcher
+from message_queue.sqs.http_api import SqsApi
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.log import free_space_for_startup
 from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
+from message_queue.vendor.nodekit.config.reloading import accept_reload_signal
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.config.tls import TlsContexts
 from message_queue.vendor.nodekit.http.auth import Tokens
@@ -62,19 +65,28 @@ def main(argv: Sequence[str]) -> int:
 
 def run(config: Config) -> int:
     """Bind the socket, load certificates and tokens, and run the node until it stops."""
-    config.check_tokens("--addr", config.addr)
+    accept_reload_signal(config)
+    declarations = Declarations.load(config.queues_file) if config.queues_file else Declarations()
     # Bind before touching the data directory, so that a port conflict leaves no files behind.
     with (
         process.bind(config.addr, "--addr") as listener,
         asyncio.Runner(loop_factory=process.loop_factory()) as runner,
     ):
         tls = TlsContexts(config.tls) if config.tls else None
-        tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
-        return runner.run(start_node(config, listener, tls, tokens))
+        tokens = (
+            Tokens.load(config.tokens_file, NAME, supports_names=True)
+            if config.tokens_file
+            else None
+        )
+        return runner.run(start_node(config, listener, tls, tokens, declarations))
 
 
 async def start_node(
-    config: Config, listener: socket.socket, tls: TlsContexts | None, tokens: Tokens | None
+    config: Config,
+    listener: socket.socket,
+    tls: TlsContexts | None,
+    tokens: Tokens | None,
+    declarations: Declarations,
 ) -> int:
     """Join the ring if necessary, recover the stored data, and serve. Return the exit code."""
     http_server = HttpServer(NAME, process.raise_descriptor_limit())
@@ -113,7 +125,9 @@ async def start_node(
         except OSError as error:
             await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
             raise ConfigError(f"{config.data_dir}: {error.strerror or error}") from error
-        return await serve(node, assignment.cluster, http_server, listener, tls, tokens)
+        return await serve(
+            node, assignment.cluster, http_server, listener, tls, tokens, declarations
+        )
 
 
 async def serve(
@@ -123,6 +137,7 @@ async def serve(
     listener: socket.socket,
     tls: TlsContexts | None,
     tokens: Tokens | None,
+    declarations: Declarations,
 ) -> int:
     """Connect to peers and serve clients until the node stops or halts. Return the exit code."""
     config, client_ssl = node.config, tls.client if tls else None
@@ -149,14 +164,13 @@ async def serve(
         slow_motion=config.classroom,
     )
     node.attach(links)
-    service = NodeService(node)
-    streams = Streams(service, node.metrics, config.max_body_bytes, node.scheduler)
+    service = DeclaringService(node, declarations)
+    streams = Streams(
+        service, node.metrics, config.max_body_bytes, node.scheduler, str(config.public_addr)
+    )
     peer_routes = (
         Route("GET", LINK_PATH, links.accept, "Open a peer connection", None, streams=True),
         bootstrap.route(config.cluster_secret, node.membership.admit),
-        # SQS clients sign their requests instead of sending a token, so these routes authenticate
-        # requests themselves.
-        *dispatch.routes(service, config.scheme, tokens),
     )
 
     def peer_urls() -> dict[str, str]:
@@ -178,6 +192,7 @@ async def serve(
             tokens,
             peer_routes,
             peer_proxy,
+            partial(SqsApi, Dispatcher(service, config.scheme, tokens)),
         )
     )
     await http_server.listen(listener, tls.server if tls else None)
@@ -187,11 +202,10 @@ async def serve(
     node.start()
     links.start()
     node.spawn(node.membership.discover_peers(client_ssl))
+    node.spawn(service.apply_declarations())
     log.info("listening on %s://%s", config.scheme, config.addr)
-    if config.lacks_tokens(config.addr):
-        log.warning(
-            "--addr: any client that can reach %s has full access; see --tokens_file", config.addr
-        )
+    for warning in config.token_warnings(config.addr):
+        log.warning("%s", warning)
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):
         log.warning("other nodes cannot connect to %s; set --advertise_addr", config.addr)
     await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)

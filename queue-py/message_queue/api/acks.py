@@ -21,6 +21,7 @@ from message_queue.core.operations import (
     MAX_BATCH,
     MAX_RUNS,
     ONE_ACKED,
+    QueuePatterns,
     Response,
     Run,
     Settle,
@@ -35,11 +36,19 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
 
-STATUS_NAMES: Mapping[int, str] = {200: "acknowledged", 404: "not found", 409: "overtaken"}
+MOVED = -409
+"""The internal status of an ack that is rejected because the message became a dead letter."""
+STATUS_NAMES: Mapping[int, str] = {
+    200: "acknowledged",
+    404: "not found",
+    409: "overtaken",
+    MOVED: "overtaken",
+}
 SINGLE_ACK_RESPONSES: Mapping[int, Response] = {
     200: Response(200, b'{"status":"acknowledged"}'),
     404: error_response(404, "Message not found"),
     409: error_response(409, "Receipt overtaken by another delivery"),
+    MOVED: error_response(409, "Message was moved to another queue"),
 }
 
 
@@ -55,6 +64,8 @@ class PendingAck(msgspec.Struct, eq=False):
     statuses: dict[int, int] = {}
     """The status of each ID, by its index in `ids`."""
     request_id: str = "on a stream"
+    queues: QueuePatterns = None
+    """The queues whose messages the caller may ack."""
     failure: Response | None = None
     """The first error response from a leader, which fails the whole request."""
 
@@ -95,10 +106,10 @@ def settle(
     ):
         # Fast path for the common case of a single ID, which needs no grouping. `parsed` is the
         # ID's partition and LSN.
-        operation = Settle(parsed[0], (parsed[1],), (ack.receipts[0],))
+        operation = Settle(parsed[0], (parsed[1],), (ack.receipts[0],), queues=ack.queues)
         service.begin(operation, partial(_on_single_result, ack, metrics), forward)
         return
-    groups: dict[int, _PartitionGroup] = defaultdict(lambda: ([], [], []))
+    groups: dict[tuple[int, QueuePatterns], _PartitionGroup] = defaultdict(lambda: ([], [], []))
     parsed_ids = iter(parse_ids([id_text for ack in acks for id_text in ack.ids]))
     for ack in acks:
         for index, receipt in enumerate(ack.receipts):
@@ -107,13 +118,15 @@ def settle(
                 ack.set_status(index, 404)
                 continue
             partition, lsn = parsed
-            lsns, receipts, slots = groups[partition]
+            lsns, receipts, slots = groups[partition, ack.queues]
             lsns.append(lsn)
             receipts.append(receipt)
             slots.append((ack, index))
-    for partition, (lsns, receipts, slots) in groups.items():
+    for (partition, queues), (lsns, receipts, slots) in groups.items():
         while lsns:
-            operation = Settle(partition, tuple(lsns[:MAX_BATCH]), tuple(receipts[:MAX_BATCH]))
+            operation = Settle(
+                partition, tuple(lsns[:MAX_BATCH]), tuple(receipts[:MAX_BATCH]), queues=queues
+            )
             service.begin(operation, partial(_on_results, slots[:MAX_BATCH], metrics), forward)
             del lsns[:MAX_BATCH], receipts[:MAX_BATCH], slots[:MAX_BATCH]
 
@@ -133,7 +146,7 @@ def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, response:
     """
     if response.status == 200:
         try:
-            statuses = ack_statuses_decoder.decode(response.body).statuses
+            result = ack_statuses_decoder.decode(response.body)
         except msgspec.MsgspecError:
             log.exception("unexpected error in an ack (request %s)", slots[0][0].request_id)
             response = error_response(500, "Internal error", definite=False)
@@ -142,19 +155,22 @@ def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, response:
             ack.failure = response if ack.failure is None else ack.failure
             ack.set_status(index, response.status)
         return
-    metrics.acked += statuses.count(200)
+    metrics.acked += result.statuses.count(200)
+    moved = frozenset(result.moved)
     for position, (ack, index) in enumerate(slots):
-        ack.set_status(index, statuses[position])
+        ack.set_status(index, MOVED if position in moved else result.statuses[position])
 
 
-def pending_ack_from_item(item: AckItem, done: Callable[[Response], None]) -> PendingAck:
+def pending_ack_from_item(
+    item: AckItem, done: Callable[[Response], None], queues: QueuePatterns
+) -> PendingAck:
     """Convert a stream ack that lists message IDs. Raise `ApiError` (400) if it is invalid."""
     if item.message_ids is None:
         if item.message_id is None:
             raise ApiError(400, "Missing field", field="message_id")
         if item.receipts is not None:
             raise ApiError(400, "Invalid field", field="receipts", detail="Requires message_ids")
-        return PendingAck((item.message_id,), (item.receipt,), False, done)
+        return PendingAck((item.message_id,), (item.receipt,), False, done, queues=queues)
     if item.message_id is not None or item.receipt is not None:
         field = "message_id" if item.message_id is not None else "receipt"
         raise ApiError(
@@ -164,10 +180,10 @@ def pending_ack_from_item(item: AckItem, done: Callable[[Response], None]) -> Pe
     if len(receipts) != len(item.message_ids):
         detail = "Expected one receipt for each of message_ids"
         raise ApiError(400, "Invalid field", field="receipts", detail=detail)
-    return PendingAck(item.message_ids, receipts, True, done)
+    return PendingAck(item.message_ids, receipts, True, done, queues=queues)
 
 
-def parse_delivery_ack(item: AckItem) -> SettleRuns:
+def parse_delivery_ack(item: AckItem, queues: QueuePatterns) -> SettleRuns:
     """Convert a stream ack of a whole delivery into an operation.
 
     The delivery's receipt lists runs of consecutive messages in one partition.
@@ -189,6 +205,7 @@ def parse_delivery_ack(item: AckItem) -> SettleRuns:
     return SettleRuns(
         partition,
         tuple([Run(first, count, f"{epoch}.{attempt}") for first, count, epoch, attempt in runs]),
+        queues,
     )
 
 
@@ -201,12 +218,12 @@ def delivery_ack_response(partition: int, response: Response) -> tuple[int, Resp
         return settled.acknowledged, SINGLE_ACK_RESPONSES[200]
     if settled.unknown:
         failed_lsns, error, details_key = (
-            settled.unknown,
+            settled.unknown_lsns(),
             ApiError(404, "Message not found"),
             "unknown",
         )
     else:
-        failed_lsns, details_key = settled.overtaken, "overtaken"
+        failed_lsns, details_key = settled.overtaken_lsns(), "overtaken"
         error = ApiError(409, "Receipt overtaken by another delivery")
     error.details[details_key] = [message_id(partition, lsn) for lsn in failed_lsns]
     error.details["acknowledged"] = settled.acknowledged

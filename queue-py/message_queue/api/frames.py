@@ -18,6 +18,7 @@ from message_queue.api.schemas import (
     IdText,
     NackBody,
     ProduceBody,
+    PublishBody,
     ReceiptText,
     Visibility,
     decode_json,
@@ -26,6 +27,7 @@ from message_queue.api.schemas import (
 from message_queue.core.operations import MAX_BATCH, Name, Response
 from message_queue.vendor.nodekit.http.errors import ApiError
 
+SUBPROTOCOL: Final = "message-queue.2"
 MAX_ITEMS: Final = 1000
 """Maximum number of items in one frame."""
 MAX_CREDIT: Final = MAX_BATCH
@@ -34,6 +36,7 @@ MAX_CREDIT: Final = MAX_BATCH
 Cid = Annotated[str, Meta(max_length=64)] | Annotated[int, Meta(ge=0, le=2**53)]
 """A correlation ID, which matches a response to its request."""
 Credit = Annotated[int, Meta(ge=0, le=MAX_CREDIT)]
+ConsumerId = Annotated[int, Meta(ge=1, le=2**53)]
 DeliveryReceipt = Annotated[str, Meta(max_length=6400)]
 
 
@@ -44,14 +47,18 @@ route with that name. The response is `{"cid", "status", "body"}` with that rout
 and `retry_after_s` where it applies. An item without a `cid` gets a response only if it fails, with
 `"cid":null`.
 
-* `produce`, `nack` and `extend` work like the HTTP routes.
+* `produce`, `publish`, `nack` and `extend` work like the HTTP routes.
 * `ack` works like POST /ack. With `message_ids`, it also accepts `receipts`, one for each ID.
 * `release` (`message_id`, `receipt`) returns an unprocessed message without counting an attempt.
-* `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`) starts a subscription.
-  Deliveries arrive as `{"subscription": cid, "messages": […]}`, with messages in the format of
-  GET /consume. Each message uses one credit.
+* `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`, `consumer?`) starts a
+  subscription. Deliveries arrive as `{"subscription": cid, "messages": […]}`, with messages in the
+  format of GET /consume. Each message uses one credit.
 * `credit` (`subscription`, `credit`) adds credit to a subscription.
 * `unsubscribe` (`subscription`) ends a subscription.
+* `revoke` (`queue`, `consumer`, `received`) releases the deliveries that were lost with a
+  connection, without counting an attempt. `consumer` is the random number that the client gave to
+  `subscribe`, and `received` is the number of deliveries that arrived. The old subscription ends
+  with 409, so use a new number for the next one. Any node accepts this item.
 
 With `prefetch`, the client may buffer messages. An expired lease then counts as an attempt only if
 the client has sent an `extend` with `"begun":true`. If such a subscription has no `visibility_ms`,
@@ -62,14 +69,21 @@ A delivery of several messages usually has a `receipt` next to `messages`. The i
 same as for a single ack. If some messages have since been delivered again, the status is 409 and
 `overtaken` lists their IDs. The other messages are still acknowledged.
 
-While a queue has no owner, its subscriptions receive `{"subscription", "status", "body"}` with the
-error. Deliveries resume automatically.
+While a node cannot reach a queue's owner, the queue's subscriptions receive
+`{"subscription", "status", "body"}` with the error. Deliveries resume automatically, but another
+node may be able to serve them sooner.
+
+The node pings an idle connection every second, and closes it after 30 seconds of silence.
+
+If the client requests the WebSocket subprotocol `message-queue.2`, the first item that it receives
+is `{"node", "owners"}`: the node's address, and the address of each partition's owner or null. The
+item is repeated whenever an owner changes. Sending requests to the owner saves a network hop.
 
 The limits are 1000 items per frame, 4096 items in flight (429), 64 subscriptions, and 1000 credit
 per subscription. Responses can arrive in any order.
 
 The close code is 1001 if the node is stopping (reconnect to another node), 1003 for a binary frame,
-and 1009 for a frame larger than `--max_body_bytes`.
+1008 if the token's rights have changed, and 1009 for a frame larger than `--max_body_bytes`.
 """
 
 
@@ -78,6 +92,15 @@ class ProduceItem(
     ProduceBody, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="produce"
 ):
     """A produce request, with the fields of `POST /produce`."""
+
+    cid: Cid | None = None
+
+
+@final
+class PublishItem(
+    PublishBody, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="publish"
+):
+    """A publish request, with the fields of `POST /publish`."""
 
     cid: Cid | None = None
 
@@ -135,6 +158,19 @@ class SubscribeItem(
     credit: Credit = 0
     visibility_ms: Visibility | None = None
     prefetch: bool = False
+    consumer: ConsumerId | None = None
+    """The number by which a later `revoke` identifies this subscription."""
+
+
+class RevokeItem(
+    msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="revoke"
+):
+    """A request to release a subscription's deliveries after the first `received`."""
+
+    queue: Name
+    consumer: ConsumerId
+    received: Annotated[int, Meta(ge=0, le=2**53)]
+    cid: Cid | None = None
 
 
 @final
@@ -159,11 +195,13 @@ class UnsubscribeItem(
 
 Item = (
     ProduceItem
+    | PublishItem
     | AckItem
     | NackItem
     | ExtendItem
     | ReleaseItem
     | SubscribeItem
+    | RevokeItem
     | CreditItem
     | UnsubscribeItem
 )
@@ -266,6 +304,11 @@ def encode_delivery(subscription: Cid, response: Response) -> bytes:
         encoded_cid += b',"receipt":"%b"' % response.receipt.encode()
     # Drop the body's opening brace, so that its fields continue the item's object.
     return b'{"subscription":%b,%b' % (encoded_cid, response.body[1:])
+
+
+def encode_owners(node: str, owners: Sequence[str | None]) -> bytes:
+    """Encode the item that reports this node's address and the owner of each partition."""
+    return _json.encode({"node": node, "owners": owners})
 
 
 def encode_subscription_error(subscription: Cid, response: Response) -> bytes:

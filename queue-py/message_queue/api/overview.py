@@ -21,6 +21,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta, Struct
 
+from message_queue.api.access import Access, Scope
 from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
 from message_queue.vendor.nodekit.http.request import Request
@@ -94,11 +95,16 @@ class OverviewHandler:
     """
 
     def __init__(
-        self, name: str, local_stats: Callable[[], Iterable[dict[str, Any]]], peers: PeerProxy
+        self,
+        name: str,
+        local_stats: Callable[[], Iterable[dict[str, Any]]],
+        peers: PeerProxy,
+        access: Access,
     ) -> None:
         self._name = name
         self._local_stats = local_stats
         self._peers = peers
+        self._access = access
         self._arrival_counts: dict[str, int] = {}
         """The number of messages that each queue had stored at the time of the last sample."""
         self._sampled_at_s = 0.0
@@ -121,7 +127,7 @@ class OverviewHandler:
     async def answer(self, request: Request) -> None:
         """Rank the local queues, merge in those of the other nodes, and respond."""
         query = read_query(request.target, OverviewQuery)
-        overview = await self._rank_local_queues(query)
+        overview = await self._rank_local_queues(query, self._access.scope(request.headers))
         if not query.here:
             parameters = {
                 "search": query.search,
@@ -144,7 +150,7 @@ class OverviewHandler:
             overview.queues = nsmallest(query.most, overview.queues, key=_SORT_KEYS[query.by])
         request.respond(msgspec.json.encode(overview))
 
-    async def _rank_local_queues(self, query: OverviewQuery) -> Overview:
+    async def _rank_local_queues(self, query: OverviewQuery, scope: Scope) -> Overview:
         """Rank the queues that this node leads, yielding to the event loop between chunks."""
         overview = Overview([])
         search, sort_key = query.search.casefold(), _SORT_KEYS[query.by]
@@ -154,7 +160,9 @@ class OverviewHandler:
         while chunk := list(islice(stats_iterator, CHUNK_SIZE)):
             arrival_counts.update((stats["queue"], stats["arrived"]) for stats in chunk)
             matches = [
-                self._summarize(stats) for stats in chunk if search in stats["queue"].casefold()
+                self._summarize(stats)
+                for stats in chunk
+                if search in stats["queue"].casefold() and scope.covers(stats["queue"])
             ]
             overview.matching += len(matches)
             overview.messages += sum(map(depth, matches))

@@ -40,7 +40,10 @@ class CreatedBatch(Struct, forbid_unknown_fields=True):
 
 
 class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
-    """A message without a lease. A dead letter also has fields that describe its source."""
+    """A message without a lease.
+
+    A dead letter also has fields that describe its source, and a published message has its `topic`.
+    """
 
     id: str
     queue: str
@@ -54,6 +57,7 @@ class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
     deliveries: Size = 0
     priority: Size = 0
     group_id: str = ""
+    topic: str = ""
 
 
 class Delivery(PeekedMessage, forbid_unknown_fields=True, kw_only=True):
@@ -179,6 +183,67 @@ class Redriven(Struct, forbid_unknown_fields=True):
     queue: str
     messages: Size
     remaining: Size
+    missing: list[str] = []
+
+
+class Published(Struct, forbid_unknown_fields=True):
+    """The result of a publish.
+
+    `messages` is the number of messages in the request, and `copies` is the number of copies that
+    the subscribed queues receive. `duplicate` is true if all messages were deduplicated.
+    """
+
+    status: Literal["published"]
+    topic: str
+    messages: Size
+    copies: Size
+    duplicate: bool = False
+
+
+class TopicSubscription(Struct, forbid_unknown_fields=True):
+    """A queue's subscription to a topic.
+
+    `pending` is the number of messages that have not reached the queue yet, for example because it
+    is full. `must_exist` and `attributes` are set by the SNS API.
+    """
+
+    queue: str
+    filter: dict[str, Any] | None
+    envelope: bool
+    must_exist: bool
+    attributes: dict[str, str]
+    pending: Size
+
+
+class Topic(Struct, forbid_unknown_fields=True):
+    """A topic and its subscriptions. `attributes` are set by the SNS API."""
+
+    topic: str
+    attributes: dict[str, str]
+    subscriptions: list[TopicSubscription]
+
+
+class TopicList(Struct, forbid_unknown_fields=True):
+    """One page of topics, with the same `complete` and `next` as a page of queues."""
+
+    topics: list[Topic]
+    complete: bool
+    next: str = ""
+
+
+class DeletedTopic(Struct, forbid_unknown_fields=True):
+    """Confirmation that a topic does not exist anymore."""
+
+    status: Literal["deleted"]
+    topic: str
+
+
+class SubscriptionChange(Struct, forbid_unknown_fields=True):
+    """Confirmation that a subscription has been stored or removed."""
+
+    status: Literal["subscribed", "unsubscribed"]
+    topic: str
+    queue: str
 
 
 class RingChange(Struct, forbid_unknown_fields=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
@@ -11,9 +11,11 @@ import msgspec
 from aiohttp import web
 
 from message_queue import __version__
+from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import PendingAck, settle
 from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import OverviewHandler
+from message_queue.api.polling import poll
 from message_queue.api.rendering import encode_json_list
 from message_queue.api.response_schemas import (
     Acknowledged,
@@ -57,20 +59,23 @@ from message_queue.api.schemas import (
     parse_extend,
     parse_nack,
     parse_produce,
-    queue_name,
+    path_name,
     read_forward,
     read_query,
     respond,
+    respond_safely,
+    select_page,
 )
 from message_queue.api.service import Delivered, Service
 from message_queue.api.stream import Streams
+from message_queue.api.topics import TopicHandlers, topic_routes
 from message_queue.config import Config
 from message_queue.core.operations import Consume, Operation, Peek, Purge, Response
 from message_queue.metrics import Metrics
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http import health
 from message_queue.vendor.nodekit.http.application import Api, run_handler
-from message_queue.vendor.nodekit.http.auth import Origins, Tokens
+from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Origins, Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.request import Request
@@ -97,7 +102,10 @@ class Handlers:
     only if it may have to wait or to contact several nodes.
     """
 
-    def __init__(self, service: Service, metrics: Metrics, streams: Streams) -> None:
+    def __init__(
+        self, service: Service, metrics: Metrics, streams: Streams, access: Access
+    ) -> None:
+        self._access = access
         self._service = service
         self._metrics = metrics
         self._streams = streams
@@ -107,21 +115,23 @@ class Handlers:
 
     def produce(self, request: Request) -> None:
         """Handle `POST /produce`."""
-        self._service.begin(
-            parse_produce(request), partial(_respond_safely, request), read_forward(request)
-        )
+        operation = parse_produce(request)
+        self._access.scope(request.headers).require(operation.queue)
+        self._service.begin(operation, partial(respond_safely, request), read_forward(request))
 
     def nack(self, request: Request) -> None:
         """Handle `POST /nack`."""
-        self._service.begin(
-            parse_nack(request.body), partial(_respond_safely, request), read_forward(request)
-        )
+        operation = parse_nack(request.body, self._access.scope(request.headers).patterns)
+        self._service.begin(operation, partial(respond_safely, request), read_forward(request))
 
     def extend(self, request: Request) -> None:
         """Handle `POST /extend`."""
-        self._service.begin(
-            parse_extend(request.body), partial(_respond_safely, request), read_forward(request)
-        )
+        operation = parse_extend(request.body, self._access.scope(request.headers).patterns)
+        self._service.begin(operation, partial(respond_safely, request), read_forward(request))
+
+    def _queue_name(self, request: Request) -> str:
+        """Return the queue in the request's path, if it is valid and the caller may use it."""
+        return self._access.scope(request.headers).require(path_name(request, "queue"))
 
     async def _execute(self, operation: Operation, request: Request, *, forward: bool) -> None:
         respond(await self._service.execute(operation, forward), request)
@@ -131,6 +141,7 @@ class Handlers:
         cacheable = len(request.target) <= MAX_CACHED_QUERY_BYTES
         parse = _parse_consume if cacheable else _parse_consume.__wrapped__
         operation, forward = parse(request.target)
+        self._access.scope(request.headers).require(operation.queue)
         return self._deliver_or_wait(operation, forward, request)
 
     def _deliver_or_wait(
@@ -146,12 +157,15 @@ class Handlers:
         return None
 
     async def _wait_and_deliver(self, operation: Consume, forward: bool, request: Request) -> None:
-        _deliver(await self._service.consume(operation, forward), request)
+        _deliver(await poll(self._service, operation, forward), request)
 
     def ack(self, request: Request) -> None:
         """Handle `POST /ack`, and then consume if the request has a `next` field."""
         body, ids = parse_ack(request.body)
         forward = read_forward(request)
+        scope = self._access.scope(request.headers)
+        if body.next is not None:
+            scope.require(body.next.queue)
         statuses: dict[int, int] = {}
 
         def on_acked(response: Response) -> None:
@@ -160,25 +174,37 @@ class Handlers:
                 consume_next = partial(self._deliver_or_wait, parse_consume(body.next), forward)
                 self._loop.call_soon(run_handler, consume_next, request)
             else:
-                _respond_safely(request, response)
+                respond_safely(request, response)
 
         is_batch = body.message_ids is not None
         pending = PendingAck(
-            ids, [body.receipt] * len(ids), is_batch, on_acked, statuses, request.request_id
+            ids,
+            [body.receipt] * len(ids),
+            is_batch,
+            on_acked,
+            statuses,
+            request.request_id,
+            scope.patterns,
         )
         settle([pending], self._service, self._metrics, forward)
 
     async def stream(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle `GET /stream`."""
         read_query(request.raw_path, NoQuery)
-        return await self._streams.serve(request)
+        return await self._streams.serve(request, self._access)
 
     # --- Queues -----------------------------------------------------------------------------------
 
     async def queues(self, request: Request) -> None:
         """Handle `GET /queues`."""
         query = read_query(request.target, QueuesQuery)
-        page = await self._service.queues(query.after, query.most)
+        scope = self._access.scope(request.headers)
+        if scope is UNLIMITED:
+            page = await self._service.queues(query.after, query.most)
+        else:
+            listing = await self._service.queues(query.after)
+            rows = [row for row in listing["queues"] if scope.covers(row["queue"])]
+            page = listing | select_page(rows, "queue", query)
         request.respond(
             _encode(page | {"queues": msgspec.Raw(await encode_json_list(page["queues"]))})
         )
@@ -186,32 +212,32 @@ class Handlers:
     async def queue(self, request: Request) -> None:
         """Handle `GET /queues/{queue}`."""
         read_query(request.target, NoQuery)
-        respond(await self._service.describe_queue(queue_name(request)), request)
+        respond(await self._service.describe_queue(self._queue_name(request)), request)
 
     async def configure(self, request: Request) -> None:
         """Handle `PUT /queues/{queue}`."""
         body = decode_json(request.body, _settings_decoder)
         forward = read_forward(request)
-        name = queue_name(request)
+        name = self._queue_name(request)
         if isinstance(body.dead_letter, str):
-            check_name(body.dead_letter, "dead_letter")
+            self._access.scope(request.headers).require(check_name(body.dead_letter, "dead_letter"))
         respond(await self._service.configure(name, _encode(body), forward), request)
 
     async def peek(self, request: Request) -> None:
         """Handle `GET /queues/{queue}/peek`."""
         query = read_query(request.target, PeekQuery)
         await self._execute(
-            Peek(queue_name(request), query.max, query.state), request, forward=query.forward
+            Peek(self._queue_name(request), query.max, query.state), request, forward=query.forward
         )
 
     async def purge(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}/messages`."""
-        operation = Purge(queue_name(request), delete=False)
+        operation = Purge(self._queue_name(request), delete=False)
         await self._execute(operation, request, forward=read_forward(request))
 
     async def delete(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}`."""
-        operation = Purge(queue_name(request), delete=True)
+        operation = Purge(self._queue_name(request), delete=True)
         await self._execute(operation, request, forward=read_forward(request))
 
     async def redrive(self, request: Request) -> None:
@@ -219,14 +245,28 @@ class Handlers:
         query = read_query(request.target, RedriveQuery)
         body = decode_json(request.body, _redrive_decoder) if request.body else None
         limit = body.max if body is not None and query.max is None else query.max
-        redrive = self._service.redrive(queue_name(request), limit, query.forward)
-        respond(await redrive, request)
+        name, scope = self._queue_name(request), self._access.scope(request.headers)
+        if scope is not UNLIMITED:
+            await self._check_sources(name, scope)
+        respond(await self._service.redrive(name, limit, query.forward), request)
+
+    async def _check_sources(self, queue: str, scope: Scope) -> None:
+        """Raise `ApiError` if a redrive of `queue` could move messages out of `scope`."""
+        listing = await self._service.queues()
+        if not listing["complete"]:
+            raise ApiError(503, "No quorum", headers={"Retry-After": "1"}, definite=True)
+        for row in listing["queues"]:
+            if row["settings"]["dead_letter"] == queue and not scope.covers(row["queue"]):
+                detail = f"The token has no access to some source queues of {queue}"
+                raise ApiError(403, FORBIDDEN, detail=detail)
 
     # --- Ring -------------------------------------------------------------------------------------
 
     def ring(self, request: Request) -> None:
         """Handle `GET /ring`."""
         query = read_query(request.target, RingQuery)
+        if query.queue is not None:
+            self._access.scope(request.headers).require(query.queue)
         request.respond(_encode(self._service.ring(query.queue)))
 
     async def join(self, request: Request) -> None:
@@ -252,11 +292,6 @@ def _parse_consume(target: str) -> tuple[Consume, bool]:
     """Return the operation and the `forward` flag of a consume query, or raise `ApiError`."""
     query = read_query(target, ConsumeQuery)
     return parse_consume(query), query.forward
-
-
-def _respond_safely(request: Request, response: Response) -> None:
-    """Send a leader's response without raising, because the leader is in the middle of a batch."""
-    run_handler(partial(respond, response), request)
 
 
 def _deliver(delivered: Delivered, request: Request) -> None:
@@ -297,6 +332,7 @@ def build_api(
     tokens: Tokens | None = None,
     peer_routes: Sequence[Route] = (),
     peers: PeerProxy | None = None,
+    create_api: Callable[..., Api] = Api,
 ) -> Api:
     """Build the API that the node's HTTP server serves.
 
@@ -309,20 +345,34 @@ def build_api(
         tokens: The accepted tokens and their permissions, or None to allow every request.
         peer_routes: Routes that do their own authentication, such as those for peers.
         peers: Access to the other nodes, for the dashboard's cluster-wide routes.
+        create_api: `Api`, or a subclass that adds another protocol.
     """
-    queue_routes = _route_table(Handlers(service, metrics, streams))
+    access = Access(tokens)
+    queue_routes = _route_table(Handlers(service, metrics, streams, access))
+    queue_routes += topic_routes(TopicHandlers(service, access))
     if peers is not None:
         url = f"{config.scheme}://{config.public_addr}"
         queue_routes += (
-            OverviewHandler(config.node_id, service.local_queue_stats, peers).route(),
+            OverviewHandler(config.node_id, service.local_queue_stats, peers, access).route(),
             peers.route(config.node_id, url, service.status),
         )
     dashboard_files = StaticFiles("message_queue.dashboard")
     public_routes = health.with_common_routes(
-        service, events, dashboard_files, queue_routes, "Message queue", __version__
+        service,
+        events,
+        dashboard_files,
+        queue_routes,
+        "Message queue",
+        __version__,
+        warnings=config.token_warnings(config.addr),
+    )
+    # The metrics name queues, and the routes under /admin affect all queues.
+    public_routes = tuple(
+        access.cluster_wide(route) if route.path.startswith(("/admin/", "/metrics")) else route
+        for route in public_routes
     )
     origins = Origins(config.scheme, config.addr, config.public_addr)
-    return Api(
+    return create_api(
         NAME,
         (*public_routes, *peer_routes),
         metrics,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -26,10 +27,14 @@ from message_queue.core.operations import (
     Name,
     NewMessage,
     Produce,
+    Publication,
+    Publish,
+    QueuePatterns,
     Response,
 )
 from message_queue.vendor.nodekit.formats import encoding
 from message_queue.vendor.nodekit.http import json_body, request
+from message_queue.vendor.nodekit.http.application import run_handler
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.json_body import field_error
 from message_queue.vendor.nodekit.http.request import Request
@@ -71,10 +76,9 @@ class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     group_id: Name | None = None
 
 
-class ProduceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /produce`, with either `body` for one message or `messages` for a batch."""
+class MessagesBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The fields for new messages, with either `body` for one message or `messages` for a batch."""
 
-    queue: Name
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     headers: Headers | None = None
     delay_ms: Delay = 0
@@ -85,6 +89,18 @@ class ProduceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     messages: (
         Annotated[list[MessageBody], Meta(min_length=1, max_length=MAX_BATCH)] | msgspec.UnsetType
     ) = msgspec.UNSET
+
+
+class ProduceBody(MessagesBody, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /produce`, with either `body` for one message or `messages` for a batch."""
+
+    queue: Name
+
+
+class PublishBody(MessagesBody, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /publish`, with either `body` for one message or `messages` for a batch."""
+
+    topic: Name
 
 
 ONE_OR_MANY: Alternatives = [
@@ -102,7 +118,7 @@ ONE_OR_MANY: Alternatives = [
         },
     },
 ]
-"""The two forms of `ProduceBody`."""
+"""The two forms of `MessagesBody`."""
 
 
 class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -112,6 +128,7 @@ class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max: BatchLimit | None = None
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
     visibility_ms: Visibility | None = None
+    whole_groups: bool = False
     forward: bool = True
 
 
@@ -122,6 +139,7 @@ class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max: BatchLimit | None = None
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
     visibility_ms: Visibility | None = None
+    whole_groups: bool = False
 
 
 class AckBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -178,6 +196,18 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_length: Annotated[int, Meta(ge=1, le=1000000000)] | msgspec.UnsetType | None = msgspec.UNSET
 
 
+class SubscriptionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The options of a queue's subscription to a topic.
+
+    `filter` maps header names to the values that the queue accepts, in the syntax of an SNS filter
+    policy. With `envelope`, a message that was published through the SNS API arrives in SNS's JSON
+    envelope.
+    """
+
+    filter: dict[str, Any] | None = None
+    envelope: bool = False
+
+
 class RouteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameter that controls whether a request may be forwarded to the owner."""
 
@@ -185,7 +215,7 @@ class RouteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class QueuesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query parameters of `GET /queues`. `after` is the `next` value of the previous page."""
+    """Query parameters of a listing. `after` is the `next` value of the previous page."""
 
     most: BatchLimit | None = None
     after: Annotated[str, Meta(max_length=256)] = ""
@@ -280,6 +310,7 @@ def check_name(value: str, field: str) -> str:
 
 _json = msgspec.json.Encoder()
 _produce_decoder = msgspec.json.Decoder(ProduceBody)
+_publish_decoder = msgspec.json.Decoder(PublishBody)
 _ack_decoder = msgspec.json.Decoder(AckBody)
 _nack_decoder = msgspec.json.Decoder(NackBody)
 _extend_decoder = msgspec.json.Decoder(ExtendBody)
@@ -305,27 +336,53 @@ def respond(response: Response, http_request: Request) -> None:
     http_request.respond(response.body, response.status)
 
 
+def respond_safely(http_request: Request, response: Response) -> None:
+    """Send a leader's response without raising, because the leader is in the middle of a batch."""
+    run_handler(partial(respond, response), http_request)
+
+
+def select_page(rows: list[dict[str, Any]], key: str, query: QueuesQuery) -> dict[str, Any]:
+    """Return one page of `rows`, which are sorted by the field `key`, such as `queue`.
+
+    The page is in the field named by the plural of `key`.
+    """
+    remaining = [row for row in rows if row[key] > query.after]
+    page = remaining[: query.most]
+    return {f"{key}s": page} | ({"next": page[-1][key]} if len(page) < len(remaining) else {})
+
+
 def read_forward(http_request: Request) -> bool:
     """Return the `forward` query parameter, which defaults to true."""
     return "?" not in http_request.target or read_query(http_request.target, RouteQuery).forward
 
 
-def queue_name(http_request: Request) -> str:
-    """Return the validated queue name from the request's path."""
-    name = http_request.path_params["queue"]
-    if len(name) > 256:
-        raise ApiError(400, "Invalid field", field="queue", detail="Expected at most 256 bytes")
-    return check_name(name, "queue")
+def path_name(http_request: Request, parameter: str) -> str:
+    """Return the validated name of a queue or topic from the request's path."""
+    return check_name(http_request.path_params[parameter], parameter)
 
 
 def parse_produce(http_request: Request) -> Produce:
     """Convert a `POST /produce` request into an operation, or raise `ApiError` (400)."""
     fields = decode_json(http_request.body, _produce_decoder)
-    queue = check_name(fields.queue, "queue")
+    return Produce(check_name(fields.queue, "queue"), *_traced_messages(fields, http_request))
+
+
+def parse_publish(http_request: Request) -> Publish:
+    """Convert a `POST /publish` request into an operation, or raise `ApiError` (400)."""
+    fields = decode_json(http_request.body, _publish_decoder)
+    topic = check_name(fields.topic, "topic")
+    messages, _ = _traced_messages(fields, http_request)
+    return Publish(topic, tuple(map(Publication, messages)))
+
+
+def _traced_messages(
+    fields: MessagesBody, http_request: Request
+) -> tuple[tuple[NewMessage, ...], bool]:
+    """Return the result of `new_messages`, with the request's trace context in the headers."""
     messages, is_batch = new_messages(fields)
     if trace := _trace_context(http_request.headers):
         messages = tuple([_with_trace_context(message, trace) for message in messages])
-    return Produce(queue, messages, is_batch)
+    return messages, is_batch
 
 
 def _trace_context(headers: Mapping[str, str]) -> dict[str, str]:
@@ -353,6 +410,7 @@ def parse_consume(query: ConsumeQuery | NextBody) -> Consume:
         query.max is not None,
         query.wait_ms,
         query.visibility_ms,
+        whole_groups=query.whole_groups,
     )
 
 
@@ -362,19 +420,23 @@ def parse_ack(body: bytes) -> tuple[AckBody, list[str]]:
     return fields, _validate_ack(fields)
 
 
-def parse_nack(body: bytes) -> Nack:
+def parse_nack(body: bytes, queues: QueuePatterns) -> Nack:
     """Convert the body of `POST /nack` into an operation, or raise `ApiError` (400 or 404)."""
     fields = decode_json(body, _nack_decoder)
-    return Nack(*require_message_id(fields.message_id), fields.receipt, fields.delay_ms)
+    return Nack(
+        *require_message_id(fields.message_id), fields.receipt, fields.delay_ms, queues=queues
+    )
 
 
-def parse_extend(body: bytes) -> Extend:
+def parse_extend(body: bytes, queues: QueuePatterns) -> Extend:
     """Convert the body of `POST /extend` into an operation, or raise `ApiError` (400 or 404)."""
     fields = decode_json(body, _extend_decoder)
-    return Extend(*require_message_id(fields.message_id), fields.receipt, fields.visibility_ms)
+    return Extend(
+        *require_message_id(fields.message_id), fields.receipt, fields.visibility_ms, queues=queues
+    )
 
 
-def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
+def new_messages(body: MessagesBody) -> tuple[tuple[NewMessage, ...], bool]:
     """Return the messages of a produce request, and whether the request is a batch."""
     if body.messages is UNSET:
         if body.body is UNSET:
@@ -396,7 +458,7 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
 
 
 def _build_message(
-    fields: ProduceBody | MessageBody, body: msgspec.Raw, index: int = -1
+    fields: MessagesBody | MessageBody, body: msgspec.Raw, index: int = -1
 ) -> NewMessage:
     """Build a `NewMessage`. `index` is its position in the batch, or -1 for a single message."""
     return NewMessage(

@@ -13,7 +13,7 @@ client does not read its output, the server stops reading the client's input.
 
 When a connection closes, deliveries that were not yet written to it are undone. Deliveries that
 were written stay leased until their leases expire, so the client can reconnect to any node and ack
-or nack them.
+or nack them. If some of those never arrived, the client releases them with `revoke`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, assert_never
@@ -29,6 +29,7 @@ from typing import Any, assert_never
 from aiohttp import WSCloseCode, web
 
 from message_queue.api import frames
+from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import (
     PendingAck,
     delivery_ack_response,
@@ -45,22 +46,28 @@ from message_queue.api.frames import (
     Item,
     NackItem,
     ProduceItem,
+    PublishItem,
     ReleaseItem,
+    RevokeItem,
     SubscribeItem,
     UnsubscribeItem,
 )
 from message_queue.api.schemas import check_name, new_messages, require_message_id
 from message_queue.api.service import Delivered, Service
+from message_queue.api.subscriber import Subscriber
 from message_queue.api.websocket import TEXT, WebSocket
 from message_queue.core.operations import (
     MAX_WAIT_MS,
-    Consume,
     DirectOperation,
     Extend,
     Nack,
     Produce,
+    Publication,
+    Publish,
     Response,
+    Revoke,
 )
+from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
@@ -76,7 +83,9 @@ MAX_IN_FLIGHT = 4096
 MAX_UNSENT_BYTES = 4 << 20
 """While more output than this is buffered, the server does not read from the client."""
 TARGET_FRAME_BYTES = 1 << 20
-HEARTBEAT_S = 15.0
+HEARTBEAT_S = 1.0
+OWNERS_INTERVAL_S = 0.2
+"""How often the node checks whether it must report changed owners to its clients."""
 SHUTDOWN_WAIT_S = 0.3
 """How long a stopping node waits for responses in flight, and then for the close handshake."""
 MAX_DELIVERY_DEFER_S = 0.03
@@ -86,18 +95,27 @@ This applies only while the client holds unsettled messages for at least half it
 """
 _EMPTY_POLL_BACKOFF_S = (0.05, 0.2)
 _ERROR_BACKOFF_S = (0.1, 0.5)
+_RareItem = (
+    PublishItem | NackItem | ReleaseItem | ExtendItem | SubscribeItem | UnsubscribeItem | RevokeItem
+)
 _OK = Response(200, b'{"status":"ok"}')
 
 
 class Streams:
     """The set of all stream connections of a node.
 
-    `max_bytes` is the size limit for a client's frame.
+    `max_bytes` is the size limit for a client's frame, and `address` is this node's address.
     """
 
     def __init__(
-        self, service: Service, metrics: Metrics, max_bytes: int, scheduler: StepScheduler
+        self,
+        service: Service,
+        metrics: Metrics,
+        max_bytes: int,
+        scheduler: StepScheduler,
+        address: str = "",
     ) -> None:
+        self._address = address
         self.scheduler = scheduler
         self.service = service
         self.metrics = metrics
@@ -110,20 +128,47 @@ class Streams:
         self.deferred: dict[_Stream, float] = {}
         """The deadline of each stream whose deliveries wait for an ack's response, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
+        self._owner_watchers: set[_Stream] = set()
+        self._owners_item = b""
+        """The item that the streams in `_owner_watchers` have last received."""
+        self._owners_timer: asyncio.TimerHandle | None = None
 
-    async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def serve(self, request: web.BaseRequest, access: Access) -> web.StreamResponse:
         """Upgrade the request to a WebSocket, and serve it until it closes."""
         if request.headers.get("Upgrade", "").lower() != "websocket":
             raise ApiError(426, "WebSocket upgrade required", headers={"Upgrade": "websocket"})
         if self._closed or len(self._open) >= MAX_STREAMS:
             reason = "Node is stopping" if self._closed else "Too many streams"
             raise ApiError(503, reason, headers={"Retry-After": "1"}, definite=True)
-        stream = _Stream(self)
+        stream = _Stream(self, access.scope(request.headers))
         self._open.add(stream)
         try:
-            return await stream.run(request, self._max_bytes)
+            return await stream.run(request, self._max_bytes, access)
         finally:
             self._open.discard(stream)
+            self._owner_watchers.discard(stream)
+
+    def watch_owners(self, stream: _Stream) -> None:
+        """Report the owners of the partitions to a stream, now and after each change."""
+        self._owner_watchers.add(stream)
+        if self._owners_timer is None:
+            self._owners_item = b""
+            self._report_owners()
+        else:
+            stream.notify(self._owners_item)
+
+    def _report_owners(self) -> None:
+        """Send the owners if they have changed. A node that is cut off reports no owner at all."""
+        self._owners_timer = None
+        if not self._owner_watchers:
+            return
+        self._owners_timer = self._loop.call_later(OWNERS_INTERVAL_S, self._report_owners)
+        owners = [None] * PARTITIONS if self.service.is_cut_off() else self.service.owners()
+        item = frames.encode_owners(self._address, owners)
+        if item != self._owners_item:
+            self._owners_item = item
+            for stream in self._owner_watchers:
+                stream.notify(item)
 
     async def stop(self) -> None:
         """Reject new items, wait briefly for those in flight, and close all connections.
@@ -161,7 +206,9 @@ class Streams:
 class _Stream:
     """One WebSocket connection. All methods run on the event loop."""
 
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: Streams, scope: Scope = UNLIMITED) -> None:
+        self._scope = scope
+        self._patterns = scope.patterns
         self._ws: WebSocket
         self._loop = asyncio.get_running_loop()
         self._streams = streams
@@ -183,15 +230,27 @@ class _Stream:
         self._acks_in_flight = 0
         self._deferred: list[Subscriber] = []
         """Subscriptions with credit whose delivery waits for the response to an ack."""
+        self._revocations: set[asyncio.Task[None]] = set()
         self._closed = False
         self._stopping = False
         self._idle = asyncio.Event()
         """Set once the stream is stopping and has nothing in flight or unsent."""
 
-    async def run(self, request: web.BaseRequest, max_bytes: int) -> web.StreamResponse:
+    async def run(
+        self, request: web.BaseRequest, max_bytes: int, access: Access
+    ) -> web.StreamResponse:
         """Serve the connection until either side closes it."""
-        self._ws = WebSocket(request, self._on_frame, max_bytes=max_bytes, heartbeat_s=HEARTBEAT_S)
+        self._ws = WebSocket(
+            request,
+            self._on_frame,
+            max_bytes=max_bytes,
+            heartbeat_s=HEARTBEAT_S,
+            on_heartbeat=partial(self._check_token, access, request.headers.get("Authorization")),
+            subprotocol=frames.SUBPROTOCOL,
+        )
         try:
+            if self._ws.subprotocol is not None:
+                self._streams.watch_owners(self)
             await self._ws.wait_closed()
         finally:
             self._closed = True
@@ -207,13 +266,16 @@ class _Stream:
             await asyncio.gather(*feeders, return_exceptions=True)
         return web.Response()
 
-    def _on_feeder_done(self, task: asyncio.Task[None]) -> None:
-        """Abort the connection if a subscription's task has ended without being canceled."""
-        if task.cancelled() or self._closed:
-            return
-        if (failure := task.exception()) is not None:
+    def _check_token(self, access: Access, authorization: str | None) -> None:
+        """Close the connection if a reload of the tokens file has changed its token's rights."""
+        if not access.is_current(authorization, self._scope):
+            self._ws.close(WSCloseCode.POLICY_VIOLATION, "the token's rights have changed")
+
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        """Abort the connection if one of its tasks has raised an exception."""
+        if not task.cancelled() and (failure := task.exception()) is not None:
             log.error("stream task '%s' failed", task.get_name(), exc_info=failure)
-        self._ws.abort()
+            self._ws.abort()
 
     async def stop(self) -> None:
         """Stop delivering, wait briefly for the items in flight, and close the connection."""
@@ -252,11 +314,10 @@ class _Stream:
         if self._in_flight >= MAX_IN_FLIGHT:
             raise ApiError(429, "Too many items under way", limit=MAX_IN_FLIGHT, definite=True)
         if type(item) is ProduceItem:
-            messages, is_batch = new_messages(item)
-            self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, is_batch))
+            self._begin(item.cid, Produce(self._name(item.queue, "queue"), *new_messages(item)))
         elif type(item) is AckItem:
             if item.delivery is None:
-                ack = pending_ack_from_item(item, partial(self._on_acked, item.cid))
+                ack = pending_ack_from_item(item, partial(self._on_acked, item.cid), self._patterns)
                 acks = self._streams.acks
                 if not acks:
                     self._scheduler.at_end(self._streams.settle)
@@ -264,7 +325,7 @@ class _Stream:
                 self._in_flight += 1
                 self._acks_in_flight += 1
                 return
-            operation = parse_delivery_ack(item)
+            operation = parse_delivery_ack(item, self._patterns)
             self._begin(item.cid, operation, partial(self._on_delivery_acked, operation.partition))
         elif type(item) is CreditItem:
             subscription = self._get_subscription(item.subscription)
@@ -275,25 +336,52 @@ class _Stream:
                 self._defer(subscription)
             elif subscription.is_waiting and subscription.credit:
                 self._feed_now(subscription)
+        else:
+            self._handle_rare_item(item)
+
+    def _handle_rare_item(self, item: _RareItem) -> None:
+        """Start processing an item that is not on the hot path of a producer or a consumer."""
+        if isinstance(item, PublishItem):
+            publications = tuple(map(Publication, new_messages(item)[0]))
+            self._begin(item.cid, Publish(self._name(item.topic, "topic"), publications))
         elif isinstance(item, NackItem):
+            parsed_id = require_message_id(item.message_id)
             self._begin(
-                item.cid, Nack(*require_message_id(item.message_id), item.receipt, item.delay_ms)
+                item.cid, Nack(*parsed_id, item.receipt, item.delay_ms, queues=self._patterns)
             )
         elif isinstance(item, ReleaseItem):
+            parsed_id = require_message_id(item.message_id)
             self._begin(
-                item.cid, Nack(*require_message_id(item.message_id), item.receipt, unseen=True)
+                item.cid, Nack(*parsed_id, item.receipt, unseen=True, queues=self._patterns)
             )
         elif isinstance(item, ExtendItem):
             parsed_id = require_message_id(item.message_id)
-            self._begin(item.cid, Extend(*parsed_id, item.receipt, item.visibility_ms, item.begun))
+            self._begin(
+                item.cid,
+                Extend(*parsed_id, item.receipt, item.visibility_ms, item.begun, self._patterns),
+            )
         elif isinstance(item, SubscribeItem):
             self._subscribe(item)
         elif isinstance(item, UnsubscribeItem):
             self._get_subscription(item.subscription).task.cancel()
             del self._subscriptions[item.subscription]
             self._respond(item.cid, Response(200, b'{"status":"unsubscribed"}'))
+        elif isinstance(item, RevokeItem):
+            operation = Revoke(self._name(item.queue, "queue"), item.consumer, item.received)
+            self._in_flight += 1
+            task = asyncio.create_task(self._revoke(item.cid, operation), name="revoke")
+            self._revocations.add(task)
+            task.add_done_callback(self._revocations.discard)
+            task.add_done_callback(self._on_task_done)
         else:
             assert_never(item)
+
+    def _name(self, name: str, field: str) -> str:
+        """Return the name of a queue or topic, if it is valid and the client may use it."""
+        return self._scope.require(check_name(name, field))
+
+    async def _revoke(self, cid: Cid | None, operation: Revoke) -> None:
+        self._complete(cid, await self._service.execute(operation))
 
     def _begin(
         self,
@@ -339,11 +427,11 @@ class _Stream:
             raise ApiError(409, "Subscription exists", subscription=item.cid)
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise ApiError(429, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
-        queue = check_name(item.queue, "queue")
+        queue = self._name(item.queue, "queue")
         body = b'{"status":"subscribed"}'
         self._respond(item.cid, Response(200, body))
         self._subscriptions[item.cid] = Subscriber(
-            item.cid, queue, item, self._feed, self._on_feeder_done
+            item.cid, queue, item, self._feed, self._on_task_done
         )
 
     def _get_subscription(self, cid: Cid) -> Subscriber:
@@ -360,9 +448,7 @@ class _Stream:
         if self._drained is None:
             delivered = self._service.consume_now(subscription.next_consume())
             if delivered is not None:
-                response = delivered.response
-                subscription.credit -= response.messages
-                self._enqueue(frames.encode_delivery(subscription.cid, response), delivered)
+                self._enqueue(subscription.deliver(delivered.response), delivered)
         if subscription.credit:
             subscription.wake()
 
@@ -394,12 +480,14 @@ class _Stream:
             delivered = await self._service.consume(subscription.next_consume())
             response = delivered.response
             if response.status == 200:
-                subscription.credit -= response.messages
-                self._enqueue(frames.encode_delivery(subscription.cid, response), delivered)
+                self._enqueue(subscription.deliver(response), delivered)
                 if self._drained is not None:
                     await self._drained.wait()
             elif response.status != 204:
                 self._enqueue(frames.encode_subscription_error(subscription.cid, response), None)
+                if response.status == 409:  # The client has revoked this subscription.
+                    del self._subscriptions[subscription.cid]
+                    return
                 await asyncio.sleep(random.uniform(*_ERROR_BACKOFF_S))  # noqa: S311 - jitter
             elif self._loop.time() - started_s < MAX_WAIT_MS / 1000 / 2:
                 # The long poll returned early because the leader has too many waiters. Pause, so
@@ -414,6 +502,10 @@ class _Stream:
             self._metrics.errors += 1
         if cid is not None or response.status >= 400:
             self._enqueue(frames.encode_response(cid, response), None)
+
+    def notify(self, item: bytes) -> None:
+        """Queue an item that is neither a response nor a delivery."""
+        self._enqueue(item, None)
 
     def _enqueue(self, item: bytes, delivered: Delivered | None) -> None:
         """Buffer an output item. If it is never written, the leases of `delivered` are undone."""
@@ -480,60 +572,3 @@ class _Stream:
             self._drained.set()
             self._drained = None
             self._ws.resume_reading()
-
-
-class Subscriber:
-    """The server's state for one subscription, with the task that feeds it."""
-
-    def __init__(
-        self,
-        cid: Cid,
-        queue: str,
-        item: SubscribeItem,
-        feed: Callable[[Subscriber], Coroutine[Any, Any, None]],
-        on_done: Callable[[asyncio.Task[None]], None],
-    ) -> None:
-        self.cid = cid
-        self.credit = item.credit
-        self.is_waiting = False
-        """Whether the task is waiting for credit."""
-        self._initial_credit = item.credit
-        self._queue = queue
-        self._visibility_ms = item.visibility_ms
-        self._prefetch = item.prefetch
-        self._credit_added = asyncio.Event()
-        self.task = asyncio.create_task(feed(self), name=f"feed of {queue}")
-        self.task.add_done_callback(on_done)
-
-    def client_has_backlog(self) -> bool:
-        """Return whether the client holds messages for at least half of its initial credit.
-
-        A client returns credit as it finishes messages, so such a client is not waiting for the
-        next one. This mirrors how a TCP receiver avoids announcing small windows (RFC 1122,
-        4.2.3.3).
-        """
-        return 2 * self.credit <= self._initial_credit
-
-    def add_credit(self, credit: int) -> None:
-        """Add credit. Raise `ApiError` (429) if the total would exceed the limit."""
-        if self.credit + credit > frames.MAX_CREDIT:
-            raise ApiError(429, "Too much credit", limit=frames.MAX_CREDIT)
-        self.credit += credit
-
-    def wake(self) -> None:
-        """Wake the task, because credit is available."""
-        self.is_waiting = False
-        self._credit_added.set()
-
-    async def wait_for_credit(self) -> None:
-        """Wait until the subscription has credit."""
-        while not self.credit:
-            self.is_waiting = True
-            self._credit_added.clear()
-            await self._credit_added.wait()
-
-    def next_consume(self) -> Consume:
-        """Return the long poll that requests as many messages as there is credit for."""
-        return Consume(
-            self._queue, self.credit, True, MAX_WAIT_MS, self._visibility_ms, self._prefetch
-        )

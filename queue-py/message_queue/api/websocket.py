@@ -5,21 +5,11 @@ waits for each response. aiohttp passes each incoming message through a queue to
 outgoing message through a coroutine. Here, a frame is handled in the callback that received its
 bytes, and output is written directly to the transport.
 
-The saving is modest and depends on the workload. `python queue-py/bench/websocket_cost.py` measures
-the server's CPU time per echoed message, with a client that masks its frames. Compared with aiohttp
-3.14.5 on two virtual AMD EPYC cores, this module uses:
-
-* 21% less for messages of up to 1 KiB, with one message in flight.
-* Between 9% less and 4% more for the same sizes, with 32 messages in flight.
-* 77% more for messages of 16 KiB.
-
-The cost of unmasking grows with the message size, because this module uses big-integer arithmetic
-where aiohttp has a C extension. `QueueClient` sends through aiohttp, which applies a random mask
-to every frame, so its frames do need unmasking. Only frames with an all-zero mask skip that step,
-such as those of the benchmark client in `bench/lean_stream.py`.
+`python queue-py/bench/websocket_cost.py` compares the server's CPU time per message with aiohttp's.
+Frames are unmasked by the C extension of the `websockets` package.
 
 `FrameReader` parses frames without doing I/O. `WebSocket` takes over the transport of an HTTP
-request. Extensions and subprotocols are not supported.
+request. Extensions are not supported.
 """
 
 from __future__ import annotations
@@ -36,6 +26,11 @@ from aiohttp import WSCloseCode, web
 
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 
+try:
+    from websockets.speedups import apply_mask
+except ImportError:  # The package was built without a C compiler.
+    from websockets.utils import apply_mask
+
 CONTINUATION: Final = 0
 TEXT: Final = 1
 BINARY: Final = 2
@@ -51,6 +46,10 @@ _pack_short_header, _pack_medium_header, _pack_long_header = (
 )
 _NO_MASK: Final = b"\0\0\0\0"
 _CLOSE_TIMEOUT_S = 1.0
+SILENCE_TIMEOUT_S = 30.0
+"""How long a client may send nothing. It is long because clients may block their event loop."""
+_PROGRESS_INTERVAL_S = 0.25
+"""How often a pong confirms that a large frame is still arriving."""
 _CLOSE_CODES: Final = frozenset((*range(1000, 1004), *range(1007, 1015)))
 _HIGH_WATER_BYTES: Final = 256 * 1024
 """When the transport has buffered this much, senders must wait until it has drained."""
@@ -137,7 +136,7 @@ class FrameReader:
             payload = data[payload_start : payload_start + size]
             mask = data[payload_start - 4 : payload_start]
             if mask != _NO_MASK:
-                payload = _unmask(payload, mask)
+                payload = apply_mask(payload, mask)
             offset = payload_start + size
             if is_simple and offset == end:
                 messages.append((TEXT, payload))
@@ -202,13 +201,6 @@ def _check_close(payload: bytes) -> None:
         raise ProtocolError(WSCloseCode.INVALID_TEXT, "close reason is not valid UTF-8") from None
 
 
-def _unmask(payload: bytes, mask: bytes) -> bytes:
-    """Unmask a payload with one big-integer XOR, which runs in C and in linear time."""
-    size = len(payload)
-    pad = int.from_bytes((mask * (size // 4 + 1))[:size], "little")
-    return (int.from_bytes(payload, "little") ^ pad).to_bytes(size, "little")
-
-
 def encode_frame(payload: bytes, opcode: int) -> bytes:
     """Encode an unfragmented, unmasked server frame."""
     size = len(payload)
@@ -257,8 +249,9 @@ class WebSocket(asyncio.Protocol):
     A request handler creates it, which completes the handshake. The handler then awaits
     `wait_closed()` and finally calls `end()`. Each incoming message is passed to `on_message`.
 
-    The connection responds to pings, and sends a ping every `heartbeat_s` seconds. It is aborted if
-    the peer sends nothing during a whole interval.
+    The connection responds to pings. Every `heartbeat_s` seconds, it calls `on_heartbeat` and sends
+    a ping. It is aborted if the peer sends nothing for `SILENCE_TIMEOUT_S`. `subprotocol` is
+    accepted if the client offers it.
 
     Raises:
         web.HTTPBadRequest: The handshake is invalid.
@@ -272,11 +265,18 @@ class WebSocket(asyncio.Protocol):
         *,
         max_bytes: int,
         heartbeat_s: float,
+        on_heartbeat: Callable[[], None] = lambda: None,
+        subprotocol: str | None = None,
     ) -> None:
-        response_headers = (
+        response_headers = [
             ("Sec-WebSocket-Accept", accept_key(request.headers)),
             *request[COMMON_HEADERS],
-        )
+        ]
+        offers = request.headers.get("Sec-WebSocket-Protocol", "").replace(",", " ").split()
+        self.subprotocol = subprotocol if subprotocol in offers else None
+        """The subprotocol that both sides support, if any."""
+        if self.subprotocol is not None:
+            response_headers.append(("Sec-WebSocket-Protocol", self.subprotocol))
         if request.transport is None:
             raise ConnectionResetError("the client has disconnected")
         self.is_full = False
@@ -286,7 +286,9 @@ class WebSocket(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(max_bytes)
         self._heartbeat_s = heartbeat_s
-        self._received_data = True
+        self._on_heartbeat = on_heartbeat
+        self._silent_s = 0.0
+        self._next_progress_s = 0.0
         self._closing = False
         self._closed_future: asyncio.Future[None] = self._loop.create_future()
         self._timer = self._loop.call_later(heartbeat_s, self._on_heartbeat_timer)
@@ -316,12 +318,17 @@ class WebSocket(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse incoming bytes, and dispatch the messages that they complete."""
-        self._received_data = True
+        self._silent_s = 0.0
         try:
             messages = self._reader.feed(data if type(data) is bytes else bytes(data))
         except ProtocolError as error:
             self.close(error.code, str(error))
             return
+        if not messages and (now_s := self._loop.time()) >= self._next_progress_s:
+            # On a slow link, the client's ping waits behind a large frame. An unsolicited pong
+            # (RFC 6455, 5.5.3) keeps the client from concluding that this node is gone.
+            self._next_progress_s = now_s + _PROGRESS_INTERVAL_S
+            self._send_control(b"", PONG)
         for opcode, payload in messages:
             if opcode in (TEXT, BINARY):
                 if self._closing:
@@ -347,13 +354,14 @@ class WebSocket(asyncio.Protocol):
             self._closed_future.set_result(None)
 
     def _on_heartbeat_timer(self) -> None:
-        """Send a ping, or abort the connection if the peer was silent for a whole interval."""
-        if not self._received_data:
+        """Send a ping, or abort the connection if the peer has been silent for too long."""
+        if self._silent_s >= SILENCE_TIMEOUT_S:
             self._transport.abort()
             return
-        self._received_data = False
+        self._silent_s += self._heartbeat_s
         self._send_control(b"", PING)
         self._timer = self._loop.call_later(self._heartbeat_s, self._on_heartbeat_timer)
+        self._on_heartbeat()
 
     def pause_reading(self) -> None:
         """Stop reading from the socket, which applies backpressure to the peer."""

@@ -6,9 +6,9 @@
             async with message:  # Acks on success. Nacks if the block raises.
                 resize(message.body)
 
-The client keeps a WebSocket open to one node. If that node stops or fails, the client connects to
-another one and resends the requests that have no response yet. Each produce carries a `dedupe_id`,
-so a message that is sent twice is stored once.
+The client keeps a WebSocket open to the owner of each queue that it uses. If a node stops, fails or
+goes silent, the client moves to another one and resends the requests that have no response yet.
+Each produce carries an idempotency key, so a message that is sent twice is stored once.
 
 A background thread extends the leases of all prefetched and in-progress messages, even while the
 application blocks the event loop. A lease can still be lost, for example if the process is
@@ -17,26 +17,30 @@ In that case, `message.lost` becomes true and `async with message` raises `Lease
 """
 
 from message_queue import _compat
-from message_queue.client.delivery import (
+from message_queue.client.errors import (
     LeaseLost,
-    Message,
     OutcomeUnknown,
     QueueError,
     Refused,
     Unavailable,
+    Untrusted,
+    WrongService,
 )
-from message_queue.client.queue_client import MessageId, QueueClient
+from message_queue.client.message import Message
+from message_queue.client.queue_client import MessageId, Published, QueueClient
 
 __all__ = [
     "LeaseLost",
     "Message",
     "MessageId",
     "OutcomeUnknown",
+    "Published",
     "QueueClient",
     "QueueError",
     "Refused",
     "Unavailable",
+    "Untrusted",
+    "WrongService",
 ]
 
-_compat.add_aliases(QueueClient, _compat.QUEUE_CLIENT_ALIASES)
-_compat.add_aliases(Message, _compat.MESSAGE_ALIASES)
+_compat.add_client_internals(QueueClient, Message)

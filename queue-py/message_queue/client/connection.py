@@ -1,224 +1,152 @@
-"""The client's connection to the cluster: one WebSocket to one node at a time.
+"""The client's connection to the cluster, which sends each request over the best link.
 
-An *item* is one JSON object, such as a request or a response. A response is matched to its request
-by a correlation ID, `cid`.
+Every queue belongs to a partition, and every partition has a *route*: the link that currently
+carries its requests and subscriptions. The best link leads to the partition's owner, which saves a
+network hop. Any other node that knows an owner can forward to it.
 
-Request items are batched into frames. If no request is in flight, the items of the current event
-loop iteration are sent immediately. Otherwise, items accumulate until the next response arrives, or
-for at most `LINGER_S`.
+A route changes its link in two ways:
 
-When the connection breaks, the client connects to the next node after a jittered delay. It resends
-the requests without a response if they are safe to repeat.
+* If the old link is responsive, new requests wait until the requests in flight have their
+  responses. A producer's messages therefore stay in order.
+* If the old link is late or lost, the requests that are safe to repeat are resent on the new link,
+  in their original order. A request that is not safe to repeat stays with a late link.
+
+A late link is given up only when another one is responsive, so a slow cluster causes no failover.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
+import math
 import random
-import socket
-import ssl
-import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from typing import Any
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Protocol, cast
 
-import aiohttp
-import msgspec
+from websockets.frames import CloseCode
 
+from message_queue.client.dialer import Dialer
+from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
+from message_queue.client.link import Link, PendingRequest, Reply, fork_count
+from message_queue.vendor.nodekit.client.arguments import Settings
+from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from message_queue.vendor.nodekit.client.group import NodeGroup
+from message_queue.vendor.nodekit.client.nodes import Health
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
-LINGER_S = 0.002
-"""How long an item waits for more items to batch with, while other requests are in flight."""
-RECONNECT_DELAY_RANGE_S = (0.02, 1.0)
-RETRY_DELAY_RANGE_S = (0.02, 0.5)
-CONNECT_TIMEOUT_S = 2.0
-HEARTBEAT_S = 5.0
-MAX_IN_FLIGHT = 2048
-"""Further requests wait in `request`, so that the client stays below the server's limit."""
-MAX_FRAME_ITEMS = 500
-MAX_FRAME_BYTES = 512 * 1024
-MAX_INCOMING_FRAME_BYTES = 64 << 20
-DISCONNECT_TIMEOUT_S = 1.0
-AUTH_ERRORS = {401: "Authorization token required or invalid", 403: "Insufficient permissions"}
-NOT_A_NODE_STATUSES = (200, 400, 404, 405)
-"""Statuses for `GET /stream` which indicate that the server is not a queue node."""
-
 log = logging.getLogger(__name__)
-_fork_count = 0
+
+TICK_S = 0.1
+"""How often deadlines and the health of the links are checked while the connection is in use."""
+MIN_RETRY_DELAY_S = 0.02
+MAX_RETRY_DELAY_S = 0.25
+AVOID_S = 2.0
+"""How long a route prefers other links after a node has responded with 503."""
+MAX_IN_FLIGHT = 2048
+"""The limit on the requests per link, which keeps the client below the server's limit."""
+_TEMPORARY_STATUSES = (429, 503, 507)
+# What a node can do for a partition, from worst to best.
+_NO_OWNER, _FORWARDS, _OWNS = range(3)
 
 
-def fork_count() -> int:
-    """Return the number of forks that separate this process from the original one.
+class RoutedSubscription(Protocol):
+    """The part of a subscription that the connection uses."""
 
-    An object that was opened at a lower count belongs to a parent process. It must not be used,
-    because its sockets and its event loop's selector are shared with that process.
-    """
-    return _fork_count
+    partition: int
 
+    def follow(self, link: Link) -> None:
+        """Move the subscription to `link`, unless it is already there."""
 
-def _after_fork() -> None:
-    global _fork_count
-    _fork_count += 1
+    def on_item(self, item: Reply) -> None:
+        """Handle a delivery, or the rejection of the subscription."""
 
-
-if hasattr(os, "register_at_fork"):  # Not available on Windows.
-    os.register_at_fork(after_in_child=_after_fork)
+    def fail(self, error: QueueError) -> None:
+        """End the subscription with an error."""
 
 
-class Incoming(msgspec.Struct, frozen=True):
-    """A server item: a response (`cid`), a delivery (`messages`) or a subscription error."""
+class _Route:
+    """The way to one partition."""
 
-    cid: int | None = None
-    status: int = 0
-    retry_after_s: int = 0
-    body: msgspec.Raw = msgspec.Raw(b"{}")
-    subscription: int | None = None
-    messages: list[msgspec.Raw] | None = None
-    receipt: str | None = None
-    """A receipt for all the messages of a delivery."""
-    visibility_ms: int | None = None
-    """The queue's lease duration, present if the subscription did not specify one."""
+    __slots__ = ("avoided", "link", "open_link", "partition", "subscriptions", "waiting")
 
-
-_incoming_decoder = msgspec.json.Decoder(list[Incoming])
-
-
-class Reply(msgspec.Struct, frozen=True):
-    """A response, with the status and body of the corresponding HTTP route."""
-
-    status: int
-    body: dict[str, Any]
-    again: bool = False
-    """Whether the request was resent, in which case an earlier attempt may have succeeded."""
-
-    @property
-    def definite(self) -> bool:
-        """Whether this error response guarantees that the request had no effect."""
-        return self.body.get("definite") is not False
-
-
-class NoResponseError(Exception):
-    """A request did not receive a definite response.
-
-    Attributes:
-        sent: Whether the request may have taken effect.
-        last: The last error response, if there was one.
-        reason: Why the request failed early, if further waiting was pointless.
-    """
-
-    def __init__(self, sent: bool, last: Reply | None = None, reason: str = "") -> None:
-        super().__init__(sent)
-        self.sent = sent
-        self.last = last
-        self.reason = reason
-
-
-class _PendingRequest:
-    __slots__ = ("future", "item", "repeatable", "resent", "sent")
-
-    def __init__(self, item: bytes, repeatable: bool) -> None:
-        self.item = item
-        self.repeatable = repeatable
-        self.sent = self.resent = False
-        self.future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+    def __init__(self, partition: int) -> None:
+        self.partition = partition
+        self.link: Link | None = None
+        self.open_link: Link | None = None
+        """The same as `link` if a new request may be sent on it immediately, or else None."""
+        self.waiting: deque[PendingRequest] = deque()
+        self.subscriptions: list[RoutedSubscription] = []
+        self.avoided: dict[Link, float] = {}
+        """The time until which each link that recently responded with 503 is avoided."""
 
 
 class StreamConnection:
-    """A connection to `/stream` that reconnects and retries automatically.
+    """A set of links to `/stream` that reconnects and retries automatically.
 
     Args:
-        urls: Base URLs of the nodes.
-        tls: The TLS context for `https` URLs.
-        token: The bearer token, if the nodes require one.
-        items_at_connect: Returns the items to send first on each new connection.
-        items_at_flush: Returns additional items to send with each frame.
-        on_delivery: Receives the subscription ID and the item of each delivery.
-        on_response: Receives responses to items that were not sent with `request`.
-        on_auth_failure: Receives the error when all nodes have rejected the token.
+        settings: How to reach the nodes.
+        on_stray_delivery: Receives the deliveries for subscriptions that have moved or ended.
+
+    Attributes:
+        group: The client for HTTP requests, which shares the health of the nodes with the links.
+        connections: 1 after the first link has opened, plus the number of failovers since.
     """
 
     def __init__(
-        self,
-        urls: Sequence[str],
-        *,
-        tls: ssl.SSLContext | None,
-        token: str | None = None,
-        items_at_connect: Callable[[], Iterable[bytes]] = tuple,
-        items_at_flush: Callable[[], Iterable[bytes]] = tuple,
-        on_delivery: Callable[[int, Incoming], None] | None = None,
-        on_response: Callable[[int, Reply], None] | None = None,
-        on_auth_failure: Callable[[Reply], None] = lambda reply: None,
+        self, settings: Settings, on_stray_delivery: Callable[[Reply], None] = lambda item: None
     ) -> None:
-        self._urls = list(urls)
-        random.shuffle(self._urls)  # Spread clients over the nodes.
-        self._tls = tls
-        self._headers = {"Authorization": f"Bearer {token}"} if token is not None else {}
-        self._auth_failures: set[str] = set()
-        """The nodes that have rejected the token since the last successful connection."""
-        self._non_node_urls: set[str] = set()
-        self._items_at_connect = items_at_connect
-        self._items_at_flush = items_at_flush
-        self._on_delivery = on_delivery
-        self._on_response = on_response
-        self._on_auth_failure = on_auth_failure
-        self._pending: dict[int, _PendingRequest] = {}
-        self._batched: list[bytes] = []
-        self._slots = asyncio.Semaphore(MAX_IN_FLIGHT)
-        self._cid = 0
-        self.connected = False
+        self.group = NodeGroup(settings, AsyncioTransport())
         self.closed = False
-        self._fork_count = _fork_count
-        self._flush_handle: asyncio.Handle | None = None
-        self._wake = asyncio.Event()
-        self._session: aiohttp.ClientSession | None = None
-        self._ws: aiohttp.ClientWebSocketResponse | None = None
-        self._runner: asyncio.Task[None] | None = None
         self.connections = 0
-        """Number of connections made so far."""
-        self.frames = 0
-        """Number of frames sent so far."""
-        self._last_error = ""
+        self._on_stray_delivery = on_stray_delivery
+        self._loop = asyncio.get_running_loop()
+        self._fork_count = fork_count()
+        self._dialer = Dialer(self.group, self, self._on_link, self._on_dial_failure)
+        self._links: list[Link] = []
+        self._abandoned_links: set[Link] = set()
+        """The late and lost links that already count as a failover in `connections`."""
+        self._closed_link_frames = 0
+        self._routes: dict[int, _Route] = {}
+        self._blocked: dict[_Route, None] = {}
+        """An ordered set of the routes that wait for responses on their link."""
+        self._cid = 0
+        self._next_deadline_s = math.inf
+        self._ticker: asyncio.TimerHandle | None = None
+        self._last_tick_s = 0.0
+
+    @property
+    def connected(self) -> bool:
+        """Whether any link is responsive."""
+        return any(not link.is_late for link in self._links)
+
+    @property
+    def frames(self) -> int:
+        """The number of data frames sent so far."""
+        return self._closed_link_frames + sum(link.frames for link in self._links)
 
     def start(self) -> None:
-        """Start connecting in the background. Requests wait until the connection is ready."""
-        connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
-        self._session = aiohttp.ClientSession(connector=connector)
-        self._runner = asyncio.create_task(self._run(), name="queue-client")
+        """Start connecting in the background, ahead of the first request."""
+        self._dialer.dial_any()
 
     async def close(self) -> None:
-        """Close the connection. Pending requests raise `NoResponseError`."""
+        """Close all links. Pending requests end as if they had timed out."""
         self.closed = True
-        if self._flush_handle is not None:
-            self._flush_handle.cancel()
-        if self._runner is not None:
-            self._runner.cancel()
-            await asyncio.gather(self._runner, return_exceptions=True)
-        if self._session is not None:
-            await self._session.close()
-        for pending in self._pending.values():
-            if not pending.future.done():
-                pending.future.set_exception(NoResponseError(pending.sent))
-                pending.future.exception()  # Mark it as retrieved, since the caller may be gone.
+        if self._ticker is not None:
+            self._ticker.cancel()
+        self._expire_requests(math.inf)
+        for link in self._links:
+            link.close()
+        await self._dialer.close()
+        await self.group.close()
+        await asyncio.sleep(0)  # Let the transports finish closing.
 
     def disconnect_threadsafe(self) -> None:
-        """Close the connection permanently from another thread, even if its loop is not running.
-
-        This waits briefly for the node to close its side, after which it delivers no more messages.
-        """
+        """End all deliveries from another thread, even if the event loop is not running."""
         self.closed = True
-        sock = self._ws.get_extra_info("socket") if self._ws is not None else None
-        if sock is None:
-            return
-        deadline_s = time.monotonic() + DISCONNECT_TIMEOUT_S
-        # OSError means that the socket is already closed, or that the node did not respond.
-        with suppress(OSError), sock.dup() as duplicate:
-            duplicate.shutdown(socket.SHUT_WR)
-            while (remaining_s := deadline_s - time.monotonic()) > 0:
-                duplicate.settimeout(remaining_s)
-                if not duplicate.recv(1 << 16):
-                    break
+        for link in list(self._links):
+            if link.subscriptions:
+                link.disconnect_threadsafe()
 
     # --- Requests ---------------------------------------------------------------------------------
 
@@ -227,221 +155,314 @@ class StreamConnection:
         self._cid += 1
         return self._cid
 
-    async def request(self, item: dict[str, Any], *, repeatable: bool, timeout_s: float) -> Reply:
-        """Send an item and return its response.
+    async def request(
+        self, partition: int, item: dict[str, Any], *, repeatable: bool, timeout_s: float
+    ) -> Reply:
+        """Send an item toward a partition's owner, and return its response, which may be an error.
 
-        Temporary errors (429, 503 and 507) are retried until the timeout expires. After a broken
-        connection, the item is resent only if it is `repeatable`.
+        Temporary errors (429, 503 and 507) are retried until the timeout expires. If an attempt may
+        have taken effect, the item is sent again only if it is `repeatable`.
 
         Raises:
-            NoResponseError: No definite response arrived in time.
+            Unavailable: No node received the item in time, or the client is misconfigured.
+            OutcomeUnknown: No definite response arrived in time.
+            Refused: Every node has rejected the token.
         """
+        route = self._routes.get(partition) or self._add_route(partition)
+        deadline_s = self._loop.time() + timeout_s
         in_doubt = False
         last_reply: Reply | None = None
-        pending: _PendingRequest | None = None
-        try:
-            async with asyncio.timeout(timeout_s), self._slots:
-                pause_s = RETRY_DELAY_RANGE_S[0]
-                while True:
-                    if self.closed:
-                        raise NoResponseError(in_doubt, last_reply)
-                    cid = self.next_cid()
-                    pending = _PendingRequest(encode({**item, "cid": cid}), repeatable)
-                    reply = await self._attempt(cid, pending)
-                    if reply.status not in (429, 503, 507):
-                        if in_doubt or pending.resent:
-                            return msgspec.structs.replace(reply, again=True)
-                        return reply
-                    if not reply.definite and not repeatable:
-                        raise NoResponseError(sent=True)
-                    in_doubt |= not reply.definite
-                    last_reply, pending = reply, None
-                    await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
-                    pause_s = min(2 * pause_s, RETRY_DELAY_RANGE_S[1])
-        except TimeoutError:
-            in_doubt |= pending is not None and pending.sent
-            if last_reply is not None and not in_doubt:
-                return last_reply
-            raise NoResponseError(in_doubt, last_reply) from None
-
-    async def _attempt(self, cid: int, pending: _PendingRequest) -> Reply:
-        """Send a request once, and wait for its response."""
-        self._pending[cid] = pending
-        self._batched.append(pending.item)
-        pending.sent = self.connected
-        self.flush_soon()
-        try:
-            return await pending.future
-        finally:
-            self._pending.pop(cid, None)
+        pause_s = MIN_RETRY_DELAY_S
+        while not self.closed:
+            self._cid = item["cid"] = self._cid + 1
+            future = self._loop.create_future()
+            request = PendingRequest(
+                self._cid, encode(item), partition, repeatable, deadline_s, future
+            )
+            self._submit(route, request)
+            try:
+                reply: Reply | None = await future
+            except QueueError as error:
+                if in_doubt or request.sends:
+                    raise OutcomeUnknown(f"no response to {item['op']}: {error}") from None
+                raise
+            if reply is None:
+                in_doubt |= request.sends > 0
+                break
+            in_doubt |= request.sends > 1
+            if reply.status not in _TEMPORARY_STATUSES:
+                reply.again = in_doubt
+                return reply
+            in_doubt |= not reply.definite
+            last_reply = reply
+            remaining_s = deadline_s - self._loop.time()
+            if remaining_s <= 0 or (in_doubt and not repeatable):
+                break
+            if reply.status == 503:
+                self._avoid(route, route.link)
+            jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter
+            await asyncio.sleep(min(pause_s * jitter, remaining_s))
+            if self._loop.time() >= deadline_s:
+                break
+            pause_s = min(2 * pause_s, MAX_RETRY_DELAY_S)
+        if last_reply is not None and not in_doubt:
+            return last_reply
+        raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
 
     def send_item(self, item: bytes) -> None:
-        """Send an item without waiting or retrying. Do nothing if there is no connection."""
-        if self.connected:
-            self._batched.append(item)
-            self.flush_soon()
+        """Send an item to any node without waiting or retrying. Do nothing if there is no link."""
+        if self._links:
+            self._links[0].send_item(item)
 
-    def flush_soon(self) -> None:
-        """Schedule a flush: immediately if nothing is in flight, or else after `LINGER_S`."""
-        if not self.connected or self._flush_handle is not None or self._fork_count != _fork_count:
-            return
-        loop = asyncio.get_running_loop()
-        if len(self._pending) > len(self._batched):
-            self._flush_handle = loop.call_later(LINGER_S, self._flush)
-        else:
-            self._flush_handle = loop.call_soon(self._flush)
-
-    def _flush(self) -> None:
-        self._flush_handle = None
-        self._wake.set()
-
-    # --- Connection management --------------------------------------------------------------------
-
-    async def _run(self) -> None:
-        backoff_s = RECONNECT_DELAY_RANGE_S[0]
-        attempt = 0
-        while not self.closed:
-            url = self._urls[attempt % len(self._urls)]
-            attempt += 1
-            started_s = asyncio.get_running_loop().time()
-            try:
-                await self._run_connection(url)
-            except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as error:
-                status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else 0
-                if status in AUTH_ERRORS:
-                    self._record_auth_failure(url, Reply(status, {"error": AUTH_ERRORS[status]}))
-                elif status in NOT_A_NODE_STATUSES and not self.connections:
-                    # After an earlier successful connection, this status more likely comes from a
-                    # load balancer without backends, so the client keeps retrying in that case.
-                    self._record_non_node(url, status)
-                description = f"{url}: {str(error) or type(error).__name__}"
-                if description != self._last_error:  # Log each error once, not at every attempt.
-                    self._last_error = description
-                    log.warning("cannot connect to %s", description)
-            if asyncio.get_running_loop().time() - started_s > RECONNECT_DELAY_RANGE_S[1]:
-                backoff_s = RECONNECT_DELAY_RANGE_S[0]
-            await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
-            backoff_s = min(2 * backoff_s, RECONNECT_DELAY_RANGE_S[1])
-
-    def _record_auth_failure(self, url: str, reply: Reply) -> None:
-        """Record that a node rejected the token. Once all have, fail every pending request."""
-        self._auth_failures.add(url)
-        if self._auth_failures.issuperset(self._urls):
-            self._auth_failures.clear()
-            for pending in self._pending.values():
-                if not pending.future.done():
-                    pending.future.set_result(reply)
-            self._on_auth_failure(reply)
-
-    def _record_non_node(self, url: str, status: int) -> None:
-        """Record that `url` is not a queue node. If no URL is one, fail every pending request."""
-        self._non_node_urls.add(url)
-        if self._non_node_urls.issuperset(self._urls):
-            self._non_node_urls.clear()
-            reason = f"{url} is not a message queue node: it responded to GET /stream with {status}"
-            for pending in self._pending.values():
-                if not pending.future.done():
-                    pending.future.set_exception(NoResponseError(sent=False, reason=reason))
-
-    async def _run_connection(self, url: str) -> None:
-        """Connect to `url`, and exchange frames until the connection ends."""
-        assert self._session is not None  # noqa: S101 - created by start()
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            ws = await self._session.ws_connect(
-                f"{url}/stream",
-                heartbeat=HEARTBEAT_S,
-                compress=0,
-                max_msg_size=MAX_INCOMING_FRAME_BYTES,
-                headers=self._headers,
+    def _failure(
+        self, op: str, in_doubt: bool, last_reply: Reply | None, timeout_s: float
+    ) -> QueueError:
+        """Return the error for a request that has ended without a final response."""
+        when = "before the client was closed" if self.closed else f"within {timeout_s:g} s"
+        if not in_doubt:
+            return Unavailable(
+                f"no node could be reached {when}: {self._dialer.describe_failures()}"
             )
-        self._auth_failures.clear()
-        self._ws = ws
-        self.connections += 1
-        self.connected = True
-        # Resend the pending requests in their original order.
-        self._batched = [*self._items_at_connect()]
-        for pending in self._pending.values():
-            self._batched.append(pending.item)
-            pending.resent = pending.sent
-            pending.sent = True
-        self._wake.set()
-        writer = asyncio.create_task(self._write(ws))
-        try:
-            async for frame in ws:
-                if frame.type is not aiohttp.WSMsgType.TEXT:
-                    break
-                self._dispatch(_incoming_decoder.decode(frame.data))
-        finally:
-            self.connected = False
-            writer.cancel()
-            if self._fork_count == _fork_count:
-                await asyncio.gather(writer, return_exceptions=True)
-                with suppress(aiohttp.ClientError, OSError, TimeoutError):
-                    await ws.close()
-                self._on_disconnect(too_big=ws.close_code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG)
-
-    def _dispatch(self, items: list[Incoming]) -> None:
-        """Pass each item of an incoming frame to its waiting request or to a callback."""
-        for item in items:
-            if item.messages is not None and item.subscription is not None:
-                if self._on_delivery is not None:
-                    self._on_delivery(item.subscription, item)
-            elif item.subscription is not None:
-                log.info(
-                    "subscription %d is temporarily unavailable: %s",
-                    item.subscription,
-                    bytes(item.body).decode(),
-                )
-            elif item.cid is not None:
-                # Remove the request now instead of when its caller resumes. Otherwise, `flush_soon`
-                # would count it as in flight and delay the next request.
-                pending = self._pending.pop(item.cid, None)
-                reply = Reply(item.status, msgspec.json.decode(item.body, type=dict[str, Any]))
-                if pending is None:
-                    if self._on_response is not None:
-                        self._on_response(item.cid, reply)
-                elif not pending.future.done():
-                    pending.future.set_result(reply)
-            else:
-                log.warning("the node rejected an item: %s", bytes(item.body).decode())
-        if self._batched:  # These items were waiting for a response, so send them now.
-            if self._flush_handle is not None:
-                self._flush_handle.cancel()
-            self._flush()
-
-    async def _write(self, ws: aiohttp.ClientWebSocketResponse) -> None:
-        """Send the batched items whenever a flush is due, split into frames of limited size."""
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            items, self._batched = [*self._batched, *self._items_at_flush()], []
-            end = 0
-            while end < len(items):
-                size = 0
-                start = end
-                while end < len(items) and end - start < MAX_FRAME_ITEMS:
-                    size += len(items[end])
-                    if size > MAX_FRAME_BYTES and end > start:
-                        break
-                    end += 1
-                text = b"[" + b",".join(items[start:end]) + b"]"
-                self.frames += 1
-                await ws.send_frame(text, aiohttp.WSMsgType.TEXT)
-
-    def _on_disconnect(self, too_big: bool) -> None:
-        """Fail the sent requests that cannot be resent. The others wait for the next connection.
-
-        If the node closed the connection because a frame was too large, the largest request fails
-        with 413.
-        """
-        largest_bytes = max(
-            (len(pending.item) for pending in self._pending.values() if pending.sent), default=0
+        cause = (
+            f"; last error: {last_reply.status} {last_reply.body.get('error')}"
+            if last_reply
+            else ""
         )
-        for pending in self._pending.values():
-            if pending.future.done() or not pending.sent:
+        return OutcomeUnknown(f"no definite response to {op} {when}{cause}")
+
+    def _submit(self, route: _Route, request: PendingRequest) -> None:
+        if request.deadline_s < self._next_deadline_s:
+            self._next_deadline_s = request.deadline_s
+        link = route.open_link
+        if link is not None and len(link.pending) < MAX_IN_FLIGHT:
+            link.send_request(request)
+        else:
+            route.waiting.append(request)
+            if len(route.waiting) == 1:
+                self._update(route)
+        if self._ticker is None:
+            self._start_ticking()
+
+    def _all_requests(self) -> list[PendingRequest]:
+        requests = [request for link in self._links for request in link.pending.values()]
+        return requests + [request for route in self._routes.values() for request in route.waiting]
+
+    def _expire_requests(self, now_s: float) -> None:
+        """End the requests whose deadline has passed."""
+        self._next_deadline_s = math.inf
+        for request in self._all_requests():
+            if request.future.done():
                 continue
-            if too_big and len(pending.item) == largest_bytes:
-                error = {"error": "Request body too large"}
-                pending.future.set_result(Reply(413, error))
-            elif not pending.repeatable:
-                pending.future.set_exception(NoResponseError(sent=True))
+            if request.deadline_s <= now_s:
+                request.future.set_result(None)
+            else:
+                self._next_deadline_s = min(self._next_deadline_s, request.deadline_s)
+        for route in self._routes.values():
+            route.waiting = deque([item for item in route.waiting if not item.future.done()])
+
+    # --- Subscriptions ----------------------------------------------------------------------------
+
+    def add_subscription(self, subscription: RoutedSubscription) -> None:
+        """Keep a subscription on the best link for its partition."""
+        route = self._routes.get(subscription.partition) or self._add_route(subscription.partition)
+        route.subscriptions.append(subscription)
+        self._update(route)
+        if self._ticker is None:
+            self._start_ticking()
+
+    def remove_subscription(self, subscription: RoutedSubscription) -> None:
+        """Stop routing a subscription that has ended."""
+        self._routes[subscription.partition].subscriptions.remove(subscription)
+
+    def refresh(self, partition: int) -> None:
+        """Offer the best link to the partition's subscriptions now, instead of at the next tick."""
+        self._update(self._routes[partition])
+
+    # --- Routes -----------------------------------------------------------------------------------
+
+    def _add_route(self, partition: int) -> _Route:
+        route = self._routes[partition] = _Route(partition)
+        return route
+
+    def _avoid(self, route: _Route, link: Link | None) -> None:
+        """Prefer other links for a while, because this one's node cannot serve the partition."""
+        if link is not None and not link.is_lost:
+            route.avoided[link] = self._loop.time() + AVOID_S
+            self._update(route)
+
+    def _update_all(self) -> None:
+        for route in self._routes.values():
+            self._update(route)
+
+    def _update(self, route: _Route) -> None:
+        """Move a route to its best link if that is possible now, and send what has been waiting."""
+        if self.closed or self._fork_count != fork_count():
+            return
+        route.open_link = None
+        self._blocked.pop(route, None)
+        best, is_better_imminent = self._choose_link(route)
+        if best is None:
+            return
+        if not is_better_imminent:  # Moving a subscription is more expensive than waiting.
+            for subscription in list(route.subscriptions):
+                subscription.follow(best)
+        if route.link is not None and route.link is not best:
+            if route.link.is_late or route.link.is_lost:
+                self._count_failover(route.link)
+                self._take_back(route.link)
+            elif any(item.partition == route.partition for item in route.link.pending.values()):
+                self._blocked[route] = None
+                return
+        route.link = best
+        while route.waiting and len(best.pending) < MAX_IN_FLIGHT:
+            request = route.waiting.popleft()
+            if not request.future.done():
+                best.send_request(request)
+        if route.waiting:
+            self._blocked[route] = None
+        else:
+            route.open_link = best
+
+    def _choose_link(self, route: _Route) -> tuple[Link | None, bool]:
+        """Return the best responsive link, and whether a link to the owner is about to open.
+
+        If the best link does not lead to the owner, this starts to look for a better one.
+        """
+        now_s = self._loop.time()
+
+        def rank(link: Link) -> tuple[float, int, bool]:
+            avoided_for_s = max(0.0, route.avoided.get(link, 0.0) - now_s)
+            return -avoided_for_s, _ability(link, route.partition), link is route.link
+
+        best = max((link for link in self._links if not link.is_late), key=rank, default=None)
+        if best is None or rank(best)[0] < 0 or _ability(best, route.partition) == _NO_OWNER:
+            self._dialer.dial_any()
+            return best, False
+        owner = best.owners[route.partition] if best.owners is not None else None
+        return best, owner is not None and owner != best.address and self._dialer.dial(owner)
+
+    def _take_back(self, link: Link) -> None:
+        """Return the repeatable requests of a late or lost link to the front of their routes."""
+        for request in reversed(list(link.pending.values())):
+            if request.repeatable:
+                del link.pending[request.cid]
+                route = self._routes[request.partition]
+                route.waiting.appendleft(request)
+                route.open_link = None
+
+    def _count_failover(self, link: Link) -> None:
+        if link not in self._abandoned_links:
+            in_use = {route.link for route in self._routes.values()}
+            self._abandoned_links = (self._abandoned_links & in_use) | {link}
+            self.connections += 1
+
+    # --- Events of the links ----------------------------------------------------------------------
+
+    def _on_link(self, link: Link, replaced: Link | None) -> None:
+        """Start using a new link, which may replace a late link to the same URL."""
+        if self.closed or link.is_lost:
+            link.close()
+            return
+        self.connections = self.connections or 1
+        self._links.append(link)
+        if replaced in self._links and all(item.repeatable for item in replaced.pending.values()):
+            replaced.close()
+            self._remove_link(replaced)
+        self._update_all()
+
+    def _on_dial_failure(self, error: QueueError | None) -> None:
+        """Try the next node, or fail everything that waits if no node can ever be used."""
+        if error is not None:
+            for route in self._routes.values():
+                while route.waiting:
+                    if not (future := route.waiting.popleft().future).done():
+                        future.set_exception(error)
+                for subscription in list(route.subscriptions):
+                    subscription.fail(error)
+            return
+        for route in self._routes.values():
+            if route.waiting or route.subscriptions:
+                self._update(route)
+
+    def on_change(self, link: Link) -> None:
+        """Handle a link that was lost, became late or recovered, or has reported new owners."""
+        if link not in self._links:
+            return
+        if link.is_lost:
+            self._remove_link(link)
+        elif link.is_late:
+            self.group.monitor.mark(link.node, Health.SILENT)
+        self._update_all()
+
+    def _remove_link(self, link: Link) -> None:
+        """Forget a closed link, and resend or fail its requests.
+
+        If the node closed the link because a frame was too large, the largest request fails with
+        413.
+        """
+        self._links.remove(link)
+        self._closed_link_frames += link.frames
+        for route in self._routes.values():
+            route.avoided.pop(link, None)
+        if link.close_code == CloseCode.MESSAGE_TOO_BIG and link.pending:
+            largest = max(link.pending.values(), key=lambda request: len(request.item))
+            del link.pending[largest.cid]
+            if not largest.future.done():
+                largest.future.set_result(Reply(413, {"error": "Request body too large"}))
+        self._take_back(link)
+        for request in link.pending.values():
+            if not request.future.done():
+                request.future.set_result(None)
+        link.pending.clear()
+
+    def on_items(self, link: Link, items: list[Reply]) -> None:
+        """Pass deliveries and errors to their subscriptions, and resume the blocked routes."""
+        for item in items:
+            cid = item.cid if item.subscription is None else item.subscription
+            subscription = cast("RoutedSubscription | None", link.subscriptions.get(cid or 0))
+            if subscription is None:
+                if item.messages is not None:
+                    self._on_stray_delivery(item)
+                elif cid is None:
+                    log.debug("%s rejected an item: %s", link.node.url, item.body)
+            elif item.status == 503:
+                log.info("%s cannot serve a subscription: %s", link.node.url, item.body)
+                self._avoid(self._routes[subscription.partition], link)
+            else:
+                subscription.on_item(item)
+        if self._blocked:
+            for route in list(self._blocked):
+                self._update(route)
+
+    # --- Timers -----------------------------------------------------------------------------------
+
+    def _start_ticking(self) -> None:
+        self._last_tick_s = self._loop.time()
+        self._ticker = self._loop.call_later(TICK_S, self._tick)
+
+    def _tick(self) -> None:
+        """Check the links and the deadlines, for as long as anything is expected from a node."""
+        self._ticker = None
+        if self.closed:
+            return
+        if self._fork_count == fork_count():
+            now_s = self._loop.time()
+            # A blocked event loop must not make a node appear silent.
+            elapsed_s = min(now_s - self._last_tick_s, 1.5 * TICK_S)
+            for link in list(self._links):
+                link.tick(elapsed_s)
+            if now_s >= self._next_deadline_s:
+                self._expire_requests(now_s)
+            self._update_all()
+        if any(link.is_in_use for link in self._links) or any(
+            route.waiting or route.subscriptions for route in self._routes.values()
+        ):
+            self._start_ticking()
+
+
+def _ability(link: Link, partition: int) -> int:
+    """Return what a link's node can do for a partition, according to the node itself."""
+    if link.owners is None:  # A node of an earlier release.
+        return _FORWARDS
+    owner = link.owners[partition]
+    return _NO_OWNER if owner is None else _OWNS if owner == link.address else _FORWARDS

@@ -1,7 +1,8 @@
-"""The background thread that keeps a client's leases alive.
+"""The background task that keeps a client's leases alive.
 
-A lease hides a delivered message from other consumers for a limited time. The thread has its own
-event loop and connection, so it does not depend on the application's event loop:
+A lease hides a delivered message from other consumers for a limited time. The task has its own
+connection and runs in the background thread that all clients share, so it does not depend on the
+application's event loop:
 
 * If a handler blocks that loop, the thread keeps extending the leases, three times per lease
   period.
@@ -20,16 +21,18 @@ import atexit
 import logging
 import os
 import signal
-import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
-from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Protocol
 
-from message_queue.client.connection import NoResponseError, StreamConnection
+from message_queue.client.connection import StreamConnection
+from message_queue.client.errors import QueueError
 from message_queue.clock import monotonic_ms
+from message_queue.vendor.nodekit.client.arguments import Settings
+from message_queue.vendor.nodekit.client.background import Pending, native_sleep, shared_loop
+from message_queue.vendor.nodekit.client.blocking import set_result_if_pending
 
 log = logging.getLogger(__name__)
 
@@ -39,12 +42,14 @@ MAX_POLL_INTERVAL_S = 1.0
 SETTLE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long to wait for messages to be released at shutdown."""
+_EXIT_POLL_INTERVAL_S = 0.005
 
 
 class LeasedMessage(Protocol):
-    """The attributes of `Message` that the lease thread uses."""
+    """The attributes of `Delivery` that the lease keeper uses."""
 
     id: str
+    partition: int
     receipt: str
     visibility_ms: int
     """The duration of the lease."""
@@ -57,23 +62,23 @@ class LeasedMessage(Protocol):
 
 
 class LeaseKeeper:
-    """The lease thread of one client.
+    """The background task of one client.
 
     Args:
         held: The client's messages by ID. Only the client's event loop modifies this mapping.
-        connect: Creates the thread's own connection.
+        settings: How to reach the nodes.
         disconnect: Closes the client's connection, on which messages arrive.
     """
 
     def __init__(
         self,
         held: Mapping[str, LeasedMessage],
-        connect: Callable[[], StreamConnection],
+        settings: Settings,
         disconnect: Callable[[], None],
     ) -> None:
         self._held = held
         self._disconnect = disconnect
-        self._connect = connect
+        self._settings = settings
         self._connection: StreamConnection | None = None
         self._client_loop = asyncio.get_running_loop()
         self._client_context = copy_context()
@@ -86,22 +91,20 @@ class LeaseKeeper:
         self._probe_pending = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wake = asyncio.Event()
-        self._to_settle: deque[tuple[str, str, str]] = deque()
-        """The (op, message ID, receipt) of each ack, nack or release that is not yet sent."""
+        self._to_settle: deque[tuple[str, int, str, str]] = deque()
+        """The (op, partition, message ID, receipt) of each unsent ack, nack or release."""
         self._tasks: set[asyncio.Task[object]] = set()
         self._extending: set[LeasedMessage] = set()
         self._poll_interval_s = MAX_POLL_INTERVAL_S
         self._stopping = self._closed = False
-        self._ended: Future[None] = Future()
+        self._ended: asyncio.Future[None] = self._client_loop.create_future()
 
     # --- Called from the client's event loop ------------------------------------------------------
 
     def start(self) -> None:
-        """Start the thread. It is a daemon thread, so it does not keep the process alive."""
-        name = "queue-client-leases"
-        thread = threading.Thread(target=lambda: asyncio.run(self.run()), name=name, daemon=True)
-        thread.start()
+        """Start the task. Its thread is a daemon thread, so it does not keep the process alive."""
         _active_keepers.add(self)
+        Pending(shared_loop(), self.run()).start()
         install_sigterm_handler()
 
     def expect_lease(self, visibility_ms: int) -> None:
@@ -111,20 +114,19 @@ class LeaseKeeper:
         )
         self._wake_thread()
 
-    def settle(self, op: str, message_id: str, receipt: str) -> None:
+    def settle(self, op: str, partition: int, message_id: str, receipt: str) -> None:
         """Ack, nack or release a message in the background."""
-        self._to_settle.append((op, message_id, receipt))
+        self._to_settle.append((op, partition, message_id, receipt))
         self._wake_thread()
 
     async def stop(self) -> None:
-        """Release all held messages and stop the thread.
+        """Release all held messages and stop the task.
 
         This takes about `SHUTDOWN_TIMEOUT_S` at most.
         """
         self._closed = True
         self._request_stop()
-        await asyncio.wrap_future(self._ended)
-        _active_keepers.discard(self)
+        await self._ended
 
     def _request_stop(self) -> None:
         self._stopping = True
@@ -132,7 +134,7 @@ class LeaseKeeper:
 
     def _wake_thread(self) -> None:
         if self._loop is not None:
-            # RuntimeError means that the thread has ended because the client's loop was closed.
+            # RuntimeError means that the background thread has ended.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._wake.set)
 
@@ -141,9 +143,10 @@ class LeaseKeeper:
         """Release all clients' messages at process exit, instead of letting the leases expire."""
         for keeper in list(_active_keepers):
             keeper._request_stop()
-        for keeper in list(_active_keepers):
-            with suppress(TimeoutError):
-                keeper._ended.result(2 * SHUTDOWN_TIMEOUT_S)
+        # Poll, because a signal handler can neither take a lock nor switch to another greenlet.
+        deadline_ms = monotonic_ms() + 2 * SHUTDOWN_TIMEOUT_S * 1000
+        while _active_keepers and monotonic_ms() < deadline_ms:
+            native_sleep(_EXIT_POLL_INTERVAL_S)
 
     # --- Running in the thread --------------------------------------------------------------------
 
@@ -167,14 +170,22 @@ class LeaseKeeper:
                 self._disconnect()
             for message in list(self._held.values()):
                 if not message.settled:
-                    self._to_settle.append(("release", message.id, message.receipt))
+                    self._to_settle.append(
+                        ("release", message.partition, message.id, message.receipt)
+                    )
             self._settle_all()
             if self._tasks:
                 await asyncio.wait(self._tasks, timeout=SHUTDOWN_TIMEOUT_S)
         finally:
+            for task in self._tasks:
+                task.cancel()
             if self._connection is not None:
                 await self._connection.close()
-            self._ended.set_result(None)
+            _active_keepers.discard(self)
+            with suppress(RuntimeError):  # The client's loop is closed, so no caller is waiting.
+                self._client_loop.call_soon_threadsafe(
+                    set_result_if_pending, self._ended, None, context=self._client_context
+                )
 
     def _extend_all(self, now_ms: int) -> None:
         """Extend every lease that has used up a third of its duration."""
@@ -212,7 +223,12 @@ class LeaseKeeper:
         requested_ms = monotonic_ms()
         try:
             status = await self._request(
-                visibility_ms / 1000, "extend", message.id, receipt, visibility_ms=visibility_ms
+                visibility_ms / 1000,
+                "extend",
+                message.partition,
+                message.id,
+                receipt,
+                visibility_ms=visibility_ms,
             )
         finally:
             self._extending.discard(message)
@@ -222,17 +238,24 @@ class LeaseKeeper:
             message.lost = True
 
     async def _request(
-        self, timeout_s: float, op: str, message_id: str, receipt: str, **fields: Any
+        self,
+        timeout_s: float,
+        op: str,
+        partition: int,
+        message_id: str,
+        receipt: str,
+        **fields: Any,
     ) -> int:
         """Send a request for one message. Return the status, or 0 if there was no response."""
         if self._connection is None:
-            self._connection = self._connect()
-            self._connection.start()
+            self._connection = StreamConnection(self._settings)
         item = {"op": op, "message_id": message_id, "receipt": receipt, **fields}
         try:
-            reply = await self._connection.request(item, repeatable=True, timeout_s=timeout_s)
-        except NoResponseError:
-            log.warning("no response to %s for message %s within %s s", op, message_id, timeout_s)
+            reply = await self._connection.request(
+                partition, item, repeatable=True, timeout_s=timeout_s
+            )
+        except QueueError as error:
+            log.warning("cannot %s message %s: %s", op, message_id, error)
             return 0
         if reply.status == 400:  # The lease has reached the 12-hour limit.
             log.warning("cannot %s %s: %s", op, message_id, reply.body)
@@ -250,9 +273,9 @@ def install_sigterm_handler() -> None:
 
     This does nothing if the application has its own handler, or outside the main thread.
     """
-    in_main_thread = threading.current_thread() is threading.main_thread()
-    if in_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _on_sigterm)
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        with suppress(ValueError):  # Raised outside the main thread.
+            signal.signal(signal.SIGTERM, _on_sigterm)
 
 
 def _on_sigterm(signal_number: int, _: object) -> None:

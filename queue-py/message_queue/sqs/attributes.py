@@ -64,8 +64,11 @@ _FIFO_DEFAULTS: Final[Mapping[str, str]] = {
     "DeduplicationScope": "queue",
     "FifoThroughputLimit": "perQueue",
 }
-IGNORED_ATTRIBUTES: Final = ("KmsMasterKeyId", "Policy", "SqsManagedSseEnabled")
-"""Attributes that are stored but have no effect, because nodes configure access and encryption."""
+ENCRYPTION_ATTRIBUTES: Final = ("KmsMasterKeyId", "SqsManagedSseEnabled")
+"""Attributes that are accepted, so that programs written for SQS run, but are never reported.
+
+Messages are not encrypted at rest, and an audit must not conclude that they are.
+"""
 SETTABLE_ATTRIBUTES: Final = frozenset({*_RANGES, *_CHOICES, *_TEXT_ATTRIBUTES})
 KNOWN_ATTRIBUTES: Final = SETTABLE_ATTRIBUTES | {
     *_COUNT_ATTRIBUTES,
@@ -83,18 +86,18 @@ NEW_QUEUE_SETTINGS: Final[Mapping[str, object]] = {
 }
 
 
-class RedrivePolicy(msgspec.Struct, omit_defaults=True):
+class RedrivePolicy(msgspec.Struct):
     """A queue's dead-letter queue, and the number of deliveries before a message moves there."""
 
     deadLetterTargetArn: str
-    maxReceiveCount: int
+    maxReceiveCount: int = 10
 
 
 class RedriveAllowPolicy(msgspec.Struct, omit_defaults=True):
     """The queues that may use this queue as their dead-letter queue."""
 
     redrivePermission: str = "allowAll"
-    sourceQueueArns: list[str] = []
+    sourceQueueArns: list[str] | None = None
 
 
 _redrive_decoder: Final = msgspec.json.Decoder(RedrivePolicy, strict=False)
@@ -175,6 +178,7 @@ def parse_redrive_allow_policy(policy: str) -> RedriveAllowPolicy:
     if bool(parsed_policy.sourceQueueArns) != (parsed_policy.redrivePermission == "byQueue"):
         reason = "sourceQueueArns must be given if and only if redrivePermission is byQueue."
         raise invalid_value(policy, "RedriveAllowPolicy", reason)
+    parsed_policy.sourceQueueArns = parsed_policy.sourceQueueArns or None
     return parsed_policy
 
 
@@ -192,6 +196,8 @@ def to_settings_changes(attributes: Mapping[str, str], now_s: int) -> dict[str, 
             target = queue_from_arn(policy.deadLetterTargetArn) if policy is not None else None
             changes["dead_letter"] = target
             changes["max_deliveries"] = policy.maxReceiveCount if policy is not None else None
+        elif name in ENCRYPTION_ATTRIBUTES:
+            sqs_settings[name] = None  # Remove the value that an earlier release may have stored.
         elif name != "FifoQueue":  # The `.fifo` suffix of the name already implies it.
             sqs_settings[name] = value or None  # None removes the attribute.
     return changes
@@ -212,7 +218,9 @@ def from_stats(stats: Mapping[str, Any], region: str) -> dict[str, str]:
     if queue.endswith(".fifo"):
         result |= _FIFO_DEFAULTS
     return result | {
-        name: value for name, value in (settings.sqs or {}).items() if name in KNOWN_ATTRIBUTES
+        name: value
+        for name, value in (settings.sqs or {}).items()
+        if name in KNOWN_ATTRIBUTES and name not in ENCRYPTION_ATTRIBUTES
     }
 
 
@@ -243,19 +251,32 @@ def find_conflict(attributes: Mapping[str, str], existing: Mapping[str, str]) ->
                 )
         elif name == "FifoQueue":
             is_same = (value == "true") == (current == "true")
+        elif name == "RedriveAllowPolicy":
+            is_same = parse_redrive_allow_policy(value) == parse_redrive_allow_policy(current)
         else:
-            is_same = value == current
+            is_same = value == current or name in ENCRYPTION_ATTRIBUTES
         if not is_same:
             return name
     return None
 
 
-def tags_of(settings: Mapping[str, Any]) -> dict[str, str]:
-    """Return the tags that are stored in a queue's settings."""
-    sqs_settings: Mapping[str, str] = settings.get("sqs") or {}
+def prepare_tags(resource: str, tags: Mapping[str, str]) -> dict[str, str]:
+    """Validate tags, and return them with the keys under which they are stored."""
+    if len(tags) > MAX_TAGS:
+        raise invalid_parameter(f"Too many tags added for {resource}.")
+    for key, value in tags.items():
+        if not 1 <= len(key) <= 128:
+            raise invalid_parameter("Tag keys must be between 1 and 128 characters in length.")
+        if len(value) > 256:
+            raise invalid_parameter("Tag values must be between 0 and 256 characters in length.")
+    return {TAG_PREFIX + key: value for key, value in tags.items()}
+
+
+def tags_in(stored: Mapping[str, str]) -> dict[str, str]:
+    """Return the tags among the stored attributes of a queue or a topic."""
     return {
         name.removeprefix(TAG_PREFIX): value
-        for name, value in sqs_settings.items()
+        for name, value in stored.items()
         if name.startswith(TAG_PREFIX)
     }
 

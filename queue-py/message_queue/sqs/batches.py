@@ -6,12 +6,13 @@ A batch has up to ten entries with distinct IDs. Each entry succeeds or fails in
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from msgspec import Struct
 
-from message_queue.sqs.errors import SqsError
+from message_queue.sqs.errors import SqsError, batch_too_long
+from message_queue.sqs.messages import MAX_MESSAGE_BYTES
 
 MAX_ENTRIES: Final = 10
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}", re.ASCII)
@@ -50,6 +51,13 @@ class BatchResult(Struct):
 def error_entry(entry_id: str, error: SqsError) -> ErrorEntry:
     """Return the result for an entry that failed with `error`."""
     return ErrorEntry(entry_id, error.code, error.message, error.status < 500)
+
+
+def check_total_size(sizes: Iterable[int]) -> None:
+    """Raise `SqsError` if the messages of a batch are together larger than one may be."""
+    size = sum(sizes)
+    if size > MAX_MESSAGE_BYTES:
+        raise batch_too_long(MAX_MESSAGE_BYTES, size)
 
 
 def check_entries(entries: Sequence[BatchEntry], action: str) -> None:

@@ -1,4 +1,4 @@
-"""The entry point of SQS requests, which decodes, authorizes and dispatches them."""
+"""The entry point of SQS and SNS requests, which decodes, authorizes and dispatches them."""
 
 from __future__ import annotations
 
@@ -11,50 +11,38 @@ import msgspec
 from message_queue.api.service import Service
 from message_queue.sqs import query_protocol, schemas, signatures
 from message_queue.sqs.errors import SqsError, invalid_parameter, missing_parameter
-from message_queue.sqs.messages import ACCOUNT
 from message_queue.sqs.move_tasks import MoveTaskActions
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.queues import QueueActions
 from message_queue.sqs.receiving import ReceiveActions
 from message_queue.sqs.request import Action, PendingAction, SqsRequest
 from message_queue.sqs.sending import SendActions
+from message_queue.sqs.sns import actions as sns_actions
+from message_queue.sqs.sns.protocol import API_VERSION, SnsRequest
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
-from message_queue.vendor.nodekit.http.routes import Route
 
 _TARGET_PREFIX: Final = "AmazonSQS."
+_SNS_VERSION: Final = f"Version={API_VERSION}".encode()
 _ACTION: Final = re.compile(rb"(?:^|&)Action=([A-Za-z]+)(?:&|$)", re.ASCII)
 
 
-def routes(service: Service, scheme: str, tokens: Tokens | None) -> tuple[Route, ...]:
-    """Return the routes of the SQS API.
+class Dispatcher:
+    """The handler of all SQS and SNS requests.
 
-    `scheme` is used in the queue URLs that clients receive. Without `tokens`, any access key is
-    accepted.
+    Args:
+        service: The node's operations.
+        scheme: The scheme of the queue URLs that clients receive.
+        tokens: The accepted keys and tokens, or None to accept any access key.
     """
-    handler = SqsDispatcher(service, scheme, tokens).handle
-    # The handler checks permissions itself, because SQS clients sign their requests instead of
-    # sending a token.
-    return (
-        Route("POST", "/", handler, "Call an Amazon SQS action", None),
-        Route(
-            "POST",
-            f"/{ACCOUNT}/{{queue}}",
-            handler,
-            "Call an Amazon SQS action at a queue's URL",
-            None,
-        ),
-    )
-
-
-class SqsDispatcher:
-    """The handler of all SQS requests."""
 
     def __init__(self, service: Service, scheme: str, tokens: Tokens | None) -> None:
-        self._scheme = scheme
+        self.scheme = scheme
         self._tokens = tokens
-        self._actions = _build_action_table(service)
+        cache = QueueCache(service)
+        self._actions = _build_action_table(service, cache)
+        self._sns_actions = sns_actions.build_action_table(service, cache)
         self._decoders = {
             _TARGET_PREFIX + name: (action, msgspec.json.Decoder(action.params_type, strict=False))
             for name, action in self._actions.items()
@@ -63,8 +51,8 @@ class SqsDispatcher:
     def handle(self, http_request: Request) -> PendingAction | None:
         """Run the requested action. Return a coroutine if the action has to wait."""
         target = http_request.headers.get("X-Amz-Target")
-        request = SqsRequest(http_request, self._scheme)
-        if target is None:
+        request = SqsRequest(http_request, self.scheme)
+        if target is None or http_request.method != "POST":
             return self._handle_form(request)
         try:
             entry = self._decoders.get(target)
@@ -72,7 +60,7 @@ class SqsDispatcher:
                 raise SqsError("UnknownOperationException", f"Unknown operation {target}.")
             action, decoder = entry
             if self._tokens is not None:
-                signatures.authorize(self._tokens, http_request, action.permission)
+                request.token = signatures.authorize(self._tokens, http_request, action.permission)
             pending = action.handler(request, _decode_params(decoder, http_request.body))
         except SqsError as error:
             request.reject(error)
@@ -80,27 +68,32 @@ class SqsDispatcher:
         return None if pending is None else _await_action(request, pending)
 
     def _handle_form(self, request: SqsRequest) -> PendingAction | None:
-        """Handle a request in the older query protocol.
-
-        Reject it with 405 if it has no `Action`.
-        """
+        """Handle a request in the query protocol, which is SNS's only and SQS's older protocol."""
         http_request = request.http_request
-        match = _ACTION.search(http_request.body)
-        if match is None:
+        text = _form_text(http_request)
+        match = _ACTION.search(text)
+        if http_request.method == "HEAD":
+            raise ApiError(405, "Method not allowed", headers={"Allow": "GET,POST"})
+        if match is None and http_request.method == "POST" and not http_request.path_params:
+            # This is probably not an SQS client, but a native request that lacks its path.
             raise ApiError(405, "Method not allowed", headers={"Allow": "GET,HEAD"})
-        name = match[1].decode()
-        request = query_protocol.QueryRequest(request, name)
+        name = match[1].decode() if match else ""
+        # A few actions, such as AddPermission, exist in both services.
+        is_sns = name in self._sns_actions and (name not in self._actions or _SNS_VERSION in text)
+        request = (SnsRequest if is_sns else query_protocol.QueryRequest)(request, name)
         try:
-            form = query_protocol.read_form(http_request.body)
-            action = self._actions.get(name)
+            if not name:
+                raise SqsError("MissingAction", "The request must contain the parameter Action.")
+            form = query_protocol.read_form(text)
+            action = (self._sns_actions if is_sns else self._actions).get(name)
             if action is None:
                 raise SqsError("InvalidAction", f"The action {name} is not valid.")
+            if action.permission != "read":
+                _reject_browser_get(http_request, name)
             if self._tokens is not None:
-                signatures.authorize(self._tokens, http_request, action.permission)
+                request.token = signatures.authorize(self._tokens, http_request, action.permission)
             try:
-                params = msgspec.convert(
-                    query_protocol.to_json_parameters(form), action.params_type, strict=False
-                )
+                params = msgspec.convert(request.parameters(form), action.params_type, strict=False)
             except msgspec.ValidationError as error:
                 raise validation_error(error) from None
             pending = action.handler(request, params)
@@ -108,6 +101,23 @@ class SqsDispatcher:
             request.reject(error)
             return None
         return None if pending is None else _await_action(request, pending)
+
+
+def _form_text(request: Request) -> bytes:
+    """Return the form-encoded parameters, which may be in the query, in the body or in both."""
+    query = request.target.partition("?")[2].encode("utf-8", "surrogateescape")
+    return b"&".join(filter(None, (query, request.body if request.method == "POST" else b"")))
+
+
+def _reject_browser_get(request: Request, action: str) -> None:
+    """Raise `SqsError` if a browser has sent an action that changes state with GET.
+
+    Any web page can make a browser send a GET request, for example with an image tag. Such a
+    request has no `Origin` header, so the node's origin check does not apply. The page cannot
+    change the `User-Agent` header, however.
+    """
+    if request.method == "GET" and request.headers.get("User-Agent", "").startswith("Mozilla/"):
+        raise SqsError("AccessDenied", f"Browsers must send {action} with POST.", 403)
 
 
 async def _await_action(request: SqsRequest, pending: PendingAction) -> None:
@@ -135,8 +145,7 @@ def validation_error(e: msgspec.ValidationError) -> SqsError:
     return invalid_parameter(message)
 
 
-def _build_action_table(service: Service) -> Mapping[str, Action]:
-    cache = QueueCache(service)
+def _build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Action]:
     sending, receiving = SendActions(service, cache), ReceiveActions(service, cache)
     queues, move_tasks = QueueActions(service, cache), MoveTaskActions(service, cache)
     return {
@@ -173,5 +182,5 @@ def _build_action_table(service: Service) -> Mapping[str, Action]:
 
 
 def _reject_permission_action(_: SqsRequest, __: schemas.QueueParams) -> None:
-    message = "Queue policies are not supported. Set permissions for all queues with --tokens_file."
+    message = "Queue policies are not supported. Grant access to queues with --tokens_file."
     raise SqsError("UnsupportedOperation", message)

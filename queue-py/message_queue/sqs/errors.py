@@ -71,6 +71,22 @@ def missing_parameter(parameter: str) -> SqsError:
     return SqsError("MissingParameter", f"The request must contain the parameter {parameter}.")
 
 
+def message_too_long(max_bytes: int) -> SqsError:
+    """Return the error for a message that exceeds the size limit."""
+    return invalid_parameter(
+        f"One or more parameters are invalid. Reason: Message must be shorter than {max_bytes} "
+        "bytes."
+    )
+
+
+def batch_too_long(max_bytes: int, size: int | None = None) -> SqsError:
+    """Return the error for a batch whose messages together exceed the size limit."""
+    message = f"Batch requests cannot be longer than {max_bytes} bytes."
+    return SqsError(
+        "BatchRequestTooLong", message + (f" You have sent {size} bytes." if size else "")
+    )
+
+
 def bad_receipt() -> SqsError:
     """Return the error for an invalid receipt handle."""
     return SqsError("ReceiptHandleIsInvalid", "The input receipt handle is invalid.")
@@ -83,6 +99,10 @@ def to_sqs_error(response: Response) -> SqsError:
     """
     body = msgspec.json.decode(response.body, type=dict[str, object])
     message = ": ".join(str(body[key]) for key in ("error", "detail") if key in body)
+    if body.get("error") == "No such queue":
+        return no_such_queue()
+    if body.get("error") == "No such topic":
+        return SqsError("NotFound", "Topic does not exist", 404)
     if response.status == 429:
         return SqsError("RequestThrottled", message, 403)
     if response.status >= 500:

@@ -24,9 +24,15 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.core.delivery.message import DEFAULT_VISIBILITY_MS, Settings
-from message_queue.core.ids import parse_id
+from message_queue.core.ids import message_uuid, parse_id, untag_lsn
 from message_queue.core.operations import NewMessage
-from message_queue.sqs.errors import SqsError, invalid_parameter, invalid_value, missing_parameter
+from message_queue.sqs.errors import (
+    SqsError,
+    invalid_parameter,
+    invalid_value,
+    message_too_long,
+    missing_parameter,
+)
 from message_queue.sqs.schemas import AttributeValue, AttributeValues, SendMessage
 
 ACCOUNT: Final = "000000000000"
@@ -114,10 +120,7 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
         _add_trace_header(params.MessageSystemAttributes, headers)
         system_md5 = attributes_digest(params.MessageSystemAttributes)
     if size > options.max_bytes:
-        raise invalid_parameter(
-            "One or more parameters are invalid. Reason: Message must be shorter than "
-            f"{options.max_bytes} bytes."
-        )
+        raise message_too_long(options.max_bytes)
     group_id = dedupe_id = None
     if options.is_fifo:
         group_id, dedupe_id = _fifo_ids(params, body, options, headers)
@@ -383,7 +386,7 @@ def to_sqs_message(
     body = text.encode()
     message = ReceivedMessage(
         # A dead letter keeps the ID that its sender received.
-        delivered.source_id or delivered.id,
+        message_uuid(delivered.source_id or delivered.id),
         handle,
         md5(body, usedforsecurity=False).hexdigest(),
         text,
@@ -472,7 +475,7 @@ def _system_attributes(
 def sequence_number(message_id: str) -> str:
     """Return a number that increases in the order in which a queue's messages were stored."""
     parsed_id = parse_id(message_id)
-    return f"{parsed_id.lsn if parsed_id is not None else 0:020d}"
+    return f"{untag_lsn(parsed_id.lsn)[0] if parsed_id is not None else 0:020d}"
 
 
 def arn(queue: str, region: str) -> str:

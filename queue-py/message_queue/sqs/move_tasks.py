@@ -20,7 +20,13 @@ from msgspec import UNSET, Struct, UnsetType
 from message_queue.api.service import Service
 from message_queue.core.operations import Consume, NewMessage, Produce, Redrive, Response, Settle
 from message_queue.sqs import attributes
-from message_queue.sqs.errors import SqsError, invalid_parameter, invalid_value, to_sqs_error
+from message_queue.sqs.errors import (
+    SqsError,
+    invalid_parameter,
+    invalid_value,
+    no_such_queue,
+    to_sqs_error,
+)
 from message_queue.sqs.messages import arn, decode_deliveries
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.receiving import encode_handle, parse_handle
@@ -97,10 +103,10 @@ class MoveTaskActions:
     async def start(self, request: SqsRequest, params: StartMessageMoveTask) -> None:
         """Handle `StartMessageMoveTask`."""
         queue = attributes.queue_from_arn(params.SourceArn)
-        stats = await self._require_queue(queue, "SourceArn")
+        stats = await self._require_queue(request, queue, "SourceArn")
         target = attributes.queue_from_arn(params.DestinationArn) if params.DestinationArn else ""
         if target:
-            await self._require_queue(target, "DestinationArn")
+            await self._require_queue(request, target, "DestinationArn")
             if target == queue or target.endswith(".fifo") != queue.endswith(".fifo"):
                 reason = "It must be another queue of the same type as the source."
                 raise invalid_value(target, "DestinationArn", reason)
@@ -108,8 +114,14 @@ class MoveTaskActions:
         if rate is not None and not 1 <= rate <= MAX_RATE:
             reason = f"Must be between 1 and {MAX_RATE}."
             raise invalid_value(rate, "MaxNumberOfMessagesPerSecond", reason)
-        if queue not in (await self._cache.dead_letter_queues()).values():
+        targets = await self._cache.dead_letter_queues()
+        if queue not in targets.values():
             raise invalid_parameter("Source queue must be configured as a Dead Letter Queue.")
+        if not target and not all(
+            request.covers(name) for name in targets if targets[name] == queue
+        ):
+            message = f"Access denied: this key has no access to some source queues of {queue}."
+            raise SqsError("AccessDenied", message, 403)
         tasks = _load_tasks(stats)
         if any(task.status == "RUNNING" for task in tasks):
             raise SqsError(
@@ -133,7 +145,9 @@ class MoveTaskActions:
         if not 1 <= params.MaxResults <= MAX_TASKS:
             reason = f"Must be between 1 and {MAX_TASKS}."
             raise invalid_value(params.MaxResults, "MaxResults", reason)
-        tasks = _load_tasks(await self._require_queue(queue, "SourceArn"))[: params.MaxResults]
+        tasks = _load_tasks(await self._require_queue(request, queue, "SourceArn"))[
+            : params.MaxResults
+        ]
         request.respond({"Results": [_task_result(queue, task, request.region) for task in tasks]})
 
     async def cancel(self, request: SqsRequest, params: CancelMessageMoveTask) -> None:
@@ -144,7 +158,7 @@ class MoveTaskActions:
             raise invalid_value(
                 params.TaskHandle, "TaskHandle", "The task handle is malformed."
             ) from None
-        for task in _load_tasks(await self._require_queue(handle.queue, "TaskHandle")):
+        for task in _load_tasks(await self._require_queue(request, handle.queue, "TaskHandle")):
             if task.id == handle.task and task.status == "RUNNING":
                 await self._update_settings(handle.queue, {attributes.CANCELED_TASK_KEY: task.id})
                 request.respond({"ApproximateNumberOfMessagesMoved": task.moved})
@@ -187,7 +201,9 @@ class MoveTaskActions:
                 if task.status == "RUNNING" and (task.rate or not moved):
                     await asyncio.sleep(STEP_INTERVAL_S)
         except SqsError as error:
-            task.status, task.reason = "FAILED", error.message
+            # For a deleted queue, SQS gives the error's code as the reason.
+            reason = error.code if error.shape == "QueueDoesNotExist" else error.message
+            task.status, task.reason = "FAILED", reason
         try:
             await self._save_progress(queue, task)
         except SqsError as error:
@@ -197,15 +213,18 @@ class MoveTaskActions:
         """Move up to `limit` messages.
 
         Return the number moved, and the reason why the move stalled, which is "" if it did not.
+        Raise `SqsError` if the queue that the messages belong in has been deleted.
         """
         if task.destination:
             return await self._move_to(queue, task.destination, limit)
-        response = await self._service.execute(Redrive(queue, None, limit))
+        response = await self._service.execute(Redrive(queue, None, limit, must_exist=True))
         if response.status == 409:
             return 0, "Another redrive is in progress"
         if response.status != 200:
             return 0, to_sqs_error(response).message
         result = msgspec.json.decode(response.body, type=dict[str, Any])
+        if result.get("missing") and not result["messages"]:
+            raise no_such_queue()
         reason = "The redrive is still in progress" if result["status"] == "redriving" else ""
         return result["messages"], reason
 
@@ -215,7 +234,9 @@ class MoveTaskActions:
         Each message is stored at the target with a deduplication ID before it is acked at the
         source. An interrupted move therefore neither loses nor duplicates a message.
         """
-        delivered = await self._service.consume(Consume(queue, limit, batch=True))
+        delivered = await self._service.consume(
+            Consume(queue, limit, batch=True, whole_groups=True)
+        )
         if delivered.response.status == 204:
             return 0, ""
         if delivered.response.status != 200:
@@ -232,10 +253,12 @@ class MoveTaskActions:
             for message in messages
         )
         produce_response: Response = await self._service.execute(
-            Produce(target, letters, batch=True)
+            Produce(target, letters, batch=True, must_exist=True)
         )
         if produce_response.status not in (200, 201):
             delivered.undo()
+            if produce_response.status == 404:
+                raise no_such_queue()
             return 0, to_sqs_error(produce_response).message
         handles = [parse_handle(encode_handle(message), message.queue) for message in messages]
         ack = Settle(
@@ -265,16 +288,16 @@ class MoveTaskActions:
         if response.status != 200:
             raise to_sqs_error(response)
 
-    async def _require_queue(self, queue: str, parameter: str) -> dict[str, Any]:
-        try:
-            return await self._cache.stats(queue)
-        except SqsError as error:
-            if error.shape != "QueueDoesNotExist":
-                raise
+    async def _require_queue(
+        self, request: SqsRequest, queue: str, parameter: str
+    ) -> dict[str, Any]:
+        stats = await self._cache.find(request.require(queue))
+        if stats is None:
             message = (
                 f"The resource that you specified for the {parameter} parameter doesn't exist."
             )
-            raise SqsError("ResourceNotFoundException", message, 404) from None
+            raise SqsError("ResourceNotFoundException", message, 404)
+        return stats
 
 
 def _load_tasks(stats: dict[str, Any]) -> list[MoveTask]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from html import escape
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -18,7 +18,6 @@ from message_queue.sqs.request import SqsRequest
 
 MAX_FIELDS: Final = 2000
 _XML: Final = "text/xml"
-_XML_NAMESPACE: Final = "http://queue.amazonaws.com/doc/2012-11-05/"
 _INVALID_XML_CHARS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 # In requests, `TagKey.1=…` is a list, and `Attribute.1.Name=…&Attribute.1.Value=…` is a map.
 # `_LISTS` gives the JSON parameter for each list. `_MAPS` gives the JSON parameter for each map,
@@ -62,7 +61,7 @@ def read_form(body: bytes) -> dict[str, Any]:
     except ValueError as error:
         raise SqsError("MalformedQueryString", f"The body is not a valid form: {error}") from None
     for name, value in fields:
-        *parents, leaf_name = name.split(".", 6)
+        *parents, leaf_name = name.split(".", 8)
         parent = result
         for part in parents:
             parent = parent.setdefault(part, {})
@@ -82,18 +81,18 @@ def to_json_parameters(form: Mapping[str, Any]) -> dict[str, Any]:
         elif name in _LISTS:
             result[_LISTS[name]] = [
                 to_json_parameters(item) if isinstance(item, dict) else item
-                for item in _sort_numbered_fields(value)
+                for item in sort_numbered_fields(value)
             ]
         elif name in _MAPS:
             field, key = _MAPS[name]
-            pairs = [item for item in _sort_numbered_fields(value) if isinstance(item, dict)]
+            pairs = [item for item in sort_numbered_fields(value) if isinstance(item, dict)]
             result[field] = {str(item.get(key, "")): item.get("Value", "") for item in pairs}
     if "Tags" in result:
         result["tags"] = result["Tags"]  # CreateQueue spells this parameter in lowercase.
     return result
 
 
-def _sort_numbered_fields(fields: Mapping[str, Any]) -> list[Any]:
+def sort_numbered_fields(fields: Mapping[str, Any]) -> list[Any]:
     """Return the values of the fields `1`, `2`, … in numeric order."""
     if not all(name.isascii() and name.isdecimal() and len(name) < 10 for name in fields):
         raise invalid_parameter("List elements must be numbered, starting from 1.")
@@ -104,33 +103,47 @@ class QueryRequest(SqsRequest):
     """A request in the query protocol, which receives an XML response."""
 
     __slots__ = ("_action",)
+    XML_NAMESPACE: ClassVar[str] = "http://queue.amazonaws.com/doc/2012-11-05/"
 
     def __init__(self, request: SqsRequest, action: str) -> None:
         super().__init__(request.http_request, request.scheme)
         self._action = action
 
+    def parameters(self, form: Mapping[str, Any]) -> dict[str, Any]:
+        """Convert a parsed form into the parameters of the action."""
+        return to_json_parameters(form)
+
+    def render_result(self, fields: Mapping[str, Any]) -> str:
+        """Return the XML elements of a successful result."""
+        return "".join(_render_elements(fields, f"{self._action}ResultEntry"))
+
+    def error_code(self, error: SqsError) -> str:
+        """Return the code by which SDKs recognize an error."""
+        return error.code
+
     def respond(self, result: object) -> None:
         """Send a successful response."""
         action = self._action
-        content = "".join(_render_elements(msgspec.to_builtins(result), f"{action}ResultEntry"))
+        content = self.render_result(msgspec.to_builtins(result))
         # boto3 1.26 requires this element even when it is empty.
         content = f"<{action}Result>{content}</{action}Result>"
-        metadata = f"<RequestId>{_escape_text(self.http_request.request_id)}</RequestId>"
+        metadata = f"<RequestId>{escape_text(self.http_request.request_id)}</RequestId>"
         metadata = f"<ResponseMetadata>{metadata}</ResponseMetadata>"
         self._send_xml(
-            f'<{action}Response xmlns="{_XML_NAMESPACE}">{content}{metadata}</{action}Response>',
+            f'<{action}Response xmlns="{self.XML_NAMESPACE}">'
+            f"{content}{metadata}</{action}Response>",
             200,
         )
 
     def reject(self, error: SqsError) -> None:
         """Send an error response."""
         content = (
-            f"<Type>{error.fault}</Type><Code>{error.code}</Code>"
-            f"<Message>{_escape_text(error.message)}</Message><Detail/>"
+            f"<Type>{error.fault}</Type><Code>{self.error_code(error)}</Code>"
+            f"<Message>{escape_text(error.message)}</Message><Detail/>"
         )
-        metadata = f"<RequestId>{_escape_text(self.http_request.request_id)}</RequestId>"
+        metadata = f"<RequestId>{escape_text(self.http_request.request_id)}</RequestId>"
         self._send_xml(
-            f'<ErrorResponse xmlns="{_XML_NAMESPACE}">'
+            f'<ErrorResponse xmlns="{self.XML_NAMESPACE}">'
             f"<Error>{content}</Error>{metadata}</ErrorResponse>",
             error.status,
         )
@@ -147,7 +160,7 @@ def _render_elements(fields: Mapping[str, Any], success_element: str) -> Iterato
         if isinstance(value, dict) and key:
             for map_key, item in value.items():
                 yield (
-                    f"<{element}><{key}>{_escape_text(map_key)}</{key}>"
+                    f"<{element}><{key}>{escape_text(map_key)}</{key}>"
                     f"{_render_element('Value', item)}"
                 )
                 yield f"</{element}>"
@@ -162,10 +175,10 @@ def _render_element(name: str, value: Any) -> str:
         return f"<{name}>{''.join(_render_elements(value, ''))}</{name}>"
     if isinstance(value, bool):
         value = "true" if value else "false"
-    return f"<{name}>{_escape_text(str(value))}</{name}>"
+    return f"<{name}>{escape_text(str(value))}</{name}>"
 
 
-def _escape_text(text: str) -> str:
+def escape_text(text: str) -> str:
     """Escape text for XML. Forbidden characters become U+FFFD, so that the response parses."""
     escaped = escape(_INVALID_XML_CHARS.sub("\ufffd", text), quote=False)
     # A parser would turn a literal carriage return into a line feed.

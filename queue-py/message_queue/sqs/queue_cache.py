@@ -68,11 +68,18 @@ class QueueCache:
 
     async def stats(self, queue: str) -> dict[str, Any]:
         """Load a queue's statistics and settings from its owner. Raise `SqsError` like `fetch`."""
-        if len(queue.encode()) > 256 or "\x00" in queue:
+        stats = await self.find(queue)
+        if stats is None:
             raise no_such_queue()
+        return stats
+
+    async def find(self, queue: str) -> dict[str, Any] | None:
+        """Return the same as `stats`, or None if the queue does not exist."""
+        if not 0 < len(queue.encode()) <= 256 or "\x00" in queue:
+            return None
         response: Response = await self._service.execute(ShowQueue(queue))
         if response.status == 404:
-            raise no_such_queue()
+            return None
         if response.status != 200:
             raise to_sqs_error(response)
         return msgspec.json.decode(response.body, type=dict[str, Any])

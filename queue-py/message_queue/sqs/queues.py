@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
 from time import time
 from typing import Any, Final
@@ -22,6 +21,7 @@ from message_queue.sqs.errors import (
     to_sqs_error,
 )
 from message_queue.sqs.messages import arn
+from message_queue.sqs.paging import split_page
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.request import SqsRequest
 from message_queue.sqs.schemas import (
@@ -51,42 +51,33 @@ class QueueActions:
 
     async def create(self, request: SqsRequest, params: CreateQueue) -> None:
         """Handle `CreateQueue`. It also succeeds if the queue exists with equal attributes."""
-        name, requested = params.QueueName, attributes.normalize(params.Attributes)
+        name, requested = request.require(params.QueueName), attributes.normalize(params.Attributes)
         attributes.check_queue_name(name, requested)
         attributes.validate(name, requested)
-        defaults = dict(attributes.NEW_QUEUE_SETTINGS)
-        try:
-            stats = await self._cache.stats(name)
-        except SqsError as error:
-            if error.shape != "QueueDoesNotExist":
-                raise
-        else:
-            settings = msgspec.convert(stats["settings"], Settings)
-            # A queue that was created by its first message still has the default settings. Such a
-            # queue skips this conflict check and receives the requested attributes.
-            if not requested or settings != default_settings(name):
-                conflict = attributes.find_conflict(
-                    requested, attributes.from_stats(stats, request.region)
-                )
-                if conflict is not None:
-                    raise SqsError(
-                        "QueueNameExists",
-                        "A queue already exists with the same name and a different value for "
-                        f"attribute {conflict}",
-                    )
-                request.respond({"QueueUrl": request.queue_url(name)})
-                return
-            # Omit the default retention period, which would expire the queue's existing messages.
-            del defaults["retention_ms"]
+        tags = attributes.prepare_tags(f"queue {name}", params.tags)
         now_s = int(time())
-        changes = {**defaults, **attributes.to_settings_changes(requested, now_s)}
-        changes["sqs"] |= {attributes.CREATED_KEY: str(now_s), **_prepare_tags(name, params.tags)}
-        await self._apply_changes(request, name, requested, changes)
+        changes = attributes.to_settings_changes(requested, now_s)
+        changes["sqs"] |= {attributes.CREATED_KEY: str(now_s), **tags}
+        stats = await self._cache.find(name)
+        if stats is None:
+            changes = {**attributes.NEW_QUEUE_SETTINGS, **changes}
+        elif requested and msgspec.convert(stats["settings"], Settings) == default_settings(name):
+            # The queue was created by its first message, so it receives the requested attributes.
+            # The default retention period is omitted, because it would expire existing messages.
+            changes = {**attributes.NEW_QUEUE_SETTINGS, "retention_ms": None, **changes}
+        else:
+            _check_conflict(requested, attributes.from_stats(stats, request.region))
+            # A queue from the native API keeps its settings. Storing the SQS properties makes the
+            # queue permanent even if it was created by its first message.
+            is_stored = attributes.CREATED_KEY in (stats["settings"].get("sqs") or {})
+            changes = {} if is_stored else {"sqs": changes["sqs"]}
+        if changes:
+            await self._apply_changes(request, name, requested, changes)
         request.respond({"QueueUrl": request.queue_url(name)})
 
     async def get_url(self, request: SqsRequest, params: GetQueueUrl) -> None:
         """Handle `GetQueueUrl`."""
-        await self._cache.stats(params.QueueName)
+        await self._cache.stats(request.require(params.QueueName))
         request.respond({"QueueUrl": request.queue_url(params.QueueName)})
 
     async def list_queues(self, request: SqsRequest, params: ListQueuesRequest) -> None:
@@ -137,9 +128,13 @@ class QueueActions:
             attributes.parse_redrive_allow_policy(requested["RedriveAllowPolicy"])
         if changes.get("dead_letter") is not None:
             await self._check_dead_letter_target(request, queue, changes["dead_letter"])
-        for name in attributes.IGNORED_ATTRIBUTES:
+        for name in attributes.ENCRYPTION_ATTRIBUTES:
             if requested.get(name, "") not in ("", "false"):
-                log.warning("queue %s: the attribute %s is stored but has no effect", queue, name)
+                log.warning(
+                    "queue %s: ignoring %s, because messages are not encrypted", queue, name
+                )
+        if requested.get("Policy"):
+            log.warning("queue %s: the attribute Policy is stored but has no effect", queue)
         response = await self._service.configure(queue, _encode(changes))
         if response.status != 200:
             raise to_sqs_error(response)
@@ -147,14 +142,9 @@ class QueueActions:
 
     async def _check_dead_letter_target(self, request: SqsRequest, queue: str, target: str) -> None:
         """Raise `SqsError` unless `queue` may use `target` as its dead-letter queue."""
-        try:
-            stats = await self._cache.stats(target)
-        except SqsError as error:
-            if error.shape != "QueueDoesNotExist":
-                raise
-            raise invalid_value(
-                target, "RedrivePolicy", "Dead letter target does not exist."
-            ) from None
+        stats = await self._cache.find(request.require(target))
+        if stats is None:
+            raise invalid_value(target, "RedrivePolicy", "Dead letter target does not exist.")
         if queue.endswith(".fifo") != target.endswith(".fifo"):
             reason = "Dead-letter queue must be same type of queue as the source."
             raise invalid_value(target, "RedrivePolicy", reason)
@@ -162,9 +152,7 @@ class QueueActions:
         allow_policy = attributes.parse_redrive_allow_policy(
             sqs_settings.get("RedriveAllowPolicy", "")
         )
-        sources = {
-            attributes.queue_from_arn(source_arn) for source_arn in allow_policy.sourceQueueArns
-        }
+        sources = set(map(attributes.queue_from_arn, allow_policy.sourceQueueArns or ()))
         if allow_policy.redrivePermission != "allowAll" and queue not in sources:
             reason = f"Queue {arn(target, request.region)} does not allow {queue} to redrive to it."
             raise invalid_value(target, "RedrivePolicy", reason)
@@ -174,7 +162,7 @@ class QueueActions:
     async def list_tags(self, request: SqsRequest, params: QueueParams) -> None:
         """Handle `ListQueueTags`."""
         stats = await self._cache.stats(request.queue_name(params.QueueUrl))
-        tags = attributes.tags_of(stats["settings"])
+        tags = attributes.tags_in(stats["settings"].get("sqs") or {})
         request.respond({"Tags": tags} if tags else {})
 
     async def tag(self, request: SqsRequest, params: TagQueue) -> None:
@@ -183,9 +171,12 @@ class QueueActions:
         stats = await self._cache.stats(queue)
         if not params.Tags:
             raise missing_parameter("Tags")
-        existing = attributes.tags_of(stats["settings"])
-        _prepare_tags(queue, {**existing, **params.Tags})  # Check the limits for the combined tags.
-        await self._apply_changes(request, queue, {}, {"sqs": _prepare_tags(queue, params.Tags)})
+        existing = attributes.tags_in(stats["settings"].get("sqs") or {})
+        # Check the limits for the combined tags.
+        attributes.prepare_tags(f"queue {queue}", {**existing, **params.Tags})
+        await self._apply_changes(
+            request, queue, {}, {"sqs": attributes.prepare_tags(f"queue {queue}", params.Tags)}
+        )
         request.respond({})
 
     async def untag(self, request: SqsRequest, params: UntagQueue) -> None:
@@ -218,33 +209,24 @@ class QueueActions:
         request.respond({})
 
 
-def _prepare_tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
-    """Validate tags, and return them with the keys under which they are stored."""
-    if len(tags) > attributes.MAX_TAGS:
-        raise invalid_parameter(f"Too many tags added for queue {queue}.")
-    for key, value in tags.items():
-        if not 1 <= len(key) <= 128:
-            raise invalid_parameter("Tag keys must be between 1 and 128 characters in length.")
-        if len(value) > 256:
-            raise invalid_parameter("Tag values must be between 0 and 256 characters in length.")
-    return {attributes.TAG_PREFIX + key: value for key, value in tags.items()}
+def _check_conflict(requested: Mapping[str, str], existing: Mapping[str, str]) -> None:
+    """Raise `SqsError` if an existing queue has other attributes than the requested ones."""
+    conflict = attributes.find_conflict(requested, existing)
+    if conflict is not None:
+        raise SqsError(
+            "QueueNameExists",
+            "A queue already exists with the same name and a different value for attribute "
+            f"{conflict}",
+        )
 
 
 def _build_page(
     request: SqsRequest, field: str, names: list[str], limit: int | None, token: str
 ) -> dict[str, object]:
-    """Return one page of queue URLs, sorted by name and starting after the name in `token`."""
+    """Return one page of the URLs of the queues in `names` that the caller may use."""
     if limit is not None and not 1 <= limit <= MAX_LIST_RESULTS:
         raise invalid_value(limit, "MaxResults", f"Must be between 1 and {MAX_LIST_RESULTS}.")
-    after = ""
-    if token:
-        try:
-            after = urlsafe_b64decode(token).decode()
-        except ValueError:
-            raise invalid_parameter("Invalid NextToken.") from None
-    remaining = [name for name in sorted(names) if name > after]
-    page = remaining[: limit or MAX_LIST_RESULTS]
+    page, next_token = split_page(filter(request.covers, names), limit or MAX_LIST_RESULTS, token)
     result: dict[str, object] = {field: [request.queue_url(name) for name in page]} if page else {}
-    if limit is not None and len(remaining) > len(page):
-        result["NextToken"] = urlsafe_b64encode(page[-1].encode()).decode()
-    return result
+    # As in SQS, only a request with MaxResults receives a token.
+    return result if limit is None else result | next_token

@@ -7,22 +7,24 @@ It therefore identifies exactly one delivery, and is valid only at its own queue
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from message_queue.api.polling import NODE_STOPPING, poll
 from message_queue.api.service import Delivered, Service
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import (
     MAX_VISIBILITY_MS,
+    ONE_ACKED,
     Consume,
     Extend,
     Response,
     Settle,
     ack_statuses_decoder,
 )
-from message_queue.core.placement.ring import PARTITIONS
+from message_queue.core.placement.ring import partition_of
 from message_queue.sqs.batches import (
     BatchResult,
     ErrorEntry,
@@ -43,6 +45,7 @@ from message_queue.sqs.request import PendingAction, SqsRequest
 from message_queue.sqs.schemas import (
     ChangeMessageVisibility,
     ChangeMessageVisibilityBatch,
+    DeleteEntry,
     DeleteMessage,
     DeleteMessageBatch,
     ReceiveMessage,
@@ -73,7 +76,11 @@ def parse_handle(text: str, queue: str) -> ReceiptHandle:
         raise bad_receipt()
     message_id, _, receipt = text.partition("/")
     parsed_id = parse_id(message_id)
-    if parsed_id is None or parsed_id.partition >= PARTITIONS or not receipt or len(receipt) > 64:
+    if (
+        parsed_id is None
+        or parsed_id.partition != partition_of(queue)
+        or not 0 < len(receipt) <= 64
+    ):
         raise bad_receipt()
     return ReceiptHandle(parsed_id.partition, parsed_id.lsn, receipt)
 
@@ -109,7 +116,13 @@ class ReceiveActions:
     async def _receive_uncached(
         self, request: SqsRequest, queue: str, params: ReceiveMessage
     ) -> None:
-        options = await self._cache.fetch(queue)
+        try:
+            options = await self._cache.fetch(queue)
+        except SqsError as error:
+            if error.message != to_sqs_error(NODE_STOPPING).message:
+                raise
+            request.respond({})  # For the same reason as in `poll`.
+            return
         await self._wait_and_deliver(
             request, _build_consume(queue, params, options), params, options
         )
@@ -117,7 +130,7 @@ class ReceiveActions:
     async def _wait_and_deliver(
         self, request: SqsRequest, operation: Consume, params: ReceiveMessage, options: QueueOptions
     ) -> None:
-        delivered = await self._service.consume(operation)
+        delivered = await poll(self._service, operation)
         if _has_zero_visibility(operation, options) and delivered.response.status == 200:
             # With a visibility timeout of 0, the messages must be visible again immediately, so end
             # the leases now instead of at the next timer tick.
@@ -137,52 +150,38 @@ class ReceiveActions:
         queue = request.queue_name(params.QueueUrl)
         if self._cache.get(queue) is None:
             return self._delete_uncached(request, queue, params)
-        self._service.begin(_build_ack(queue, params), partial(request.complete, _delete_result))
+        operation = _build_ack(queue, [parse_handle(params.ReceiptHandle, queue)])
+        make_result = partial(_delete_result, operation, params.ReceiptHandle)
+        self._service.begin(operation, partial(request.complete, make_result))
         return None
 
     async def _delete_uncached(
         self, request: SqsRequest, queue: str, params: DeleteMessage
     ) -> None:
         await self._cache.fetch(queue)
-        request.complete(_delete_result, await self._service.execute(_build_ack(queue, params)))
+        operation = _build_ack(queue, [parse_handle(params.ReceiptHandle, queue)])
+        make_result = partial(_delete_result, operation, params.ReceiptHandle)
+        request.complete(make_result, await self._service.execute(operation))
 
     async def delete_batch(self, request: SqsRequest, params: DeleteMessageBatch) -> None:
         """Handle `DeleteMessageBatch`."""
         queue = await self._require_queue(request.queue_name(params.QueueUrl))
         check_entries(params.Entries, "DeleteMessage")
         outcomes: dict[str, ErrorEntry | None] = {}
-        by_partition: dict[int, list[tuple[str, ReceiptHandle]]] = {}
+        valid_entries: list[tuple[DeleteEntry, ReceiptHandle]] = []
         for entry in params.Entries:
             outcomes[entry.Id] = None
             try:
-                handle = parse_handle(entry.ReceiptHandle, queue)
+                valid_entries.append((entry, parse_handle(entry.ReceiptHandle, queue)))
             except SqsError:
                 outcomes[entry.Id] = _bad_handle_entry(entry.Id, entry.ReceiptHandle)
-            else:
-                by_partition.setdefault(handle.partition, []).append((entry.Id, handle))
-        operations = [
-            self._service.execute(
-                Settle(
-                    partition,
-                    tuple([handle.lsn for _, handle in entries]),
-                    tuple([handle.receipt for _, handle in entries]),
-                )
-            )
-            for partition, entries in by_partition.items()
-        ]
-        for entries, response in zip(
-            by_partition.values(), await asyncio.gather(*operations), strict=True
-        ):
-            if response.status != 200:
-                outcomes |= {
-                    entry_id: error_entry(entry_id, to_sqs_error(response))
-                    for entry_id, _ in entries
-                }
-                continue
-            statuses = ack_statuses_decoder.decode(response.body).statuses
-            for (entry_id, _), status in zip(entries, statuses, strict=True):
-                if status == 404:
-                    outcomes[entry_id] = error_entry(entry_id, bad_receipt())
+        if valid_entries:
+            operation = _build_ack(queue, [handle for _, handle in valid_entries])
+            response = await self._service.execute(operation)
+            for index, (entry, _) in enumerate(valid_entries):
+                error = _delete_error(operation, entry.ReceiptHandle, response, index)
+                if error is not None:
+                    outcomes[entry.Id] = error_entry(entry.Id, error)
         request.respond(_batch_result(outcomes))
 
     # --- Changing visibility ----------------------------------------------------------------------
@@ -219,7 +218,8 @@ class ReceiveActions:
             reason = f"VisibilityTimeout must be an integer between 0 and {MAX_VISIBILITY_S}."
             raise invalid_value(seconds, "VisibilityTimeout", reason)
         partition, lsn, receipt = parse_handle(handle, queue)
-        response = await self._service.execute(Extend(partition, lsn, receipt, seconds * 1000))
+        operation = Extend(partition, lsn, receipt, seconds * 1000, queues=(queue,))
+        response = await self._service.execute(operation)
         if response.status == 409 and b"not leased" in response.body:
             raise SqsError("MessageNotInflight", "The message referred to isn't in flight.")
         if response.status in (404, 409):
@@ -256,7 +256,9 @@ def _build_consume(queue: str, params: ReceiveMessage, options: QueueOptions) ->
             reason = f"Must be between 0 and {MAX_VISIBILITY_S}, if provided."
             raise invalid_value(params.VisibilityTimeout, "VisibilityTimeout", reason)
         visibility_ms = params.VisibilityTimeout * 1000
-    return Consume(queue, params.MaxNumberOfMessages, True, wait_ms, visibility_ms)
+    return Consume(
+        queue, params.MaxNumberOfMessages, True, wait_ms, visibility_ms, whole_groups=True
+    )
 
 
 def _has_zero_visibility(operation: Consume, options: QueueOptions) -> bool:
@@ -291,19 +293,40 @@ def _receive_result(
     }
 
 
-def _build_ack(queue: str, params: DeleteMessage) -> Settle:
-    partition, lsn, receipt = parse_handle(params.ReceiptHandle, queue)
-    return Settle(partition, (lsn,), (receipt,))
+def _build_ack(queue: str, handles: Sequence[ReceiptHandle]) -> Settle:
+    return Settle(
+        handles[0].partition,
+        tuple([handle.lsn for handle in handles]),
+        tuple([handle.receipt for handle in handles]),
+        require_lease=queue.endswith(".fifo"),
+        queues=(queue,),
+    )
 
 
-def _delete_result(response: Response) -> Mapping[str, object]:
-    """Return the result of `DeleteMessage`.
-
-    As in SQS, a superseded receipt handle succeeds but does not delete the message.
-    """
-    if ack_statuses_decoder.decode(response.body).statuses[0] == 404:
-        raise bad_receipt()
+def _delete_result(operation: Settle, handle: str, response: Response) -> Mapping[str, object]:
+    """Return the result of `DeleteMessage`, or raise `SqsError`."""
+    if response is not ONE_ACKED and (error := _delete_error(operation, handle, response, 0)):
+        raise error
     return {}
+
+
+def _delete_error(
+    operation: Settle, handle: str, response: Response, index: int
+) -> SqsError | None:
+    """Return the error for the handle at `index` of a delete, or None if the delete succeeded.
+
+    As in SQS, a standard queue accepts a superseded handle without deleting the message, and a FIFO
+    queue rejects every handle whose visibility timeout has ended.
+    """
+    if response.status != 200:
+        return to_sqs_error(response)
+    result = ack_statuses_decoder.decode(response.body)
+    status = result.statuses[index]
+    if status == 404:
+        return bad_receipt()
+    if status == 409 and (operation.require_lease or index in result.moved):
+        return invalid_value(handle, "ReceiptHandle", "The receipt handle has expired.")
+    return None
 
 
 def _bad_handle_entry(entry_id: str, handle: str) -> ErrorEntry:

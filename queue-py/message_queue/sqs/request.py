@@ -13,6 +13,7 @@ import msgspec
 from message_queue.core.operations import Response
 from message_queue.sqs.errors import SqsError, missing_parameter, to_sqs_error
 from message_queue.sqs.messages import ACCOUNT
+from message_queue.vendor.nodekit.http.auth import Token
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Permission
 
@@ -32,11 +33,13 @@ class SqsRequest:
     callback from the queue's leader uses `complete` instead.
     """
 
-    __slots__ = ("http_request", "scheme")
+    __slots__ = ("http_request", "scheme", "token")
 
     def __init__(self, http_request: Request, scheme: str) -> None:
         self.http_request = http_request
         self.scheme = scheme
+        self.token: Token | None = None
+        """The caller's credentials, or None if the node accepts every request."""
 
     def respond(self, result: object) -> None:
         """Send a successful response. `result` must match the action's output in the SQS model."""
@@ -68,11 +71,29 @@ class SqsRequest:
             self.reject(SqsError("InternalFailure", "Internal error", 500))
 
     def queue_name(self, url: str) -> str:
-        """Return the queue name from `url`, or from the request's path if `url` is empty."""
-        name = url.rpartition("/")[2] if url else self.http_request.path_params.get("queue", "")
+        """Return the queue name from `url`, or from the request's path if `url` is empty.
+
+        Raises:
+            SqsError: There is no name, or the caller may not use the queue.
+        """
+        if url:
+            name = url.rstrip("/").rpartition("/")[2]
+            name = unquote(name) if "%" in name else name
+        else:
+            name = self.http_request.path_params.get("queue", "")
         if not name:
             raise missing_parameter("QueueUrl")
-        return unquote(name) if "%" in name else name
+        return name if self.token is None else self.require(name)
+
+    def covers(self, name: str) -> bool:
+        """Return whether the caller may use the queue or topic `name`."""
+        return self.token is None or self.token.covers(name)
+
+    def require(self, name: str) -> str:
+        """Return `name`, or raise `SqsError` if the caller may not use that queue or topic."""
+        if not self.covers(name):
+            raise SqsError("AccessDenied", f"Access denied: this key has no access to {name}.", 403)
+        return name
 
     def queue_url(self, queue: str) -> str:
         """Return a queue's URL, based on the address to which the client sent this request."""
@@ -88,7 +109,8 @@ class SqsRequest:
         return match[1] if match else DEFAULT_REGION
 
 
-Handler = Callable[[SqsRequest, Any], PendingAction | None]
+Handler = Callable[[Any, Any], PendingAction | None]
+"""A function that takes a `SqsRequest`, or the subclass for its service, and the parameters."""
 
 
 class Action(msgspec.Struct, frozen=True):

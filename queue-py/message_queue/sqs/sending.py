@@ -10,11 +10,17 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.service import Service
+from message_queue.core.ids import message_uuid
 from message_queue.core.operations import Produce, Response
-from message_queue.sqs.batches import BatchResult, ErrorEntry, check_entries, error_entry
+from message_queue.sqs.batches import (
+    BatchResult,
+    ErrorEntry,
+    check_entries,
+    check_total_size,
+    error_entry,
+)
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
-    MAX_MESSAGE_BYTES,
     PreparedMessage,
     attributes_size,
     check_fifo,
@@ -61,13 +67,13 @@ class SendActions:
             return self._send_uncached(request, queue, params)
         prepared = prepare_message(params, options)
         done = partial(request.complete, partial(_single_result, prepared, options.is_fifo))
-        self._service.begin(Produce(queue, (prepared.message,)), done)
+        self._service.begin(Produce(queue, (prepared.message,), must_exist=True), done)
         return None
 
     async def _send_uncached(self, request: SqsRequest, queue: str, params: SendMessage) -> None:
         options = await self._cache.fetch(queue)
         prepared = prepare_message(params, options)
-        response = await self._service.execute(Produce(queue, (prepared.message,)))
+        response = await self._service.execute(Produce(queue, (prepared.message,), must_exist=True))
         request.complete(partial(_single_result, prepared, options.is_fifo), response)
 
     async def send_batch(self, request: SqsRequest, params: SendMessageBatch) -> None:
@@ -75,16 +81,10 @@ class SendActions:
         queue = request.queue_name(params.QueueUrl)
         options = self._cache.get(queue) or await self._cache.fetch(queue)
         check_entries(params.Entries, "SendMessage")
-        size = sum(
+        check_total_size(
             len(entry.MessageBody.encode()) + attributes_size(entry.MessageAttributes)
             for entry in params.Entries
         )
-        if size > MAX_MESSAGE_BYTES:
-            raise SqsError(
-                "BatchRequestTooLong",
-                f"Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. You have sent "
-                f"{size} bytes.",
-            )
         valid_entries: list[tuple[str, PreparedMessage]] = []
         errors: list[ErrorEntry] = []
         for entry in params.Entries:
@@ -98,7 +98,9 @@ class SendActions:
             request.respond(BatchResult([], errors))
             return
         messages = tuple(prepared.message for _, prepared in valid_entries)
-        response = await self._service.execute(Produce(queue, messages, batch=True))
+        response = await self._service.execute(
+            Produce(queue, messages, batch=True, must_exist=True)
+        )
         request.complete(partial(_batch_result, valid_entries, errors, options.is_fifo), response)
 
 
@@ -128,5 +130,9 @@ def _batch_result(
 def _send_result(prepared: PreparedMessage, message_id: str, is_fifo: bool) -> SendResult:
     number = sequence_number(message_id) if is_fifo else UNSET
     return SendResult(
-        message_id, prepared.body_md5, prepared.attributes_md5, prepared.system_md5, number
+        message_uuid(message_id),
+        prepared.body_md5,
+        prepared.attributes_md5,
+        prepared.system_md5,
+        number,
     )

@@ -16,7 +16,7 @@ from typing import Final
 from urllib.parse import quote
 
 from message_queue.sqs.errors import SqsError
-from message_queue.vendor.nodekit.http.auth import Tokens
+from message_queue.vendor.nodekit.http.auth import Token, Tokens
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Permission
 
@@ -24,14 +24,14 @@ MAX_SKEW_S: Final = 900
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _AUTHORIZATION: Final = re.compile(
     rf"{_ALGORITHM}\s+Credential=(?P<key>[^/,\s]+)/(?P<scope>(?P<date>\d{{8}})/(?P<region>[\w.-]+)"
-    r"/sqs/aws4_request)\s*,\s*SignedHeaders=(?P<names>[a-z0-9;-]+)\s*,\s*"
+    r"/(?P<service>sqs|sns)/aws4_request)\s*,\s*SignedHeaders=(?P<names>[a-z0-9;-]+)\s*,\s*"
     r"Signature=(?P<signature>[0-9a-f]{64})",
     re.ASCII,
 )
 
 
-def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
-    """Verify that the request is authenticated and has `permission`.
+def authorize(tokens: Tokens, request: Request, permission: Permission) -> Token:
+    """Verify that the request is authenticated and has `permission`, and return its token.
 
     Raises:
         SqsError: The signature is missing or invalid, or its key lacks the permission.
@@ -39,13 +39,12 @@ def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
     """
     authorization = request.headers.get("Authorization", "")
     if authorization[:7].lower() == "bearer ":
-        tokens.check(authorization, permission)
-        return
+        return tokens.check(authorization, permission)
     if not authorization:
         raise SqsError("MissingAuthenticationToken", "Request is missing Authentication Token", 403)
     match = _AUTHORIZATION.fullmatch(authorization)
     if match is None:
-        message = f"Authorization header requires an {_ALGORITHM} signature for the service sqs."
+        message = f"Authorization header requires an {_ALGORITHM} signature for sqs or sns."
         raise SqsError("IncompleteSignature", message, 403)
     access_key = tokens.keys.get(match["key"])
     if access_key is None:
@@ -56,7 +55,7 @@ def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
     canonical_text = canonical_request(request, match["names"].split(";"))
     request_hash = sha256(canonical_text.encode("utf-8", "surrogateescape")).hexdigest()
     string_to_sign = "\n".join((_ALGORITHM, timestamp, match["scope"], request_hash))
-    mac = _create_signer(access_key.secret_key, match["date"], match["region"]).copy()
+    mac = _create_signer(access_key.secret_key, *match.group("date", "region", "service")).copy()
     mac.update(string_to_sign.encode())
     if not compare_digest(mac.hexdigest(), match["signature"]):
         raise SqsError(
@@ -69,6 +68,7 @@ def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
         raise SqsError(
             "AccessDenied", f"Access denied: this action requires the {permission} permission.", 403
         )
+    return access_key
 
 
 @lru_cache(maxsize=256)
@@ -113,9 +113,9 @@ def _canonical_target(target: str) -> str:
 
 
 @lru_cache(maxsize=256)
-def _create_signer(secret: str, date: str, region: str) -> HMAC:
+def _create_signer(secret: str, date: str, region: str, service: str) -> HMAC:
     """Return an HMAC initialized with the signing key, which is valid for a whole day."""
     key = f"AWS4{secret}".encode()
-    for part in (date, region, "sqs", "aws4_request"):
+    for part in (date, region, service, "aws4_request"):
         key = digest(key, part.encode(), "sha256")
     return HMAC(key, digestmod="sha256")

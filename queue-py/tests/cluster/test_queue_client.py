@@ -26,7 +26,7 @@ from message_queue.client import (
     QueueClient,
     Refused,
     Unavailable,
-    connection,
+    link,
 )
 from queue_support.nodes import MAIN, lease_ready_ids, owner_of, queue_cluster, until
 from testkit.cluster import Cluster, Reply
@@ -142,7 +142,7 @@ async def test_single_request_does_not_linger(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request lingers when the client delays it so that other requests can share its frame."""
-    monkeypatch.setattr(connection, "LINGER_S", 600.0)
+    monkeypatch.setattr(link, "LINGER_S", 600.0)
     async with asyncio.timeout(60):
         for n in range(3):
             await q.produce("lone", n)
@@ -156,7 +156,7 @@ async def test_requests_completed_together_do_not_linger(
     Otherwise, the client would delay that task's next request for `LINGER_S`.
     """
     await q.produce("rounds", 0)
-    monkeypatch.setattr(connection, "LINGER_S", 600.0)
+    monkeypatch.setattr(link, "LINGER_S", 600.0)
 
     async def worker(number: int) -> None:
         for n in range(5):
@@ -269,10 +269,7 @@ async def test_send_command_handles_long_lines_and_invalid_arguments(cluster: Cl
     assert (await send("caf\udce9"), await send("x", "--ttl=nan")) == (2, 2)
 
 
-async def test_client_stores_and_processes_everything_across_node_failures(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connection.random, "shuffle", lambda _: None)  # Connect to the first URL.
+async def test_client_stores_and_processes_everything_across_node_failures(tmp_path: Path) -> None:
     async with queue_cluster(tmp_path) as cluster, QueueClient(cluster.urls) as q:
         # On a slow machine, expired leases could create dead letters.
         async with cluster.client(0) as admin:
@@ -312,7 +309,7 @@ async def test_client_stores_and_processes_everything_across_node_failures(
         consuming = asyncio.create_task(consumer())
         await wait_for_fifty_more("producing has started")
         for round_number in range(2):
-            victim = 0 if round_number == 0 else await owner_of(cluster, "jobs", via=0)
+            victim = await owner_of(cluster, "jobs", via=0)
             if round_number == 0:
                 cluster.kill(victim)  # The client is connected to this node.
             else:

@@ -30,6 +30,7 @@ from message_queue.core.operations import (
     error_response,
     unknown_outcome,
 )
+from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.auth import Tokens
@@ -179,6 +180,15 @@ class FakeNode:
 
     def _undo(self) -> None:
         self.leased -= 1
+
+    def is_cut_off(self) -> bool:
+        return False
+
+    def owners(self) -> list[str | None]:
+        return [""] * PARTITIONS
+
+    def not_ready_reason(self) -> str | None:
+        return None
 
     def status(self) -> dict[str, object]:
         return {"id": "a"}

@@ -26,7 +26,8 @@ from message_queue.client import (
     QueueClient,
     QueueError,
     Unavailable,
-    connection,
+    dialer,
+    link,
 )
 from queue_support.sim.client_workload import ClientWorkload
 from queue_support.sim.client_world import Program, World, simulate
@@ -382,13 +383,16 @@ def test_close_inside_handler_still_acks(tmp_path: Path) -> None:
     simulate(1, tmp_path, scenario)
 
 
-def test_unopened_client_raises(tmp_path: Path) -> None:
+def test_client_connects_on_first_use_without_async_with(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
-        for call in (world.client().produce("q", 1), anext(world.client().consume("q"))):
-            with pytest.raises(QueueError, match="not open"):
-                await call
-        await world.client().close()
-        assert world.loop.time() == 0
+        async def work() -> None:
+            await world.client().close()
+            client = world.client()
+            await client.produce("jobs", 1)
+            await client.close()
+
+        await world.program().run(work())
+        assert await world.counts("jobs") == (1, 0, 0)
 
     simulate(1, tmp_path, scenario)
 
@@ -429,7 +433,7 @@ def test_bad_redirect_does_not_block_other_nodes(
                 async with aclosing(client.consume("jobs")) as messages, await anext(messages):
                     pass
 
-        monkeypatch.setattr(connection.random, "shuffle", lambda _: None)
+        monkeypatch.setattr(dialer.random, "shuffle", lambda _: None)
         await world.program().run(work())
         assert await world.counts("jobs") == (0, 0, 0)
         assert world.loop.time() < 10
@@ -478,7 +482,7 @@ def test_forked_child_does_not_touch_parents_messages(
                 message = await anext(messages)
                 frames = client.frames
                 with monkeypatch.context() as child:
-                    child.setattr(connection, "_fork_count", 1)
+                    child.setattr(link, "_fork_count", 1)
                     with pytest.raises(QueueError, match="parent process"):
                         await client.produce("jobs", 1)
                     with pytest.raises(SystemExit):
@@ -523,7 +527,7 @@ def test_client_can_be_reused_in_a_later_event_loop(tmp_path: Path) -> None:
             async with clients[0] as client:
                 message = await anext(client.consume("jobs"))
                 acking = asyncio.create_task(asyncio.sleep(0.1))
-                acking.add_done_callback(lambda _: message.settle_in_background("ack"))
+                acking.add_done_callback(lambda _: message.leave("ack"))
 
         await world.produce("jobs", 1)
         await world.program().run(work())

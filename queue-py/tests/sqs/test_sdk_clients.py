@@ -222,7 +222,7 @@ def test_fifo_queue_orders_groups_and_deduplicates(nodes: list[Any]) -> None:
             for n, message in enumerate(received)
         ]
         third_node.delete_message_batch(QueueUrl=url, Entries=entries)
-    assert seen == [("a", "1"), ("b", "3"), ("a", "2")]
+    assert seen == [("a", "1"), ("a", "2"), ("b", "3")]
 
 
 def test_dead_letters_keep_their_id_and_can_be_moved_back(nodes: list[Any]) -> None:
@@ -236,6 +236,8 @@ def test_dead_letters_keep_their_id_and_can_be_moved_back(nodes: list[Any]) -> N
     ]
     sent = second_node.send_message(QueueUrl=source_url, MessageBody="hopeless")
     first_node.receive_message(QueueUrl=source_url, VisibilityTimeout=0)
+    # As in SQS, the next receive moves the message.
+    assert "Messages" not in first_node.receive_message(QueueUrl=source_url)
     (dead_letter,) = third_node.receive_message(
         QueueUrl=dead_letter_url, WaitTimeSeconds=20, MessageSystemAttributeNames=["All"]
     )["Messages"]

@@ -96,7 +96,8 @@ def test_invalid_attribute_value_is_rejected(value: AttributeValue) -> None:
 
 def test_numeric_header_keeps_its_digits() -> None:
     [stored] = decode_deliveries(
-        b'{"messages":[{"id":"i","body":1,"headers":{"n":12345678901234567.89},"attempt":1,'
+        b'{"messages":[{"id":"b-400-1-cdf8","body":1,"headers":{"n":12345678901234567.89},'
+        b'"attempt":1,'
         b'"queue":"q","receipt":"1.1","enqueued_at":"2026-01-01T00:00:00Z"}]}'
     ).messages
     message_attributes = to_sqs_message(

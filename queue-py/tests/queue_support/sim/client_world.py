@@ -88,7 +88,11 @@ class World(SimCluster):
         node = machine.node
         assert node is not None
         streams = Streams(
-            NodeService(node), node.metrics, node.config.max_body_bytes, node.scheduler
+            NodeService(node),
+            node.metrics,
+            node.config.max_body_bytes,
+            node.scheduler,
+            machine.addr,
         )
         self._streams[machine.index] = streams
         server = HttpServer(NAME)

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from message_queue.api.access import Access
 from message_queue.api.overview import Overview, OverviewHandler
 from message_queue.vendor.nodekit.http.request import NO_HEADERS, Request
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
@@ -53,7 +54,7 @@ async def get_overview(local_stats: list[dict[str, Any]], peers: FakePeers, quer
         "",
         lambda status, headers, content_type, body: bodies.append(body),
     )
-    await OverviewHandler("a", lambda: local_stats, peers).answer(request)
+    await OverviewHandler("a", lambda: local_stats, peers, Access()).answer(request)
     return msgspec.json.decode(bodies[0], type=Overview)
 
 

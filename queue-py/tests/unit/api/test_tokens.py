@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from message_queue.client import QueueClient, Refused
-from message_queue.client.connection import AUTH_ERRORS
+from message_queue.client.dialer import AUTH_ERRORS
 from message_queue.config import parse
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED, Tokens

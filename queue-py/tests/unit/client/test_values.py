@@ -15,7 +15,8 @@ import pytest
 from message_queue.api.frames import parse
 from message_queue.api.schemas import ProduceBody, decode_json
 from message_queue.client import LeaseLost, QueueClient, QueueError, Refused, Unavailable
-from message_queue.client.connection import Reply
+from message_queue.client.link import Reply
+from message_queue.client.session import Session
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 produce_decoder = msgspec.json.Decoder(ProduceBody)
@@ -28,8 +29,12 @@ class FakeClient(QueueClient):
         super().__init__("nowhere")
         self.last_request = b""
         self.reply = Reply(201, {"id": "a", "ids": ["a"]})
+        self._session = Session(self._settings, 1.0)
+        self._session.request = self._record  # type: ignore[method-assign]
 
-    async def request(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
+    async def _record(
+        self, partition: int, item: dict[str, Any], *, repeatable: bool = True
+    ) -> Reply:
         self.last_request = encode(item)
         return self.reply
 
@@ -103,13 +108,38 @@ async def test_non_json_value_raises_with_its_path(body: object, pattern: str) -
 
 async def test_falsy_arguments_are_not_dropped_or_coerced() -> None:
     client = FakeClient()
-    await client.produce("q", 1, ttl_ms=0, group_id="", priority=False, delay_ms=0.0)  # type: ignore[arg-type]
-    for expected in (b'"ttl_ms":0', b'"group_id":""', b'"priority":false', b'"delay_ms":0.0'):
+    await client.produce("q", 1, ttl_ms=0, group_id="", priority=False)  # type: ignore[arg-type]
+    for expected in (b'"ttl_ms":0', b'"group_id":""', b'"priority":false'):
         assert expected in client.last_request
     await client.produce("q", 1, delay_ms=0, priority=0, headers=None)
     assert b"delay_ms" not in client.last_request
-    with pytest.raises(TypeError, match="queue: JSON cannot represent bytes"):
+    with pytest.raises(TypeError, match="queue must be a string"):
         await client.produce(b"q", 1)  # type: ignore[arg-type]
+
+
+async def test_durations_accept_seconds_and_timedelta() -> None:
+    client = FakeClient()
+    await client.produce("q", 1, delay=1.5, ttl=datetime.timedelta(minutes=1), idempotency_key="k")
+    item = msgspec.json.decode(client.last_request)
+    assert (item["delay_ms"], item["ttl_ms"], item["dedupe_id"]) == (1500, 60_000, "k")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"delay": -1},
+        {"delay": "1"},
+        {"delay_ms": False},
+        {"ttl": float("inf")},
+        {"delay": 1, "delay_ms": 1},
+        {"idempotency_key": "a", "dedupe_id": "a"},
+    ],
+)
+async def test_invalid_option_raises_before_anything_is_sent(options: dict[str, Any]) -> None:
+    client = FakeClient()
+    with pytest.raises((TypeError, ValueError), match=next(iter(options))):
+        await client.produce("q", 1, **options)
+    assert not client.last_request
 
 
 async def test_duplicate_attribute_reports_deduplication() -> None:

@@ -1,0 +1,83 @@
+"""Limits on the queues and topics that a token may use.
+
+The HTTP server has already checked a token's permission when a handler runs. This module adds the
+check of the token's name patterns, which needs the name from the request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import wraps
+from typing import Any, Final, cast
+
+from msgspec import Struct
+
+from message_queue.core.operations import QueuePatterns
+from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Token, Tokens
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.routes import Route
+
+
+class Scope(Struct, frozen=True):
+    """The names that one caller may use. `token` is None if the caller may use every name."""
+
+    token: Token | None = None
+
+    @classmethod
+    def of(cls, token: Token) -> Scope:
+        """Return the scope of a token."""
+        return UNLIMITED if token.names is None else cls(token)
+
+    @property
+    def patterns(self) -> QueuePatterns:
+        """The patterns for operations that name a message instead of its queue."""
+        return None if self.token is None else self.token.names
+
+    def covers(self, name: str) -> bool:
+        """Return whether the caller may use the queue or topic `name`."""
+        return self.token is None or self.token.covers(name)
+
+    def require(self, name: str) -> str:
+        """Return `name`, or raise `ApiError` (403) if the caller may not use it."""
+        if self.token is not None and not self.token.covers(name):
+            raise ApiError(403, FORBIDDEN, detail=f"The token has no access to {name}")
+        return name
+
+
+UNLIMITED: Final = Scope()
+
+
+class Access:
+    """The lookup of each request's scope. Without `tokens`, every scope is unlimited."""
+
+    def __init__(self, tokens: Tokens | None = None) -> None:
+        self._tokens = tokens
+
+    def scope(self, headers: Mapping[str, str]) -> Scope:
+        """Return the scope of the request with these headers, or raise `ApiError` (401)."""
+        if self._tokens is None:
+            return UNLIMITED
+        return Scope.of(self._tokens.check(headers.get("Authorization"), "read"))
+
+    def is_current(self, authorization: str | None, scope: Scope) -> bool:
+        """Return whether the token of an open stream still has the same rights after a reload."""
+        if self._tokens is None:
+            return True
+        try:
+            return Scope.of(self._tokens.check(authorization, "write")) == scope
+        except ApiError:
+            return False
+
+    def cluster_wide(self, route: Route) -> Route:
+        """Return `route`, changed to reject the tokens that are limited to some names."""
+        handler = cast("Any", route.handler)
+
+        @wraps(handler)
+        def check_and_handle(request: Any) -> Any:
+            if self.scope(request.headers) is not UNLIMITED:
+                detail = "This route covers all queues, so it needs a token without names"
+                raise ApiError(403, FORBIDDEN, detail=detail)
+            return handler(request)
+
+        return replace(route, handler=check_and_handle)

@@ -1,0 +1,209 @@
+"""The HTTP routes that manage topics and publish to them."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from message_queue.api.access import Access, Scope
+from message_queue.api.response_schemas import (
+    DeletedTopic,
+    Published,
+    SubscriptionChange,
+    Topic,
+    TopicList,
+)
+from message_queue.api.schemas import (
+    ONE_OR_MANY,
+    NoQuery,
+    PublishBody,
+    QueuesQuery,
+    RouteQuery,
+    SubscriptionBody,
+    decode_json,
+    parse_publish,
+    path_name,
+    read_forward,
+    read_query,
+    respond,
+    respond_safely,
+    select_page,
+)
+from message_queue.api.service import Service
+from message_queue.core.operations import (
+    ConfigureTopic,
+    DeleteTopic,
+    Response,
+    ShowTopic,
+    Subscribe,
+    Subscription,
+    TopicOperation,
+    Unsubscribe,
+)
+from message_queue.vendor.nodekit.http.request import Request
+from message_queue.vendor.nodekit.http.routes import Route
+
+_subscription_decoder: msgspec.json.Decoder[SubscriptionBody | None] = msgspec.json.Decoder(
+    SubscriptionBody | None
+)
+_encode = msgspec.json.Encoder().encode
+_STATUSES = {200: "OK", 400: "Invalid request", 421: "Wrong node (forward=false)", 503: "No quorum"}
+
+
+class TopicHandlers:
+    """The request handlers for topics. Their names are the operation IDs in `/openapi.json`."""
+
+    def __init__(self, service: Service, access: Access) -> None:
+        self._service = service
+        self._access = access
+
+    def publish(self, request: Request) -> None:
+        """Handle `POST /publish`."""
+        operation = parse_publish(request)
+        self._access.scope(request.headers).require(operation.topic)
+        self._service.begin(operation, partial(respond_safely, request), read_forward(request))
+
+    async def topics(self, request: Request) -> None:
+        """Handle `GET /topics`."""
+        query, scope = read_query(request.target, QueuesQuery), self._access.scope(request.headers)
+        listing = await self._service.topics()
+        topics = [
+            hide_subscriptions(topic, scope)
+            for topic in listing["topics"]
+            if scope.covers(topic["topic"])
+        ]
+        page = select_page(topics, "topic", query)
+        request.respond(_encode({**page, "complete": listing["complete"]}))
+
+    async def topic(self, request: Request) -> None:
+        """Handle `GET /topics/{topic}`."""
+        read_query(request.target, NoQuery)
+        self._describe(await self._execute(ShowTopic(self._name(request)), request), request)
+
+    async def create_topic(self, request: Request) -> None:
+        """Handle `PUT /topics/{topic}`."""
+        self._describe(await self._execute(ConfigureTopic(self._name(request)), request), request)
+
+    async def delete_topic(self, request: Request) -> None:
+        """Handle `DELETE /topics/{topic}`."""
+        respond(await self._execute(DeleteTopic(self._name(request)), request), request)
+
+    async def subscribe(self, request: Request) -> None:
+        """Handle `PUT /topics/{topic}/subscriptions/{queue}`."""
+        body = decode_json(request.body or b"null", _subscription_decoder) or SubscriptionBody()
+        subscription = Subscription(body.filter, body.envelope)
+        operation = Subscribe(self._name(request), self._name(request, "queue"), subscription)
+        respond(await self._execute(operation, request), request)
+
+    async def unsubscribe(self, request: Request) -> None:
+        """Handle `DELETE /topics/{topic}/subscriptions/{queue}`."""
+        operation = Unsubscribe(self._name(request), self._name(request, "queue"))
+        respond(await self._execute(operation, request), request)
+
+    def _name(self, request: Request, parameter: str = "topic") -> str:
+        """Return a name from the request's path, if it is valid and the caller may use it."""
+        return self._access.scope(request.headers).require(path_name(request, parameter))
+
+    async def _execute(self, operation: TopicOperation, request: Request) -> Response:
+        return await self._service.execute(operation, read_forward(request))
+
+    def _describe(self, response: Response, request: Request) -> None:
+        """Send a topic's description without the subscriptions that the caller may not see."""
+        if response.status == 200:
+            scope = self._access.scope(request.headers)
+            topic = hide_subscriptions(msgspec.json.decode(response.body), scope)
+            response = Response(200, _encode(topic))
+        respond(response, request)
+
+
+def hide_subscriptions(topic: dict[str, Any], scope: Scope) -> dict[str, Any]:
+    """Return a topic's description with only the subscriptions of queues in `scope`."""
+    visible = [item for item in topic["subscriptions"] if scope.covers(item["queue"])]
+    return {**topic, "subscriptions": visible}
+
+
+def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
+    """Return the routes for topics."""
+    return (
+        Route(
+            "POST",
+            "/publish",
+            handlers.publish,
+            "Store a message or a batch of messages in every matching subscribed queue",
+            "write",
+            body=PublishBody,
+            body_variants=ONE_OR_MANY,
+            query=RouteQuery,
+            response_types=(Published,),
+            responses={
+                **_STATUSES,
+                201: "Stored on a majority",
+                200: "Deduplicated",
+                404: "No such topic",
+                413: "The request or its copies are too large",
+                429: "Node is full",
+                507: "Disk full",
+            },
+        ),
+        Route(
+            "GET",
+            "/topics",
+            handlers.topics,
+            "List topics",
+            query=QueuesQuery,
+            response_types=(TopicList,),
+            responses={200: "OK", 400: "Invalid request"},
+        ),
+        Route(
+            "GET",
+            "/topics/{topic}",
+            handlers.topic,
+            "Get a topic's subscriptions",
+            response_types=(Topic,),
+            responses={200: "OK", 400: "Invalid request", 404: "No such topic", 503: "No quorum"},
+        ),
+        Route(
+            "PUT",
+            "/topics/{topic}",
+            handlers.create_topic,
+            "Create a topic unless it exists",
+            "write",
+            query=RouteQuery,
+            response_types=(Topic,),
+            responses=_STATUSES,
+        ),
+        Route(
+            "DELETE",
+            "/topics/{topic}",
+            handlers.delete_topic,
+            "Delete a topic with its subscriptions",
+            "admin",
+            query=RouteQuery,
+            response_types=(DeletedTopic,),
+            responses=_STATUSES,
+        ),
+        Route(
+            "PUT",
+            "/topics/{topic}/subscriptions/{queue}",
+            handlers.subscribe,
+            "Subscribe a queue to a topic, or replace its subscription",
+            "write",
+            body=SubscriptionBody,
+            body_is_optional=True,
+            query=RouteQuery,
+            response_types=(SubscriptionChange,),
+            responses={**_STATUSES, 409: "The topic has too many subscriptions"},
+        ),
+        Route(
+            "DELETE",
+            "/topics/{topic}/subscriptions/{queue}",
+            handlers.unsubscribe,
+            "Unsubscribe a queue from a topic",
+            "write",
+            query=RouteQuery,
+            response_types=(SubscriptionChange,),
+            responses=_STATUSES,
+        ),
+    )

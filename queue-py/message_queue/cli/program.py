@@ -1,0 +1,127 @@
+"""The `message-queue` command group, and the helpers that its subcommands share."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import isfinite
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+import click
+
+from message_queue.client import (
+    OutcomeUnknown,
+    QueueError,
+    Refused,
+    Unavailable,
+    Untrusted,
+    WrongService,
+)
+from message_queue.vendor.nodekit.cli import commands, dev_cluster, token_commands
+from message_queue.vendor.nodekit.client import admin_client
+
+F = TypeVar("F", bound=Callable[..., Any])
+POLL_INTERVAL_S = 0.2
+
+
+def _dev_cluster_nodes(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
+    addresses = [f"{dev_cluster.HOST}:{port + index}" for index in range(count)]
+    names = [f"node{'ABCDEFG'[index]}" for index in range(count)]
+    return [
+        dev_cluster.NodeSpec(
+            name,
+            (port + index,),
+            (
+                f"--id={name}",
+                f"--addr={addresses[index]}",
+                f"--peers={','.join(addresses)}",
+                f"--dataDir={directory / name}",
+            ),
+        )
+        for index, name in enumerate(names)
+    ]
+
+
+main = commands.create_program(
+    dev_cluster.ClusterSpec(
+        package="message_queue",
+        plan=_dev_cluster_nodes,
+        example_command="message-queue send jobs hello && message-queue receive jobs",
+    ),
+    "A replicated, durable message queue.",
+)
+token_commands.add_to(main, supports_names=True, sqs=True)
+
+
+def connection_options(function: F) -> F:
+    """Add the options that give a subcommand its `url` and `token` parameters."""
+    return commands.url_option(main)(commands.auth_options(main)(function))
+
+
+yes_option = click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+
+
+class Seconds(click.FloatRange):
+    """The type of an option that takes a finite number of seconds."""
+
+    name = "seconds"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the number, or report a usage error."""
+        seconds = super().convert(value, param, ctx)
+        if not isfinite(seconds):
+            self.fail(f"{value} is not a finite number.", param, ctx)
+        return seconds
+
+
+def confirm(question: str, yes: bool) -> None:
+    """Exit unless the user confirms a destructive action. Scripts are not prompted."""
+    if not yes and sys.stdin.isatty():
+        click.confirm(question, abort=True, err=True)
+
+
+@contextmanager
+def exit_on_client_error(context: str = "") -> Iterator[None]:
+    """Print an error of the client, prefixed with `context`, and exit with the matching code."""
+    try:
+        yield
+    except (Untrusted, WrongService) as error:
+        commands.fail(commands.describe_misconfiguration(error), commands.EXIT_UNAVAILABLE)
+    except Unavailable as error:
+        commands.fail(f"{context}the cluster is unavailable: {error}", commands.EXIT_UNAVAILABLE)
+    except OutcomeUnknown as error:
+        commands.fail(f"{context}the outcome is unknown: {error}", commands.EXIT_UNAVAILABLE)
+    except Refused as error:
+        code = commands.EXIT_UNAVAILABLE if error.status == 503 else 1
+        commands.fail(f"{context}the request was rejected: {error}", code)
+    except QueueError as error:
+        commands.fail(f"{context}{error}", 1)
+    except ValueError as error:  # The message names the invalid argument.
+        commands.fail(f"{context}{error}", 2)
+
+
+def call(url: tuple[str, ...], token: str | None, method: str, path: str, **options: Any) -> Any:
+    """Send an HTTP request and return its decoded response, or print the error and exit.
+
+    PUT and DELETE are sent again after a failover, because repeating them is safe.
+    """
+    options.setdefault("idempotent", method in ("PUT", "DELETE"))
+    with exit_on_client_error():
+        return commands.run_or_exit(
+            admin_client.request(
+                url, method, path, token=token, tls=commands.tls_context(), **options
+            )
+        )
+
+
+def path_of(*segments: str) -> str:
+    """Join names into the path of a URL, or report a usage error if one is not a valid name."""
+    if not all(segments):
+        raise click.UsageError("a name must not be empty")
+    try:
+        return "".join(f"/{quote(segment, safe='')}" for segment in segments)
+    except UnicodeEncodeError:
+        raise click.UsageError("a name must be valid Unicode text") from None

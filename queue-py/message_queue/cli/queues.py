@@ -1,0 +1,247 @@
+"""The subcommands that list, create, configure, inspect and remove queues."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from message_queue.cli.program import (
+    POLL_INTERVAL_S,
+    F,
+    Seconds,
+    call,
+    confirm,
+    connection_options,
+    main,
+    path_of,
+    yes_option,
+)
+from message_queue.vendor.nodekit.cli import commands, progress, terminal
+from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.client.arguments import to_milliseconds
+
+REDRIVE_STALL_S = 5.0
+PURGE_WAIT_S = 60.0
+"""How long a node may need to remove a large queue's messages."""
+MAX_PREVIEW_CHARS = 60
+_SETTINGS = ("visibility_ms", "max_deliveries", "dead_letter", "retention_ms", "max_length")
+
+
+@main.command(short_help="List the queues and their message counts.")
+@connection_options
+@commands.as_json
+def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
+    """List the queues and their message counts."""
+    rows = commands.run_or_exit(admin_client.list_all(url, "queues", token, commands.tls_context()))
+    terminal.print_table(
+        ("queue", "ready", "in_flight", "delayed", "dead", "owner"), rows, always_json=as_json
+    )
+
+
+def _setting_option(
+    flag: str, setting: str, value_type: click.ParamType[Any], help: str, *, optional: bool = True
+) -> Callable[[F], F]:
+    """Return an option whose value is the change `{setting: value}`, or `{}` if it is omitted.
+
+    An `optional` setting is disabled by the word `none`.
+    """
+
+    def convert(context: click.Context, option: click.Parameter, text: str | None) -> object:
+        if text is None:
+            return {}
+        if optional and text == "none":
+            return {setting: None}
+        value = value_type.convert(text, option, context)
+        return {setting: to_milliseconds(value, flag) if setting.endswith("_ms") else value}
+
+    metavar = {"text": "QUEUE", "seconds": "SECONDS"}.get(value_type.name, "COUNT")
+    metavar += "|none" if optional else ""
+    return click.option(flag, setting, callback=convert, metavar=metavar, help=help)
+
+
+def _settings_options(function: F) -> F:
+    options: tuple[Callable[[F], F], ...] = (
+        _setting_option(
+            "--visibility",
+            "visibility_ms",
+            Seconds(0),
+            "How long a delivered message is hidden from other consumers. New queues have 30.",
+            optional=False,
+        ),
+        _setting_option(
+            "--max-deliveries",
+            "max_deliveries",
+            click.IntRange(1),
+            "Deliveries after which a message becomes a dead letter. New queues have 5.",
+        ),
+        _setting_option(
+            "--dead-letter",
+            "dead_letter",
+            click.STRING,
+            "The queue that receives the dead letters. New queues have QUEUE.dead.",
+        ),
+        _setting_option(
+            "--retention", "retention_ms", Seconds(0.001), "Age at which messages are removed."
+        ),
+        _setting_option(
+            "--max-length",
+            "max_length",
+            click.IntRange(1),
+            "Number of messages at which the queue rejects new ones.",
+        ),
+    )
+    for add_option in reversed(options):
+        function = add_option(function)
+    return function
+
+
+def _merge_changes(options: dict[str, dict[str, object]]) -> dict[str, object]:
+    return {name: value for change in options.values() for name, value in change.items()}
+
+
+def _print_settings(response: dict[str, Any], as_json: bool) -> None:
+    row = {"queue": response["queue"], **response["settings"]}
+    terminal.print_table(("queue", *_SETTINGS), [row], always_json=as_json)
+
+
+@main.command(short_help="Create a queue.")
+@connection_options
+@commands.as_json
+@_settings_options
+@click.argument("queue")
+def create(
+    url: tuple[str, ...], token: str | None, as_json: bool, queue: str, **options: Any
+) -> None:
+    """Create QUEUE and print its settings.
+
+    If the queue exists, it receives the given settings and keeps the others and its messages.
+
+    \b
+    message-queue create jobs --visibility 120 --max-deliveries 3
+    """  # noqa: D301 - click's \b marker needs a regular string
+    changes = _merge_changes(options)
+    _print_settings(call(url, token, "PUT", path_of("queues", queue), body=changes), as_json)
+
+
+@main.command(short_help="Change or show the settings of a queue.")
+@connection_options
+@commands.as_json
+@_settings_options
+@click.argument("queue")
+def configure(
+    url: tuple[str, ...], token: str | None, as_json: bool, queue: str, **options: Any
+) -> None:
+    """Change the given settings of QUEUE, which must exist, and print all its settings.
+
+    \b
+    message-queue configure jobs --retention 86400 --max-length none
+    """  # noqa: D301 - click's \b marker needs a regular string
+    path = path_of("queues", queue)
+    response = call(url, token, "GET", path)
+    if changes := _merge_changes(options):
+        response = call(url, token, "PUT", path, body=changes)
+    _print_settings(response, as_json)
+
+
+@main.command(short_help="Show messages without receiving them.")
+@connection_options
+@commands.as_json
+@click.option(
+    "--max",
+    "count",
+    type=click.IntRange(1, 1000),
+    default=10,
+    show_default=True,
+    help="Maximum number of messages to show.",
+)
+@click.option(
+    "--state",
+    type=click.Choice(("ready", "in_flight", "delayed")),
+    default="ready",
+    show_default=True,
+    help="Which messages to show.",
+)
+@click.argument("queue")
+def peek(
+    url: tuple[str, ...], token: str | None, as_json: bool, count: int, state: str, queue: str
+) -> None:
+    """Show the next messages of QUEUE, which stay in the queue.
+
+    The table shortens long bodies. Use --json for whole messages with their headers.
+    """
+    call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
+    query = {"max": str(count), "state": state}
+    messages = call(url, token, "GET", path_of("queues", queue, "peek"), query=query)["messages"]
+    if not as_json:
+        for message in messages:
+            text = terminal.as_text(message["body"])
+            message["body"] = (
+                text if len(text) <= MAX_PREVIEW_CHARS else text[:MAX_PREVIEW_CHARS] + "..."
+            )
+    terminal.print_table(("id", "attempt", "enqueued_at", "body"), messages, always_json=as_json)
+
+
+@main.command(short_help="Remove all messages of a queue.")
+@connection_options
+@commands.as_json
+@yes_option
+@click.argument("queue")
+def purge(url: tuple[str, ...], token: str | None, as_json: bool, yes: bool, queue: str) -> None:
+    """Remove all messages of QUEUE, including delayed and leased ones, and print their number."""
+    call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
+    confirm(f"Remove all messages of {terminal.escape(queue)}?", yes)
+    response = call(url, token, "DELETE", path_of("queues", queue, "messages"), wait_s=PURGE_WAIT_S)
+    terminal.print_table(("queue", "status", "messages"), [response], always_json=as_json)
+
+
+@main.command(short_help="Delete a queue with its messages.")
+@connection_options
+@commands.as_json
+@yes_option
+@click.argument("queue")
+def delete(url: tuple[str, ...], token: str | None, as_json: bool, yes: bool, queue: str) -> None:
+    """Delete QUEUE with its messages and settings, and print the number of messages.
+
+    Its dead-letter queue and its subscriptions to topics remain.
+    """
+    path = path_of("queues", queue)
+    call(url, token, "GET", path)  # Report a mistyped name.
+    confirm(f"Delete {terminal.escape(queue)} with all its messages?", yes)
+    response = call(url, token, "DELETE", path, wait_s=PURGE_WAIT_S)
+    terminal.print_table(("queue", "status", "messages"), [response], always_json=as_json)
+
+
+@main.command(short_help="Move dead letters back to their queue.")
+@connection_options
+@commands.as_json
+@click.argument("queue")
+def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) -> None:
+    """Move the dead letters of QUEUE back to it, and print how many remain.
+
+    The command waits until the dead-letter queue is empty or has not shrunk for 5 seconds. Dead
+    letters from other queues stay where they are. The redrive continues in the cluster even if this
+    command exits.
+    """
+    response = call(url, token, "POST", path_of("queues", queue, "redrive"))
+    remaining, total = response["remaining"], response["remaining"] + response["messages"]
+    last_progress_s = time.monotonic()
+    with progress.bar("Redriving") as update_progress:
+        while (
+            response["status"] == "redriving"
+            and remaining
+            and time.monotonic() < last_progress_s + REDRIVE_STALL_S
+        ):
+            update_progress(total - remaining, total)
+            time.sleep(POLL_INTERVAL_S)
+            stats = call(url, token, "GET", path_of("queues", response["queue"]))
+            previous_remaining, remaining = (
+                remaining,
+                stats["ready"] + stats["in_flight"] + stats["delayed"],
+            )
+            if remaining < previous_remaining:
+                last_progress_s = time.monotonic()
+    row = {"queue": response["queue"], "remaining": remaining}
+    terminal.print_table(tuple(row), [row], always_json=as_json)

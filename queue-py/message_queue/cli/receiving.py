@@ -1,0 +1,316 @@
+"""The subcommands that consume messages: `receive` and `work`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Any
+
+import click
+import msgspec
+
+from message_queue.cli.program import (
+    Seconds,
+    connection_options,
+    exit_on_client_error,
+    main,
+    path_of,
+)
+from message_queue.client import Message, QueueClient, Refused
+from message_queue.client.errors import from_node_error
+from message_queue.vendor.nodekit.cli import commands, subprocesses, terminal
+from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.client.errors import NodeError
+
+MAX_PREFETCH = 100
+MAX_RETRY_DELAY_S = 3_600
+FAILOVER_S = 3.0
+"""How much longer to wait if a queue has ready messages although none has arrived."""
+
+
+class _Inbox:
+    """A subscription on which a caller can wait for a limited time, repeatedly."""
+
+    def __init__(
+        self, messages: AsyncIterator[Message], url: tuple[str, ...], token: str | None, queue: str
+    ) -> None:
+        self._messages = messages
+        self._url = url
+        self._token = token
+        self._path = path_of("queues", queue)
+        self._arrival: asyncio.Future[Message] | None = None
+
+    @property
+    def arrival(self) -> asyncio.Future[Message]:
+        """The future of the next message."""
+        if self._arrival is None:
+            self._arrival = asyncio.ensure_future(anext(self._messages))
+        return self._arrival
+
+    def take(self) -> Message:
+        """Return the message that has arrived, or raise the subscription's error."""
+        arrival, self._arrival = self.arrival, None
+        return arrival.result()
+
+    async def is_really_empty(self) -> bool:
+        """Check with the cluster whether the queue is the reason that no message has arrived.
+
+        The client waits silently while it connects or fails over, and while there is no quorum.
+
+        Raises:
+            QueueError: The cluster cannot serve the queue.
+        """
+        admin_client.service.set("message_queue")
+        try:
+            stats = await admin_client.request(
+                self._url, "GET", self._path, token=self._token, tls=commands.tls_context()
+            )
+        except admin_client.RejectedError as error:
+            if error.status != 404:
+                raise Refused(error.status, error.body) from None
+        except NodeError as error:
+            raise from_node_error(error) from None
+        else:
+            if stats["ready"]:
+                await asyncio.wait([self.arrival], timeout=FAILOVER_S)
+        return not self.arrival.done()
+
+    async def aclose(self) -> None:
+        """Stop waiting, and give back a message that has arrived but was not taken."""
+        if self._arrival is not None:
+            self._arrival.cancel()
+            [outcome] = await asyncio.gather(self._arrival, return_exceptions=True)
+            if isinstance(outcome, Message):
+                await outcome.give_back()
+
+
+@asynccontextmanager
+async def _subscribe(
+    client: QueueClient, url: tuple[str, ...], token: str | None, queue: str, prefetch: int
+) -> AsyncIterator[_Inbox]:
+    async with (
+        aclosing(client.consume(queue, prefetch=prefetch)) as messages,
+        aclosing(_Inbox(messages, url, token, queue)) as inbox,
+    ):
+        yield inbox
+
+
+@main.command(short_help="Receive messages from a queue and print them.")
+@connection_options
+@commands.as_json
+@click.option(
+    "--max",
+    "count",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Maximum number of messages to receive.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=Seconds(0.1),
+    default=1.0,
+    show_default=True,
+    help="Seconds to wait for each message.",
+)
+@click.argument("queue")
+def receive(
+    url: tuple[str, ...], token: str | None, as_json: bool, count: int, wait_s: float, queue: str
+) -> None:
+    """Receive messages from QUEUE and print their bodies.
+
+    Each message is acknowledged after it is printed, which removes it from the queue. The exit code
+    is 1 if the queue had no message, and 69 if the cluster is unavailable.
+    """
+
+    async def consume() -> int:
+        received = 0
+        async with (
+            QueueClient(url, token=token, tls=commands.tls_context()) as client,
+            _subscribe(client, url, token, queue, min(count, MAX_PREFETCH)) as inbox,
+        ):
+            while received < count:
+                await asyncio.wait([inbox.arrival], timeout=wait_s)
+                if not inbox.arrival.done() and await inbox.is_really_empty():
+                    break
+                async with inbox.take() as message:
+                    try:
+                        _print_message(message, as_json)
+                    except OSError:  # A closed pipe or a full disk is not the message's fault.
+                        await message.give_back()
+                        raise
+                received += 1
+        return 0 if received else 1
+
+    with exit_on_client_error():
+        sys.exit(asyncio.run(consume()))
+
+
+def _print_message(message: Message, as_json: bool) -> None:
+    if as_json:
+        row = {
+            "id": message.id,
+            "queue": message.queue,
+            "attempt": message.attempt,
+            "enqueued_at": message.enqueued_at,
+            "headers": message.headers,
+        }
+        terminal.print_value({**row, "body": msgspec.Raw(message.text.encode())}, always_json=True)
+    else:
+        terminal.print_value(_body_text(message))
+    sys.stdout.flush()  # Flush before the ack removes the message.
+
+
+def _body_text(message: Message) -> str:
+    """Return a string body without quotes, or any other body as its original JSON text."""
+    text = message.text
+    return str(message.body) if text.startswith('"') else text
+
+
+@main.command(cls=commands.WrapperCommand, short_help="Run a command for each message of a queue.")
+@connection_options
+@click.option(
+    "--jobs",
+    type=click.IntRange(1, 1000),
+    default=1,
+    show_default=True,
+    help="Number of messages to process concurrently.",
+)
+@click.option(
+    "--retry",
+    "retry_s",
+    type=click.FloatRange(0),
+    default=1.0,
+    show_default=True,
+    help="Seconds before a failed message is retried. Doubles with each attempt.",
+)
+@click.option(
+    "--idle",
+    "idle_s",
+    type=click.FloatRange(0.1),
+    help="Exit when no command is running and no message has arrived for this many seconds.",
+)
+@click.argument("queue")
+@click.argument(
+    "argv", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
+)
+def work(
+    url: tuple[str, ...],
+    token: str | None,
+    jobs: int,
+    retry_s: float,
+    idle_s: float | None,
+    queue: str,
+    argv: tuple[str, ...],
+) -> None:
+    """Run COMMAND for each message in QUEUE, with the body as its standard input.
+
+    \b
+    message-queue work jobs --jobs 4 -- ./resize.sh
+
+    Options must come before COMMAND. Everything after the first word of COMMAND is passed to it
+    unchanged. Its environment contains MESSAGE_ID, MESSAGE_QUEUE, MESSAGE_ATTEMPT and
+    MESSAGE_HEADERS (as JSON).
+
+    If COMMAND exits with 0, the message is acknowledged. Otherwise, it is retried. After the
+    queue's max_deliveries (5 by default), it moves to QUEUE.dead. If COMMAND cannot be started, the
+    message stays in the queue, and the exit code is 126 or 127.
+
+    A stop signal is forwarded to the running commands. Messages that they do not finish return to
+    the queue.
+    """  # noqa: D301 - click's \b marker needs a regular string
+
+    async def serve(runner: subprocesses.CommandRunner) -> int:
+        worker = _Worker(runner, argv, retry_s)
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
+            try:
+                async with (
+                    asyncio.TaskGroup() as group,
+                    _subscribe(client, url, token, queue, jobs) as inbox,
+                ):
+                    await worker.dispatch(inbox, idle_s, group)
+            except asyncio.CancelledError:
+                if not runner.last_signal:
+                    raise
+        if worker.start_failure is not None:
+            commands.fail(str(worker.start_failure), worker.start_failure.exit_code)
+        return 0
+
+    with exit_on_client_error():
+        try:
+            subprocesses.exit_with(subprocesses.run(serve))
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
+
+
+class _Worker:
+    """A worker that runs a command for each message, concurrently.
+
+    Attributes:
+        start_failure: Why the command could not be started, if that has happened.
+    """
+
+    def __init__(
+        self, runner: subprocesses.CommandRunner, argv: tuple[str, ...], retry_s: float
+    ) -> None:
+        self.start_failure: subprocesses.CannotStart | None = None
+        self._runner = runner
+        self._argv = argv
+        self._retry_s = retry_s
+
+    async def dispatch(self, inbox: _Inbox, idle_s: float | None, group: asyncio.TaskGroup) -> None:
+        """Start a task in `group` for each message.
+
+        Return after a stop signal, when the command cannot be started, or when the worker has had
+        nothing to do for `idle_s`.
+        """
+        jobs: set[asyncio.Task[None]] = set()
+        stop_signal = asyncio.create_task(self._runner.signaled.wait())
+        try:
+            while True:
+                events: list[asyncio.Future[Any]] = [inbox.arrival, stop_signal, *jobs]
+                finished, _ = await asyncio.wait(
+                    events,
+                    timeout=None if jobs else idle_s,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                jobs -= finished
+                if not finished and await inbox.is_really_empty():
+                    return
+                if stop_signal.done() or self.start_failure is not None:
+                    return
+                if inbox.arrival.done():
+                    jobs.add(group.create_task(self._process(inbox.take())))
+        finally:
+            stop_signal.cancel()
+
+    async def _process(self, message: Message) -> None:
+        environment = {
+            "MESSAGE_ID": message.id,
+            "MESSAGE_QUEUE": message.queue,
+            "MESSAGE_ATTEMPT": str(message.attempt),
+            "MESSAGE_HEADERS": terminal.as_json(message.headers),
+        }
+        async with message:
+            try:
+                exit_code = await self._runner.run(
+                    self._argv, environment, _body_text(message).encode(), check_start=True
+                )
+            except subprocesses.CannotStart as error:
+                self.start_failure = error
+                await message.give_back()
+                return
+            if not exit_code:
+                return
+            # A failure after a stop signal is an interruption, so it does not count as an attempt.
+            if self._runner.last_signal:
+                await message.give_back()
+                return
+            retry_delay_s = min(self._retry_s * 2 ** (message.attempt - 1), MAX_RETRY_DELAY_S)
+            terminal.echo(
+                f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
+            )
+            await message.nack(round(retry_delay_s * 1000))

@@ -1,0 +1,104 @@
+"""The subcommands that manage topics and their subscriptions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from message_queue.cli.program import call, confirm, connection_options, main, path_of, yes_option
+from message_queue.vendor.nodekit.cli import commands, terminal
+from message_queue.vendor.nodekit.client import admin_client
+
+
+@main.command(short_help="List the topics and their subscriptions.")
+@connection_options
+@commands.as_json
+def topics(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
+    """List the topics, with one row for each subscribed queue.
+
+    PENDING counts the messages that have not reached the queue yet, for example because it is full.
+    """
+    rows = commands.run_or_exit(admin_client.list_all(url, "topics", token, commands.tls_context()))
+    if not as_json:
+        rows = [
+            {"topic": row["topic"], **subscription}
+            for row in rows
+            for subscription in row["subscriptions"] or [{}]
+        ]
+    terminal.print_table(("topic", "queue", "pending", "filter"), rows, always_json=as_json)
+
+
+@main.command("create-topic", short_help="Create a topic.")
+@connection_options
+@click.argument("topic")
+def create_topic(url: tuple[str, ...], token: str | None, topic: str) -> None:
+    """Create TOPIC unless it exists, so that it accepts messages before it has subscribers."""
+    call(url, token, "PUT", path_of("topics", topic))
+
+
+@main.command("delete-topic", short_help="Delete a topic with its subscriptions.")
+@connection_options
+@yes_option
+@click.argument("topic")
+def delete_topic(url: tuple[str, ...], token: str | None, yes: bool, topic: str) -> None:
+    """Delete TOPIC with its subscriptions and their pending messages. The queues remain."""
+    path = path_of("topics", topic)
+    call(url, token, "GET", path)  # Report a mistyped name.
+    confirm(f"Delete {terminal.escape(topic)} with all its subscriptions?", yes)
+    call(url, token, "DELETE", path)
+
+
+@main.command(short_help="Subscribe a queue to a topic.")
+@connection_options
+@click.option(
+    "--filter",
+    "filters",
+    multiple=True,
+    metavar="NAME=VALUE|JSON",
+    help="Accept only messages with this header. If the option is repeated, each NAME must have "
+    "one of its VALUEs. Alternatively, give one filter as a JSON object.",
+)
+@click.argument("topic")
+@click.argument("queue")
+def subscribe(
+    url: tuple[str, ...], token: str | None, filters: tuple[str, ...], topic: str, queue: str
+) -> None:
+    """Make QUEUE receive a copy of each message that is published to TOPIC from now on.
+
+    The topic is created if it does not exist. An existing subscription is replaced.
+
+    \b
+    message-queue subscribe events billing --filter kind=order --filter kind=refund
+    message-queue subscribe events audit --filter '{"amount": [{"numeric": [">", 100]}]}'
+    """  # noqa: D301 - click's \b marker needs a regular string
+    body = {"filter": _parse_filter(filters)}
+    call(url, token, "PUT", path_of("topics", topic, "subscriptions", queue), body=body)
+
+
+def _parse_filter(filters: tuple[str, ...]) -> Any:
+    """Convert the values of `--filter` into a filter, or into None if there are none."""
+    if len(filters) == 1 and filters[0].lstrip().startswith("{"):
+        try:
+            return commands.parse_value(filters[0], as_json=True)
+        except click.UsageError as error:
+            raise click.UsageError(error.message.replace("--json", "--filter", 1)) from None
+    conditions: dict[str, list[str]] = {}
+    for text in filters:
+        name, separator, value = text.partition("=")
+        if not (name and separator) or name.lstrip().startswith("{"):
+            raise click.UsageError("--filter must have the form NAME=VALUE, or be one JSON object")
+        conditions.setdefault(name, []).append(value)
+    return conditions or None
+
+
+@main.command(short_help="Unsubscribe a queue from a topic.")
+@connection_options
+@click.argument("topic")
+@click.argument("queue")
+def unsubscribe(url: tuple[str, ...], token: str | None, topic: str, queue: str) -> None:
+    """Remove the subscription of QUEUE to TOPIC. The queue keeps the messages that it has."""
+    subscriptions = call(url, token, "GET", path_of("topics", topic))["subscriptions"]
+    if not any(subscription["queue"] == queue for subscription in subscriptions):
+        commands.fail(f"{queue} is not subscribed to {topic}", 1)
+    call(url, token, "DELETE", path_of("topics", topic, "subscriptions", queue))

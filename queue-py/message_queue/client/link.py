@@ -1,0 +1,416 @@
+"""One WebSocket connection to one node.
+
+An *item* is one JSON object, such as a request or a response. A response is matched to its request
+by a correlation ID, `cid`.
+
+Items are batched into frames. If no request is in flight, the items of the current event loop
+iteration are sent immediately. Otherwise, items accumulate until the next response arrives, or for
+at most `LINGER_S`.
+
+A link that is in use pings its node whenever the node has been quiet. The link is *late* if the
+response takes much longer than the node's usual round trip. The `websockets` package implements the
+protocol without I/O, so no task is involved in sending or receiving a frame.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import time
+from contextlib import suppress
+from typing import Any, Protocol, cast
+
+import msgspec
+from websockets import http11
+from websockets.client import ClientProtocol
+from websockets.frames import CloseCode, Frame, Opcode
+from websockets.protocol import State
+from websockets.typing import Subprotocol
+from websockets.uri import WebSocketURI
+
+from message_queue.vendor.nodekit.client.asyncio_transport import open_connection
+from message_queue.vendor.nodekit.client.messages import Response
+from message_queue.vendor.nodekit.client.nodes import Node
+
+log = logging.getLogger(__name__)
+
+SUBPROTOCOL = Subprotocol("message-queue.2")
+"""Nodes that accept this subprotocol report the partitions' owners and support `revoke`."""
+LINGER_S = 0.002
+"""How long an item waits for more items to batch with, while other requests are in flight."""
+BUSY_PING_S = 0.25
+"""How long a node may be quiet before it is pinged, while a request waits for its response."""
+IDLE_PING_S = 0.75
+"""The same for a link that has only subscriptions."""
+DEAD_AFTER_S = 10.0
+"""How long a ping may stay without a response before the link is closed."""
+MAX_FRAME_ITEMS = 500
+MAX_FRAME_BYTES = 512 * 1024
+MAX_INCOMING_FRAME_BYTES = 64 << 20
+DISCONNECT_TIMEOUT_S = 1.0
+
+# At the debug level, `websockets` would log the Authorization header and the message bodies.
+_protocol_log = logging.Logger(__name__, logging.CRITICAL)
+_fork_count = 0
+
+
+def fork_count() -> int:
+    """Return the number of forks that separate this process from the original one.
+
+    An object that was opened at a lower count belongs to a parent process. It must not be used,
+    because its sockets and its event loop's selector are shared with that process.
+    """
+    return _fork_count
+
+
+def _after_fork() -> None:
+    global _fork_count
+    _fork_count += 1
+
+
+if hasattr(os, "register_at_fork"):  # Not available on Windows.
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+class Reply(msgspec.Struct, gc=False):
+    """An item from the node: a response, a delivery, a subscription's error, or the owners.
+
+    A response has the status and body of the corresponding HTTP route.
+    """
+
+    status: int = 0
+    body: dict[str, Any] = {}
+    again: bool = False
+    """Whether the request was resent, in which case an earlier attempt may have succeeded."""
+    cid: int | None = None
+    subscription: int | None = None
+    messages: list[msgspec.Raw] | None = None
+    receipt: str | None = None
+    """A receipt for all the messages of a delivery."""
+    visibility_ms: int | None = None
+    """The queue's lease duration, present if the subscription did not specify one."""
+    node: str | None = None
+    owners: list[str | None] | None = None
+
+    @property
+    def definite(self) -> bool:
+        """Whether this error response guarantees that the request had no effect."""
+        return self.body.get("definite") is not False
+
+
+_decode_frame = msgspec.json.Decoder(list[Reply]).decode
+
+
+class PendingRequest(msgspec.Struct, eq=False):
+    """One attempt of a request. `future` receives None if the attempt ends without a response."""
+
+    cid: int
+    item: bytes
+    partition: int
+    repeatable: bool
+    deadline_s: float
+    future: asyncio.Future[Reply | None]
+    sends: int = 0
+    """The number of links that the request was given to."""
+
+
+class HandshakeRejected(Exception):
+    """The server responded to `GET /stream` without opening a WebSocket."""
+
+    def __init__(self, response: Response) -> None:
+        super().__init__(f"HTTP status {response.status}")
+        self.response = response
+
+
+class CreditSource(Protocol):
+    """The part of a subscription that a link uses."""
+
+    def take_credit_item(self) -> bytes | None:
+        """Return an item with the credit that was freed since the last call, or None."""
+
+
+class LinkListener(Protocol):
+    """The receiver of a link's events."""
+
+    def on_items(self, link: Link, items: list[Reply]) -> None:
+        """Handle the items of a frame, except for the responses to pending requests."""
+
+    def on_change(self, link: Link) -> None:
+        """Handle a link that was lost, became late or recovered, or has reported new owners."""
+
+
+class Link(asyncio.Protocol):
+    """A WebSocket connection to `/stream`. Create it with `open`.
+
+    Attributes:
+        address: The address by which the cluster knows the node. Earlier releases report none.
+        owners: The address of each partition's owner according to the node, if it reports them.
+        pending: The requests that await a response, by `cid`, oldest first.
+        subscriptions: The subscriptions on this link, by `cid`.
+        close_code: The code with which the node closed the connection, if it did.
+        frames: The number of data frames sent so far.
+    """
+
+    def __init__(self, node: Node, listener: LinkListener) -> None:
+        self.node = node
+        self.address: str | None = None
+        self.owners: list[str | None] | None = None
+        self.pending: dict[int, PendingRequest] = {}
+        self.subscriptions: dict[int, CreditSource] = {}
+        self.is_late = self.is_lost = False
+        self.close_code: int | None = None
+        self.frames = 0
+        self._listener = listener
+        self._loop = asyncio.get_running_loop()
+        self._fork_count = _fork_count
+        uri = WebSocketURI(node.is_secure, node.host, node.port, f"{node.path_prefix}/stream", "")
+        self._protocol = ClientProtocol(
+            uri, subprotocols=[SUBPROTOCOL], max_size=MAX_INCOMING_FRAME_BYTES, logger=_protocol_log
+        )
+        self._transport: asyncio.Transport | None = None
+        self._opened: asyncio.Future[Exception | None] = self._loop.create_future()
+        self._batched: list[bytes] = []
+        self._fragments: list[bytes] = []
+        self._flush_handle: asyncio.Handle | None = None
+        self._quiet_s = 0.0
+        """For how long the node has sent nothing, counted anew from each ping."""
+        self._ping_sent_s: float | None = None
+
+    async def open(self) -> None:
+        """Connect and perform the handshake. The caller limits the time.
+
+        Raises:
+            OSError: The connection failed.
+            HandshakeRejected: The server sent an ordinary HTTP response.
+        """
+        try:
+            await open_connection(self.node, lambda: self)
+            if (error := await self._opened) is not None:
+                raise error
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Disconnect without waiting for the node and without notifying the listener."""
+        was_open = not self.is_lost and self._protocol.state is State.OPEN
+        self.is_lost = True
+        if self._flush_handle is not None:
+            self._flush_handle.cancel()
+        if self._transport is None or self._fork_count != _fork_count:
+            return
+        if was_open:
+            self._protocol.send_close(CloseCode.NORMAL_CLOSURE)
+            self._write()
+        self._transport.abort()
+
+    def disconnect_threadsafe(self) -> None:
+        """Close the connection from another thread, even if its event loop is not running.
+
+        This waits briefly for the node to close its side, after which it delivers no more messages.
+        """
+        sock = self._transport.get_extra_info("socket") if self._transport is not None else None
+        if sock is None:
+            return
+        deadline_s = time.monotonic() + DISCONNECT_TIMEOUT_S
+        # OSError means that the socket is already closed, or that the node did not respond.
+        with suppress(OSError), sock.dup() as duplicate:
+            duplicate.shutdown(socket.SHUT_WR)
+            while (remaining_s := deadline_s - time.monotonic()) > 0:
+                duplicate.settimeout(remaining_s)
+                if not duplicate.recv(1 << 16):
+                    break
+
+    # --- Sending ----------------------------------------------------------------------------------
+
+    def send_request(self, request: PendingRequest) -> None:
+        """Send a request. Its future receives the response."""
+        request.sends += 1
+        self.pending[request.cid] = request
+        self._batched.append(request.item)
+        if self._flush_handle is None:
+            self.flush_soon()
+
+    def send_item(self, item: bytes) -> None:
+        """Send an item that needs no response."""
+        self._batched.append(item)
+        self.flush_soon()
+
+    def flush_soon(self) -> None:
+        """Schedule a flush: immediately if nothing is in flight, or else after `LINGER_S`."""
+        if self.is_lost or self._flush_handle is not None or self._fork_count != _fork_count:
+            return
+        if len(self.pending) > len(self._batched):
+            self._flush_handle = self._loop.call_later(LINGER_S, self._flush)
+        else:
+            self._flush_handle = self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        """Send the batched items and the pending credit, in frames of limited size."""
+        self._flush_handle = None
+        if self._protocol.state is not State.OPEN:
+            return
+        items, self._batched = self._batched, []
+        for subscription in self.subscriptions.values():
+            if (credit_item := subscription.take_credit_item()) is not None:
+                items.append(credit_item)
+        start = size = 0
+        for end, item in enumerate(items):
+            size += len(item)
+            if end > start and (size > MAX_FRAME_BYTES or end - start == MAX_FRAME_ITEMS):
+                self._send_frame(items[start:end])
+                start, size = end, len(item)
+        if items:
+            self._send_frame(items[start:])
+            self._write()
+
+    def _send_frame(self, items: list[bytes]) -> None:
+        self.frames += 1
+        self._protocol.send_text(b"[%b]" % b",".join(items))
+
+    def _write(self) -> None:
+        for data in self._protocol.data_to_send():
+            if data and self._transport is not None and not self._transport.is_closing():
+                self._transport.write(data)
+
+    # --- Receiving --------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the handshake request."""
+        self._transport = cast("asyncio.Transport", transport)
+        request = self._protocol.connect()
+        del request.headers["Host"]
+        request.headers.update(self.node.headers)
+        self._protocol.send_request(request)
+        self._write()
+
+    def data_received(self, data: bytes) -> None:
+        """Parse incoming bytes, and dispatch the frames that they complete."""
+        if self.is_lost:
+            return
+        self._protocol.receive_data(data)
+        events = self._protocol.events_received()
+        # The node's own pings do not prove that it receives what this client sends.
+        if not (events and all(type(e) is Frame and e.opcode is Opcode.PING for e in events)):
+            self._on_sign_of_life()
+        try:
+            for event in events:
+                if isinstance(event, Frame):
+                    self._on_frame(event)
+                elif isinstance(event, http11.Response):
+                    self._on_handshake(event)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            self._fail(ConnectionAbortedError(0, f"the node sent an invalid frame: {error}"))
+            return
+        self._write()
+        failure = self._protocol.handshake_exc or self._protocol.parser_exc
+        if failure is not None or self.close_code is not None:
+            self._fail(ConnectionAbortedError(0, str(failure or "the node closed the connection")))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Report the loss of the connection."""
+        if not (self.is_lost or self._opened.done()):
+            self._protocol.receive_eof()  # This completes a response that has no length.
+            for event in self._protocol.events_received():
+                if isinstance(event, http11.Response):
+                    self._on_handshake(event)
+        is_os_error = isinstance(exc, OSError)
+        self._fail(exc if exc and is_os_error else ConnectionResetError(0, "the connection closed"))
+
+    def _fail(self, error: Exception) -> None:
+        if self.is_lost:
+            return
+        self.close()
+        if not self._opened.done():
+            self._opened.set_result(error)
+        elif self._fork_count == _fork_count:
+            self._listener.on_change(self)
+
+    def _on_handshake(self, response: http11.Response) -> None:
+        if self._opened.done():  # The caller has given up.
+            return
+        if response.status_code != 101:
+            headers = {
+                name.encode(): value.encode("utf-8", "replace")
+                for name, value in response.headers.raw_items()
+            }
+            rejection = Response(response.status_code, headers, bytes(response.body or b""))
+            self._opened.set_result(HandshakeRejected(rejection))
+        elif self._protocol.handshake_exc is None and self._protocol.subprotocol is None:
+            self._opened.set_result(None)  # With the subprotocol, the owners are still to come.
+
+    def _on_frame(self, frame: Frame) -> None:
+        if frame.opcode is Opcode.TEXT and frame.fin:
+            self._dispatch(_decode_frame(frame.data))
+        elif frame.opcode in (Opcode.TEXT, Opcode.CONT):  # A proxy may split a message.
+            self._fragments.append(bytes(frame.data))
+            if frame.fin:
+                fragments, self._fragments = self._fragments, []
+                self._dispatch(_decode_frame(b"".join(fragments)))
+        elif frame.opcode is Opcode.CLOSE and self._protocol.close_rcvd is not None:
+            self.close_code = self._protocol.close_rcvd.code
+
+    def _dispatch(self, items: list[Reply]) -> None:
+        """Pass each response to its waiting request, and the other items to the listener."""
+        other_items = []
+        for item in items:
+            # Remove the request now instead of when its caller resumes. Otherwise, `flush_soon`
+            # would count it as in flight and delay the next request.
+            request = self.pending.pop(item.cid, None) if item.cid is not None else None
+            if request is not None:
+                if not request.future.done():
+                    request.future.set_result(item)
+            elif item.owners is not None:
+                self.address, self.owners = item.node, item.owners
+                if self._opened.done():
+                    self._listener.on_change(self)
+                else:
+                    self._opened.set_result(None)
+            else:
+                other_items.append(item)
+        self._listener.on_items(self, other_items)
+        if self._batched and not self.is_lost:  # These items were waiting for a response.
+            if self._flush_handle is not None:
+                self._flush_handle.cancel()
+            self._flush()
+
+    # --- Liveness ---------------------------------------------------------------------------------
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the client expects anything from the node, so that `tick` must be called."""
+        return bool(self.pending or self.subscriptions) or self._ping_sent_s is not None
+
+    def tick(self, elapsed_s: float) -> None:
+        """Ping a quiet node, and detect a late or a dead one.
+
+        `elapsed_s` must exclude time during which the client's event loop was blocked.
+        """
+        if not self.is_in_use:
+            self._quiet_s = 0.0
+            return
+        self._quiet_s += elapsed_s
+        if self._ping_sent_s is None:
+            ping_after_s = BUSY_PING_S if self.pending else IDLE_PING_S
+            if self._quiet_s >= ping_after_s and self._protocol.state is State.OPEN:
+                self._ping_sent_s, self._quiet_s = self._loop.time(), 0.0
+                self._protocol.send_ping(b"")
+                self._write()
+        elif self._quiet_s >= DEAD_AFTER_S:
+            self._fail(TimeoutError())
+        elif self._quiet_s >= self.node.late_s and not self.is_late:
+            log.info("%s has not responded for %.1f s", self.node.url, self._quiet_s)
+            self.is_late = True
+            self._listener.on_change(self)
+
+    def _on_sign_of_life(self) -> None:
+        self._quiet_s = 0.0
+        if self._ping_sent_s is not None:
+            now_s = self._loop.time()
+            self.node.record_response(now_s, now_s - self._ping_sent_s)
+            self._ping_sent_s = None
+            if self.is_late:
+                self.is_late = False
+                self._listener.on_change(self)

@@ -1,0 +1,207 @@
+"""`Message`, the application's view of a delivered message."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from types import TracebackType
+from typing import Any, Self
+
+import msgspec
+
+from message_queue.client.delivery import Delivery
+from message_queue.client.errors import QueueError
+from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
+from message_queue.vendor.nodekit.formats.json_codec import decode_exactly
+
+log = logging.getLogger(__name__)
+
+
+class Message:
+    """A delivered message, which is leased to this client until it is settled.
+
+    Use it as an asynchronous context manager. The message is acked when the block completes. If the
+    block raises an exception, the message is nacked and the exception propagates. Alternatively,
+    call one of `ack`, `nack` and `give_back`, once.
+
+    If the block is canceled, or interrupted by Ctrl-C or `sys.exit`, the message returns to the
+    queue without counting as a failed attempt.
+    """
+
+    def __init__(self, delivery: Delivery) -> None:
+        self._delivery = delivery
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Message) and other._delivery is self._delivery
+
+    def __hash__(self) -> int:
+        return hash(self._delivery)
+
+    def __repr__(self) -> str:
+        return f"<Message {self.id} from {self.queue!r}>"
+
+    @property
+    def id(self) -> str:
+        """The unique ID of the message."""
+        return self._delivery.id
+
+    @property
+    def receipt(self) -> str:
+        """The receipt that identifies this delivery."""
+        return self._delivery.receipt
+
+    @property
+    def visibility_ms(self) -> int:
+        """The duration of the lease in milliseconds, unless it is extended."""
+        return self._delivery.visibility_ms
+
+    @property
+    def settled(self) -> bool:
+        """Whether the message has been acked, nacked or given back."""
+        return self._delivery.settled
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease was lost, so that another consumer may process the message too."""
+        return self._delivery.lost
+
+    @property
+    def topic(self) -> str | None:
+        """The topic to which the message was published, or None if it was produced directly."""
+        return self._delivery.fields.topic
+
+    @property
+    def queue(self) -> str:
+        """The name of the queue that delivered the message."""
+        return self._delivery.fields.queue
+
+    @property
+    def body(self) -> Any:
+        """The decoded JSON body.
+
+        If a number is too large for a float, `Decimal` is used instead.
+        """
+        try:
+            return msgspec.json.decode(self._delivery.fields.body)
+        except msgspec.ValidationError:
+            return decode_exactly(self._delivery.fields.body)
+
+    @property
+    def text(self) -> str:
+        """The body as JSON text, exactly as it was produced.
+
+        To preserve all digits, decode it with `json.loads(message.text, parse_float=Decimal)`.
+        """
+        return bytes(self._delivery.fields.body).decode()
+
+    @property
+    def headers(self) -> dict[str, Any]:
+        """The headers that the producer set."""
+        return self._delivery.fields.headers
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number: 1, plus the number of times that processing started and failed."""
+        return self._delivery.fields.attempt
+
+    @property
+    def suspect(self) -> bool:
+        """Whether this is the last attempt at a message whose previous consumer disappeared.
+
+        The message may have crashed that consumer, so the client processes it in isolation.
+        """
+        return self._delivery.fields.suspect
+
+    @property
+    def enqueued_at(self) -> str:
+        """The time at which the message was stored, in ISO 8601 format."""
+        return self._delivery.fields.enqueued_at
+
+    @property
+    def dead_letter(self) -> dict[str, str | None]:
+        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
+        fields = self._delivery.fields
+        return {"source_id": fields.source_id, "source": fields.source, "reason": fields.reason}
+
+    async def ack(self) -> None:
+        """Acknowledge the message, which removes it from the queue permanently.
+
+        Raises:
+            LeaseLost: The lease was lost before the ack took effect.
+            OutcomeUnknown: No definite response arrived before the timeout.
+        """
+        await self._delivery.settle("ack")
+
+    async def nack(self, delay_ms: int = 0, *, delay: Duration | None = None) -> None:
+        """Return the message to the queue as a failed attempt.
+
+        Args:
+            delay_ms: The same as `delay`, in milliseconds.
+            delay: How long to wait before the message is delivered again, in seconds or as a
+                `timedelta`.
+
+        Raises:
+            LeaseLost: The lease was lost before the nack took effect.
+            OutcomeUnknown: No definite response arrived before the timeout.
+        """
+        await self._delivery.settle(
+            "nack", delay_ms=merge_milliseconds("delay", delay, delay_ms, 0)
+        )
+
+    async def extend(
+        self, visibility_ms: int | None = None, *, visibility: Duration | None = None
+    ) -> None:
+        """Extend the lease. This is rarely needed, because the client extends leases automatically.
+
+        Args:
+            visibility_ms: The same as `visibility`, in milliseconds.
+            visibility: The new duration of the lease, counted from now, in seconds or as a
+                `timedelta`.
+
+        Raises:
+            LeaseLost: The lease was already lost.
+            OutcomeUnknown: No definite response arrived before the timeout.
+            Refused: The lease would exceed 12 hours in total.
+        """
+        visibility_ms = merge_milliseconds("visibility", visibility, visibility_ms)
+        if visibility_ms is None:
+            raise TypeError("extend() needs either visibility or visibility_ms")
+        await self._delivery.extend(visibility_ms)
+
+    async def give_back(self) -> None:
+        """Return an unprocessed message to the queue without counting an attempt.
+
+        Raises:
+            LeaseLost: The lease was already lost.
+            OutcomeUnknown: No definite response arrived before the timeout.
+        """
+        await self._delivery.settle("release")
+
+    async def __aenter__(self) -> Self:
+        self._delivery.worker = asyncio.current_task()
+        return self
+
+    async def __aexit__(
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._delivery.worker = None
+        if self.settled:
+            return
+        if error is None:
+            await self.ack()
+        elif not isinstance(error, Exception):
+            self._delivery.session.handle_cancellation(self._delivery)
+        else:
+            try:
+                await self.nack()
+            except QueueError as nack_error:
+                # Let the block's own exception propagate. The lease will expire anyway.
+                log.warning("cannot nack message %s: %s", self.id, nack_error)
+
+
+def delivery_of(message: Message) -> Delivery:
+    """Return the client's internal record of a message."""
+    return message._delivery

@@ -1,0 +1,65 @@
+"""The conversion of a client's arguments into the fields of a request."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote
+
+from msgspec import Raw
+
+from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
+from message_queue.vendor.nodekit.formats.json_codec import to_json
+
+
+def check_name(name: str, argument: str) -> str:
+    """Return the name of a queue or topic, or raise `TypeError` or `ValueError`."""
+    if not isinstance(name, str):
+        raise TypeError(f"{argument} must be a string, got {type(name).__name__}")
+    if not name.isascii():
+        to_json(name, argument)  # This rejects lone surrogates.
+    return name
+
+
+def quote_name(name: str, argument: str) -> str:
+    """Return a name as a segment of a URL's path, or raise `TypeError` or `ValueError`."""
+    if not check_name(name, argument):
+        raise ValueError(f"{argument} must not be empty")
+    return quote(name, safe="")
+
+
+def encode_value(value: Any, argument: str) -> Any:
+    """Prepare a value for a request, or raise `TypeError` or `ValueError` if it is not JSON."""
+    if type(value) is int or (type(value) is str and value.isascii()):
+        return value
+    return Raw(to_json(value, argument))
+
+
+def encode_mapping(value: object, argument: str) -> Any:
+    """Do the same as `encode_value`, but accept any mapping in place of a dict."""
+    return encode_value(dict(value) if isinstance(value, Mapping) else value, argument)
+
+
+def message_options(
+    headers: Mapping[str, Any] | None,
+    delay: Duration | None,
+    delay_ms: int,
+    priority: int,
+    ttl: Duration | None,
+    ttl_ms: int | None,
+    group_id: str | None,
+) -> dict[str, Any]:
+    """Return the request fields for the options of a message that differ from their defaults."""
+    fields: dict[str, Any] = {}
+    if headers is not None:
+        fields["headers"] = encode_mapping(headers, "headers")
+    # Omit only the integer 0. Values such as False and 0.0 must be validated.
+    if delay is not None or delay_ms or type(delay_ms) is not int:
+        fields["delay_ms"] = merge_milliseconds("delay", delay, delay_ms, 0)
+    if priority or type(priority) is not int:
+        fields["priority"] = encode_value(priority, "priority")
+    if ttl is not None or ttl_ms is not None:
+        fields["ttl_ms"] = merge_milliseconds("ttl", ttl, ttl_ms)
+    if group_id is not None:
+        fields["group_id"] = encode_value(group_id, "group_id")
+    return fields

@@ -1,0 +1,227 @@
+"""The state of an open client, which its subscriptions and messages share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Coroutine
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+from message_queue.client.connection import StreamConnection
+from message_queue.client.delivery import Delivery, delivered_decoder
+from message_queue.client.errors import QueueError
+from message_queue.client.leases import LeaseKeeper
+from message_queue.client.link import Reply, fork_count
+from message_queue.client.subscription import Subscription
+from message_queue.core.placement.ring import partition_of
+from message_queue.vendor.nodekit.client.arguments import Settings
+
+log = logging.getLogger("message_queue.client")
+
+CLOSE_TIMEOUT_S = 5.0
+"""How long `close` waits for messages that are being processed."""
+UNSUBSCRIBE_TIMEOUT_S = 3.0
+"""How long `close` waits for the deliveries in transit to be returned."""
+MAX_INTERRUPTED_IDS = 10_000
+"""Maximum number of IDs of canceled messages to remember."""
+
+
+class Session:
+    """A client's connection and messages, in one process and one event loop.
+
+    Attributes:
+        held: The messages that were received and not yet settled or returned, by ID.
+        suspect: The message that is being processed in isolation, if any.
+    """
+
+    def __init__(self, settings: Settings, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self.loop = asyncio.get_running_loop()
+        self.connection = StreamConnection(settings, self._release_stray_delivery)
+        self.held: dict[str, Delivery] = {}
+        self.suspect: Delivery | None = None
+        self._settings = settings
+        self._fork_count = fork_count()
+        self._subscriptions: list[Subscription] = []
+        self._has_subscribed = False
+        self._tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
+        self._in_progress: set[Delivery] = set()
+        """Messages that the application is processing."""
+        self._idle = asyncio.Event()
+        """Set whenever `_in_progress` becomes empty."""
+        self._interrupted: set[str] = set()
+        """IDs of messages whose processing was canceled while this client stayed open."""
+        self._closing: asyncio.Task[None] | None = None
+        # Each session has its own prefix, so that forked copies of a client never share a key.
+        self._key_prefix = secrets.token_hex(8)
+        self._key_counter = 0
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the session belongs to a parent process."""
+        return self._fork_count != fork_count()
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the session can still send anything."""
+        return not (self.connection.closed or self.is_inherited or self.loop.is_closed())
+
+    @cached_property
+    def lease_keeper(self) -> LeaseKeeper:
+        """The keeper of this session's leases, which starts on first use."""
+        keeper = LeaseKeeper(self.held, self._settings, self.connection.disconnect_threadsafe)
+        keeper.start()
+        return keeper
+
+    def next_idempotency_key(self) -> str:
+        """Return a key that no other message has."""
+        self._key_counter += 1
+        return f"{self._key_prefix}-{self._key_counter:x}"
+
+    def check_usable(self) -> None:
+        """Raise `QueueError` if the session cannot be used by the caller."""
+        if self.connection.closed:
+            raise QueueError("this client is closed")
+        if self._fork_count != fork_count():
+            raise QueueError(
+                "this client was opened by the parent process: open a new one in this process"
+            )
+        if self.loop is not asyncio.get_running_loop():
+            raise QueueError(
+                "this client was opened in another event loop: open a new one in this loop"
+            )
+
+    def request(
+        self, partition: int, item: dict[str, Any], *, repeatable: bool = True
+    ) -> Coroutine[Any, Any, Reply]:
+        """Send an item with the client's timeout. See `StreamConnection.request`."""
+        self.check_usable()
+        return self.connection.request(
+            partition, item, repeatable=repeatable, timeout_s=self.timeout_s
+        )
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run the cleanup after a subscription in the background. `close` waits for it."""
+        task = self.loop.create_task(coroutine)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    async def close(self) -> None:
+        """Return the messages and disconnect. See `QueueClient.close`."""
+        if self.is_inherited:
+            return
+        current_task = asyncio.current_task()  # Raises RuntimeError if no event loop is running.
+        if self.loop.is_closed():  # The lease keeper has already returned the held messages.
+            self.connection.closed = True
+            return
+        if self._closing is None:
+            self._closing = asyncio.create_task(self._close())
+        if not self.is_processing_in(current_task):
+            await asyncio.shield(self._closing)
+
+    async def _close(self) -> None:
+        try:
+            for subscription in list(self._subscriptions):
+                subscription.close()
+            if self._tasks and self.connection.connected:
+                await asyncio.wait(self._tasks, timeout=UNSUBSCRIBE_TIMEOUT_S)
+            await self.wait_until_idle(CLOSE_TIMEOUT_S)
+            for delivery in self.held.values():
+                log.warning(
+                    "returning message %s to the queue although it is still being processed",
+                    delivery.id,
+                )
+                delivery.lost = True
+        finally:
+            if self._has_subscribed:
+                await self.lease_keeper.stop()
+            await self.connection.close()
+            if self._tasks:
+                await asyncio.wait(self._tasks)  # Their requests have ended with the connection.
+
+    # --- Subscriptions ----------------------------------------------------------------------------
+
+    def subscribe(self, queue: str, prefetch: int, visibility_ms: int | None) -> Subscription:
+        """Start a subscription."""
+        self.check_usable()
+        if self._closing is not None:
+            raise QueueError("this client is closed")
+        subscription = Subscription(self, queue, prefetch, visibility_ms)
+        self.lease_keeper.expect_lease(subscription.visibility_ms)
+        self._has_subscribed = True
+        self._subscriptions.append(subscription)
+        self.connection.add_subscription(subscription)
+        return subscription
+
+    def remove_subscription(self, subscription: Subscription) -> None:
+        """Stop tracking a closed subscription."""
+        self._subscriptions.remove(subscription)
+        self.connection.remove_subscription(subscription)
+
+    async def wait_for_deliveries(self, partition: int) -> None:
+        """Wait for the deliveries in transit from a node that does not support `revoke`."""
+        # The response arrives after all earlier deliveries. No subscription has the ID 0, so the
+        # request changes nothing.
+        item = {"op": "unsubscribe", "subscription": 0}
+        with suppress(QueueError):
+            await self.connection.request(
+                partition, item, repeatable=False, timeout_s=UNSUBSCRIBE_TIMEOUT_S
+            )
+
+    def _release_stray_delivery(self, item: Reply) -> None:
+        """Return the messages that arrived for a subscription that has moved or ended."""
+        for raw in item.messages or ():
+            fields = delivered_decoder.decode(raw)
+            self.lease_keeper.settle(
+                "release", partition_of(fields.queue), fields.id, fields.receipt
+            )
+
+    # --- Messages ---------------------------------------------------------------------------------
+
+    def is_processing_in(self, worker: object) -> bool:
+        """Return whether a task or thread is inside the block of one of the held messages."""
+        return any(delivery.worker is worker for delivery in list(self.held.values()))
+
+    def mark_started(self, delivery: Delivery) -> None:
+        """Record that the application has started to process a message."""
+        self._in_progress.add(delivery)
+        if delivery.fields.suspect:
+            self.suspect = delivery
+
+    def mark_finished(self, delivery: Delivery) -> None:
+        """Record that the client no longer holds a message."""
+        if self.held.get(delivery.id) is delivery:
+            del self.held[delivery.id]
+        self._in_progress.discard(delivery)
+        if not self._in_progress:
+            self._idle.set()
+
+    def settle_in_background(self, op: str, delivery: Delivery) -> None:
+        """Settle a message through the lease keeper, which does not depend on this event loop."""
+        if not self.is_inherited:
+            self.lease_keeper.settle(op, delivery.partition, delivery.id, delivery.receipt)
+        self.mark_finished(delivery)
+
+    def handle_cancellation(self, delivery: Delivery) -> None:
+        """Give a message back to its queue after its processing was canceled.
+
+        The first cancellation does not count as an attempt, because the application is probably
+        shutting down. A second one in the same client does count, because it suggests that this
+        message takes too long.
+        """
+        canceled_before = delivery.id in self._interrupted
+        if len(self._interrupted) == MAX_INTERRUPTED_IDS:
+            self._interrupted.clear()
+        self._interrupted.add(delivery.id)
+        delivery.settle_in_background("nack" if canceled_before else "release")
+
+    async def wait_until_idle(self, within_s: float) -> None:
+        """Wait until no message is being processed, or until the timeout expires."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                while self._in_progress:
+                    self._idle.clear()
+                    await self._idle.wait()

@@ -1,0 +1,220 @@
+"""The client's side of a subscription: its prefetch buffer, its credit and its link.
+
+*Credit* is the number of further messages that the server may send to a subscription.
+
+Deliveries can be in transit when a subscription leaves a link, and are lost if that link is dead.
+The subscription therefore counts the deliveries that it has received, and *revokes* all later ones
+before it subscribes on the next link. Their messages are then delivered again immediately, in order
+and without counting an attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections import deque
+from typing import TYPE_CHECKING
+
+from message_queue.client.delivery import Delivery, DeliveryBatch, delivered_decoder
+from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
+from message_queue.client.link import Link, Reply
+from message_queue.core.placement.ring import partition_of
+from message_queue.vendor.nodekit.formats.json_codec import encode
+
+if TYPE_CHECKING:
+    from message_queue.client.session import Session
+
+log = logging.getLogger(__name__)
+
+REVOKE_TIMEOUT_S = 30.0
+"""How long to try a revoke. Lost deliveries also return when their leases expire."""
+
+
+class Subscription:
+    """The client's state for one subscription.
+
+    The credit at the server, the credit not yet sent, and the unsettled messages always add up to
+    `prefetch`.
+    """
+
+    def __init__(
+        self, session: Session, queue: str, prefetch: int, visibility_ms: int | None
+    ) -> None:
+        self.session = session
+        self.partition = partition_of(queue)
+        self.visibility_ms = visibility_ms or 30_000
+        """The lease duration of the latest delivery: the requested one, or the queue's setting."""
+        self.link: Link | None = None
+        self._requested_visibility_ms = visibility_ms
+        self._queue = queue
+        self._prefetch = prefetch
+        self._cid = self._consumer = 0
+        self._deliveries = 0
+        """The number of deliveries that have arrived on the current link."""
+        self._is_revoking = False
+        self._buffer: deque[Delivery] = deque()
+        """Messages that were received but not yet yielded to the application."""
+        self._unsettled = 0
+        """Number of unsettled messages, including those in the buffer."""
+        self._unsent_credit = 0
+        self._arrived = asyncio.Event()
+        """Wakes `next` after a delivery, an error or `close`."""
+        self._closed = False
+        self._error: QueueError | None = None
+
+    # --- The link ---------------------------------------------------------------------------------
+
+    def follow(self, link: Link) -> None:
+        """Move the subscription to `link`, unless it is already there."""
+        if link is self.link or self._error is not None:
+            return
+        self._leave_link()
+        if not self._is_revoking:
+            self._subscribe(link)
+
+    def _subscribe(self, link: Link) -> None:
+        self.link, self._cid = link, self.session.connection.next_cid()
+        self._unsent_credit = self._deliveries = 0
+        item = {
+            "op": "subscribe",
+            "cid": self._cid,
+            "queue": self._queue,
+            "prefetch": True,
+            "credit": max(0, self._prefetch - self._unsettled),
+            "visibility_ms": self._requested_visibility_ms,
+        }
+        # A node of an earlier release reports no owners, and would reject the field.
+        self._consumer = 0 if link.owners is None else 1 + secrets.randbits(52)
+        if self._consumer:
+            item["consumer"] = self._consumer
+        link.subscriptions[self._cid] = self
+        link.send_item(encode(item))
+
+    def _leave_link(self) -> None:
+        """Unsubscribe, and revoke the deliveries that have not arrived."""
+        link, self.link = self.link, None
+        if link is None:
+            return
+        del link.subscriptions[self._cid]
+        link.send_item(encode({"op": "unsubscribe", "subscription": self._cid}))
+        if self._consumer and self._error is None:
+            self._is_revoking = True
+            self.session.spawn(self._revoke(self._consumer, self._deliveries))
+        elif not (link.is_late or link.is_lost):
+            self.session.spawn(self.session.wait_for_deliveries(self.partition))
+
+    async def _revoke(self, consumer: int, received: int) -> None:
+        item = {"op": "revoke", "queue": self._queue, "consumer": consumer, "received": received}
+        connection = self.session.connection
+        try:
+            await connection.request(
+                self.partition, item, repeatable=True, timeout_s=REVOKE_TIMEOUT_S
+            )
+        except QueueError as error:
+            log.info("cannot revoke the lost deliveries from %s: %s", self._queue, error)
+        self._is_revoking = False
+        connection.refresh(self.partition)
+
+    def take_credit_item(self) -> bytes | None:
+        """Return an item with the credit that was freed since the last call, or None."""
+        if not self._unsent_credit:
+            return None
+        credit, self._unsent_credit = self._unsent_credit, 0
+        return encode({"op": "credit", "subscription": self._cid, "credit": credit})
+
+    def _add_credit(self) -> None:
+        self._unsent_credit += 1
+        if self.link is not None:
+            self.link.flush_soon()
+
+    # --- Messages ---------------------------------------------------------------------------------
+
+    def on_item(self, item: Reply) -> None:
+        """Handle a delivery, or the rejection of the subscription."""
+        if item.messages is None:
+            # An error with `subscription` instead of `cid` is temporary, and the node retries.
+            if item.status >= 400 and item.subscription is None:
+                self.fail(Refused(item.status, item.body))
+            return
+        self._deliveries += 1
+        if item.visibility_ms and item.visibility_ms != self.visibility_ms:
+            self.visibility_ms = item.visibility_ms
+            self.session.lease_keeper.expect_lease(item.visibility_ms)
+        batch = None
+        if item.receipt is not None and len(item.messages) > 1:
+            batch = DeliveryBatch(self, item.receipt, len(item.messages))
+        held, leased_ms = self.session.held, self.session.lease_keeper.awake_ms
+        for raw in item.messages:
+            fields = delivered_decoder.decode(raw)
+            existing = held.get(fields.id)
+            if existing is not None:
+                existing.renew(fields, leased_ms, self.visibility_ms)
+                self._add_credit()
+                continue
+            delivery = held[fields.id] = Delivery(fields, self, batch, leased_ms)
+            self._buffer.append(delivery)
+            self._unsettled += 1
+        self._arrived.set()
+
+    def fail(self, error: QueueError) -> None:
+        """End the subscription with an error, which `next` raises once the buffer is empty."""
+        self._error = error
+        self._arrived.set()
+
+    async def next(self) -> Delivery | None:
+        """Return the next message, or None if the subscription is closed.
+
+        Raises:
+            QueueError: The server rejected the subscription, or the client is misconfigured.
+        """
+        while True:
+            while not self._buffer:
+                if self._error is not None:
+                    raise self._error
+                if self._closed:
+                    return None
+                self._arrived.clear()
+                await self._arrived.wait()
+            delivery = self._buffer[0]
+            if delivery.lost:  # The application has not seen this message, so drop it silently.
+                self._buffer.popleft()
+                self.session.mark_finished(delivery)
+                self.free_slot()
+            elif delivery.can_start and self.session.suspect is None:
+                self._buffer.popleft()
+                self.session.mark_started(delivery)
+                return delivery
+            else:
+                await self._prepare_to_start(delivery)
+
+    async def _prepare_to_start(self, delivery: Delivery) -> None:
+        """Wait until a suspect message can run in isolation, and confirm an uncertain lease."""
+        if delivery.fields.suspect or self.session.suspect is not None:
+            await self.session.wait_until_idle(self.visibility_ms / 1000)
+            self.session.suspect = None
+        if not delivery.can_start:
+            try:
+                await delivery.begin()
+            except (OutcomeUnknown, Unavailable, Refused) as error:
+                if self._error is not None:
+                    raise self._error from None
+                # These errors normally follow a timeout, so the caller's loop does not spin.
+                log.warning("cannot confirm the lease on message %s: %s", delivery.id, error)
+
+    def free_slot(self) -> None:
+        """Record that a message was settled, which frees one credit."""
+        self._unsettled -= 1
+        self._add_credit()
+
+    def close(self) -> None:
+        """Unsubscribe, and return the buffered messages to the queue."""
+        if self._closed:
+            return
+        self._closed = True
+        self._arrived.set()
+        self.session.remove_subscription(self)
+        if self.session.is_usable:
+            self._leave_link()
+        while self._buffer:
+            self._buffer.popleft().settle_in_background("release")

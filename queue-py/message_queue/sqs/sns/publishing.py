@@ -1,0 +1,159 @@
+"""`Publish` and `PublishBatch`, which respond once a majority has stored the messages.
+
+Each message is prepared in two forms. A subscription with raw delivery receives the message and its
+attributes as if it had been sent to the queue. Any other subscription receives SNS's JSON envelope.
+"""
+
+from __future__ import annotations
+
+from time import time
+from typing import Any, Final
+from uuid import uuid4
+
+import msgspec
+from msgspec.structs import replace
+
+from message_queue.api.rendering import format_timestamp
+from message_queue.api.service import Service
+from message_queue.core.operations import Publication, Publish, ShowTopic
+from message_queue.sqs.batches import BatchResult, check_entries, check_total_size, error_entry
+from message_queue.sqs.errors import SqsError
+from message_queue.sqs.messages import QueueOptions, attributes_size, prepare_message
+from message_queue.sqs.schemas import AttributeValue, SendMessage
+from message_queue.sqs.sns.protocol import SnsRequest, invalid, sns_code
+from message_queue.sqs.sns.schemas import Notification, PublishBatch, PublishParams
+from message_queue.sqs.sns.topics import execute
+
+MAX_SUBJECT_CHARS: Final = 100
+_encode: Final = msgspec.json.Encoder().encode
+
+
+class PublishResult(msgspec.Struct):
+    """A successful entry of `PublishBatch`."""
+
+    Id: str
+    MessageId: str
+
+
+class PublishActions:
+    """Handlers for the actions that publishers use."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+
+    async def publish(self, request: SnsRequest, params: PublishParams) -> None:
+        """Handle `Publish`."""
+        if params.PhoneNumber:
+            raise invalid("PhoneNumber", "SMS is not supported. Publish to a topic.")
+        topic = request.topic_name(params.TopicArn or params.TargetArn)
+        message_id = str(uuid4())
+        options = await self._load_options(topic)
+        publication = _prepare(params, options, request.topic_arn(topic), message_id)
+        await execute(self._service, Publish(topic, (publication,)))
+        request.respond({"MessageId": message_id})
+
+    async def publish_batch(self, request: SnsRequest, params: PublishBatch) -> None:
+        """Handle `PublishBatch`. The valid entries are stored atomically."""
+        topic, entries = request.topic_name(params.TopicArn), params.PublishBatchRequestEntries
+        check_entries(entries, "Publish")
+        check_total_size(
+            len(entry.Message.encode()) + attributes_size(entry.MessageAttributes)
+            for entry in entries
+        )
+        options, topic_arn = await self._load_options(topic), request.topic_arn(topic)
+        publications, successes, failures = [], [], []
+        for entry in entries:
+            message_id = str(uuid4())
+            try:
+                publications.append(_prepare(entry, options, topic_arn, message_id))
+            except SqsError as error:
+                failures.append(replace(error_entry(entry.Id, error), Code=sns_code(error)))
+            else:
+                successes.append(PublishResult(entry.Id, message_id))
+        if publications:
+            await execute(self._service, Publish(topic, tuple(publications)))
+        request.respond(BatchResult(successes, failures))
+
+    async def _load_options(self, topic: str) -> QueueOptions:
+        """Return a topic's rules for groups and deduplication, which are those of a queue."""
+        if not topic.endswith(".fifo"):
+            return QueueOptions()
+        attributes = (await execute(self._service, ShowTopic(topic)))["attributes"]
+        by_content = attributes.get("ContentBasedDeduplication") == "true"
+        return QueueOptions(is_fifo=True, dedupe_by_content=by_content)
+
+
+def _prepare(
+    params: Notification, options: QueueOptions, topic_arn: str, message_id: str
+) -> Publication:
+    """Validate a message and build both its forms, or raise `SqsError`."""
+    text = _select_text(params)
+    if not text:
+        raise invalid("Message", "Empty message")
+    if params.Subject is not None and not (
+        0 < len(params.Subject) <= MAX_SUBJECT_CHARS and params.Subject.isprintable()
+    ):
+        raise invalid("Subject", f"It must be one line of 1 to {MAX_SUBJECT_CHARS} characters.")
+    send = SendMessage(
+        MessageBody=text,
+        MessageAttributes=params.MessageAttributes,
+        MessageDeduplicationId=params.MessageDeduplicationId,
+        MessageGroupId=params.MessageGroupId,
+    )
+    raw = prepare_message(send, options).message
+    envelope: dict[str, object] = {
+        "Type": "Notification",
+        "MessageId": message_id,
+        "TopicArn": topic_arn,
+        **({} if params.Subject is None else {"Subject": params.Subject}),
+        "Message": text,
+        "Timestamp": format_timestamp(int(time() * 1000)).decode(),
+    }
+    if not params.MessageAttributes:
+        return Publication(raw, replace(raw, body=_encode(_encode(envelope).decode())), b"{}")
+    envelope["MessageAttributes"] = {
+        name: {"Type": value.DataType, "Value": value.StringValue or value.BinaryValue}
+        for name, value in params.MessageAttributes.items()
+    }
+    # The attributes are inside the envelope, so its headers hold only the FIFO properties.
+    bare = prepare_message(replace(send, MessageAttributes=None), options).message
+    filter_values = {
+        name: _filter_value(name, value)
+        for name, value in params.MessageAttributes.items()
+        if value.StringValue is not None  # Filters ignore binary attributes.
+    }
+    wrapped = replace(bare, body=_encode(_encode(envelope).decode()))
+    return Publication(raw, wrapped, _encode(filter_values))
+
+
+def _select_text(params: Notification) -> str:
+    """Return the text for SQS queues. With `MessageStructure`, each protocol has its own."""
+    if not params.MessageStructure:
+        return params.Message
+    if params.MessageStructure != "json":
+        raise invalid("MessageStructure", "The value must be json.")
+    texts = _decode_or_none(params.Message)
+    if not (isinstance(texts, dict) and isinstance(texts.get("default"), str)):
+        raise invalid("Message Structure", "No default entry in JSON message body")
+    text: str = texts["sqs"] if isinstance(texts.get("sqs"), str) else texts["default"]
+    return text
+
+
+def _filter_value(name: str, value: AttributeValue) -> object:
+    """Return the value of a valid, non-binary attribute as filters see it."""
+    text = value.StringValue or ""
+    if value.DataType.startswith("Number"):
+        return int(text) if text.lstrip("-").isdecimal() and len(text) < 40 else float(text)
+    if value.DataType != "String.Array":
+        return text
+    items = _decode_or_none(text)
+    if not isinstance(items, list) or any(isinstance(item, list | dict) for item in items):
+        raise invalid("MessageAttributes", f"{name} must be a JSON array of simple values.")
+    return items
+
+
+def _decode_or_none(text: str) -> Any:
+    try:
+        return msgspec.json.decode(text)
+    except (msgspec.MsgspecError, RecursionError):
+        return None

@@ -1,0 +1,173 @@
+"""The SNS actions that create, list, configure, tag and delete topics."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from message_queue.api.service import Service
+from message_queue.core.operations import ConfigureTopic, DeleteTopic, ShowTopic, TopicOperation
+from message_queue.sqs.attributes import MAX_VALUE_CHARS, TAG_PREFIX, prepare_tags, tags_in
+from message_queue.sqs.errors import SqsError, to_sqs_error
+from message_queue.sqs.messages import ACCOUNT
+from message_queue.sqs.paging import split_page
+from message_queue.sqs.sns.protocol import SnsRequest, invalid
+from message_queue.sqs.sns.schemas import (
+    CreateTopic,
+    ListParams,
+    SetTopicAttributes,
+    Tag,
+    TagParams,
+    TopicParams,
+)
+
+PAGE_SIZE: Final = 100
+_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}|[A-Za-z0-9_-]{1,251}\.fifo", re.ASCII)
+_TEXT_ATTRIBUTES: Final = ("DisplayName", "Policy")
+"""Attributes that are stored but have no effect."""
+
+
+async def execute(service: Service, operation: TopicOperation) -> dict[str, Any]:
+    """Run an operation on a topic and return its result, or raise `SqsError`."""
+    response = await service.execute(operation)
+    if response.status >= 400:
+        raise to_sqs_error(response)
+    return msgspec.json.decode(response.body, type=dict[str, Any])
+
+
+async def visible_topics(service: Service, request: SnsRequest) -> list[dict[str, Any]]:
+    """Return the descriptions of the topics that the caller may use, or raise `SqsError`."""
+    listing = await service.topics()
+    if not listing["complete"]:  # SNS has no way to mark a list as incomplete.
+        raise SqsError("ServiceUnavailable", "Some topics cannot be listed at the moment.", 503)
+    return [topic for topic in listing["topics"] if request.covers(topic["topic"])]
+
+
+class TopicActions:
+    """Handlers for the actions that manage topics."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+
+    async def create(self, request: SnsRequest, params: CreateTopic) -> None:
+        """Handle `CreateTopic`. It also succeeds if the topic exists with equal attributes."""
+        if _NAME.fullmatch(params.Name) is None:
+            reason = "It can only include 1 to 256 letters, digits, hyphens and underscores."
+            raise invalid("Topic Name", reason)
+        topic = request.require(params.Name)
+        if params.DataProtectionPolicy:
+            raise invalid("DataProtectionPolicy", "Data protection policies are not supported.")
+        requested = dict(params.Attributes)
+        if (requested.pop("FifoTopic", "").lower() == "true") != topic.endswith(".fifo"):
+            reason = "The name must end with .fifo if and only if FifoTopic is true."
+            raise invalid("Topic Name", reason)
+        changes = _to_changes(topic, requested)
+        tags = _prepare_tags(topic, params.Tags)
+        try:
+            stored = (await execute(self._service, ShowTopic(topic)))["attributes"]
+        except SqsError as error:
+            if error.shape != "NotFound":
+                raise
+            stored = {}
+        if not stored:  # The topic is new, or was created through the native API.
+            await execute(
+                self._service, ConfigureTopic(topic, {"Owner": ACCOUNT, **changes, **tags})
+            )
+        elif any(stored.get(name) != value for name, value in changes.items()):
+            raise invalid("Attributes", "Topic already exists with different attributes")
+        request.respond({"TopicArn": request.topic_arn(topic)})
+
+    async def delete(self, request: SnsRequest, params: TopicParams) -> None:
+        """Handle `DeleteTopic`. It also succeeds if the topic does not exist."""
+        await execute(self._service, DeleteTopic(request.topic_name(params.TopicArn)))
+        request.respond({})
+
+    async def list_topics(self, request: SnsRequest, params: ListParams) -> None:
+        """Handle `ListTopics`."""
+        names = [topic["topic"] for topic in await visible_topics(self._service, request)]
+        page, next_token = split_page(names, PAGE_SIZE, params.NextToken)
+        topics = [{"TopicArn": request.topic_arn(name)} for name in page]
+        request.respond({"Topics": topics, **next_token})
+
+    async def get_attributes(self, request: SnsRequest, params: TopicParams) -> None:
+        """Handle `GetTopicAttributes`."""
+        topic = request.topic_name(params.TopicArn)
+        description = await execute(self._service, ShowTopic(topic))
+        attributes = {
+            "TopicArn": request.topic_arn(topic),
+            "Owner": ACCOUNT,
+            "DisplayName": "",
+            "SubscriptionsConfirmed": str(len(description["subscriptions"])),
+            "SubscriptionsPending": "0",
+            "SubscriptionsDeleted": "0",
+        }
+        if topic.endswith(".fifo"):
+            attributes |= {"FifoTopic": "true", "ContentBasedDeduplication": "false"}
+        for name, value in description["attributes"].items():
+            if not name.startswith(TAG_PREFIX):
+                attributes[name] = value
+        request.respond({"Attributes": attributes})
+
+    async def set_attribute(self, request: SnsRequest, params: SetTopicAttributes) -> None:
+        """Handle `SetTopicAttributes`."""
+        topic = request.topic_name(params.TopicArn)
+        changes = _to_changes(topic, {params.AttributeName: params.AttributeValue})
+        await execute(self._service, ShowTopic(topic))
+        await execute(self._service, ConfigureTopic(topic, changes))
+        request.respond({})
+
+    # --- Tags -------------------------------------------------------------------------------------
+
+    async def list_tags(self, request: SnsRequest, params: TagParams) -> None:
+        """Handle `ListTagsForResource`."""
+        _, tags = await self._load_tags(request, params)
+        request.respond({"Tags": tags})
+
+    async def tag(self, request: SnsRequest, params: TagParams) -> None:
+        """Handle `TagResource`."""
+        topic, tags = await self._load_tags(request, params)
+        _prepare_tags(topic, [*tags, *params.Tags])  # Check the limits for the combined tags.
+        await execute(self._service, ConfigureTopic(topic, {**_prepare_tags(topic, params.Tags)}))
+        request.respond({})
+
+    async def untag(self, request: SnsRequest, params: TagParams) -> None:
+        """Handle `UntagResource`."""
+        topic, _ = await self._load_tags(request, params)
+        removals = dict.fromkeys(TAG_PREFIX + key for key in params.TagKeys)
+        await execute(self._service, ConfigureTopic(topic, removals))
+        request.respond({})
+
+    async def _load_tags(self, request: SnsRequest, params: TagParams) -> tuple[str, list[Tag]]:
+        """Return the topic that a tag action addresses, and its tags."""
+        topic = request.topic_name(params.ResourceArn, "ResourceArn")
+        try:
+            description = await execute(self._service, ShowTopic(topic))
+        except SqsError as error:
+            if error.shape == "NotFound":
+                raise SqsError("ResourceNotFound", "Resource does not exist", 404) from None
+            raise
+        return topic, [Tag(*item) for item in tags_in(description["attributes"]).items()]
+
+
+def _prepare_tags(topic: str, tags: Sequence[Tag]) -> dict[str, str]:
+    return prepare_tags(f"topic {topic}", {tag.Key: tag.Value for tag in tags})
+
+
+def _to_changes(topic: str, attributes: Mapping[str, str]) -> dict[str, str | None]:
+    """Validate a topic's attributes, and return them in stored form. None is the default value."""
+    changes: dict[str, str | None] = {}
+    for name, value in attributes.items():
+        if name == "ContentBasedDeduplication" and value.lower() in ("true", "false"):
+            if value.lower() == "true" and not topic.endswith(".fifo"):
+                raise invalid(name, "It can only be enabled for FIFO topics.")
+            changes[name] = "true" if value.lower() == "true" else None
+        elif name in _TEXT_ATTRIBUTES and len(value) <= MAX_VALUE_CHARS:
+            changes[name] = value or None
+        elif name in ("ContentBasedDeduplication", *_TEXT_ATTRIBUTES):
+            raise invalid(name, "The value is not valid.")
+        elif value not in ("", "0"):  # Tools send these values for the features that are off.
+            raise invalid("AttributeName", f"The topic attribute {name[:128]} is not supported.")
+    return changes
