@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         NotRunning,
         UnreadableValue,
         Untrusted,
+        ValueTooLarge,
         VersionMismatch,
         WrongService,
     )
@@ -49,6 +50,7 @@ _MODULE_BY_NAME = {
     "Serializer": "serializers",
     "UnreadableValue": "errors",
     "Untrusted": "errors",
+    "ValueTooLarge": "errors",
     "VersionMismatch": "errors",
     "WrongService": "errors",
 }
@@ -67,6 +69,7 @@ __all__ = [
     "Serializer",
     "UnreadableValue",
     "Untrusted",
+    "ValueTooLarge",
     "VersionMismatch",
     "WrongService",
 ]

@@ -98,6 +98,10 @@ class UnreadableValue(CacheError):
         self.key = key
 
 
+class ValueTooLarge(CacheError, ValueError):
+    """A value exceeds the node's `max_body_bytes`, and was not written."""
+
+
 class ListingUnsupportedError(CacheError):
     """`clear` failed because the backing store is an HTTP origin, which cannot list its keys."""
 

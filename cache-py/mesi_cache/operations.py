@@ -43,8 +43,10 @@ class CacheOperations(ABC):
     `UnreadableValue` if a value cannot be decoded.
     """
 
+    _codec_class = ValueCodec
+
     def __init__(self, serializer: Serializer | None, *, miss_on_outage: bool) -> None:
-        self._codec = ValueCodec(serializer)
+        self._codec = self._codec_class(serializer)
         self._miss_on_outage = miss_on_outage
         self._next_outage_log_s = 0.0
 

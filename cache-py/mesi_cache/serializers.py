@@ -18,6 +18,8 @@ from mesi_cache.core.stored_form import (
 )
 from mesi_cache.errors import UnreadableValue
 
+MAX_VERIFIED_BYTES = 32 << 20
+_VERIFIED_ENTRY_BYTES = 300  # The approximate overhead of remembering one value.
 _SIGNATURE_BYTES = 32
 _SIGNING_CONTEXT = b"mesi_cache.PickleSerializer"
 # Loading data with these modules can run arbitrary code.
@@ -85,10 +87,14 @@ class PickleSerializer:
         Raises:
             ValueError: The signature does not match any secret.
         """
+        return pickle.loads(self._verify(data))  # noqa: S301 - the signature is verified
+
+    def _verify(self, data: bytes) -> bytes:
+        """Return the pickle in `data`, or raise ValueError if its signature is invalid."""
         signature, payload = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
         for key in self._keys:
             if hmac.compare_digest(signature, hmac.digest(key, payload, "sha256")):
-                return pickle.loads(payload)  # noqa: S301 - the signature is verified
+                return payload
         raise ValueError("the signature is invalid: the value was not written with this secret")
 
 
@@ -157,3 +163,40 @@ class ValueCodec:
             return self.serializer.loads(data)
         except Exception as e:  # Each serializer has its own exceptions.
             raise UnreadableValue(key, str(e) or type(e).__name__) from e
+
+
+class LocalValueCodec(ValueCodec):
+    """The codec of an embedded node, which verifies each signed pickle only once.
+
+    Every hit on a cached line yields the same `bytes` object. Decoding its base64 and checking its
+    signature would otherwise take most of the time of a hit.
+    """
+
+    def __init__(self, serializer: Serializer | None) -> None:
+        super().__init__(serializer)
+        self._verified: dict[str, tuple[bytes, bytes]] = {}  # Key -> stored text and its pickle.
+        self._verified_bytes = 0
+
+    def decode(self, key: str, text: bytes) -> Any:
+        """Return the value that `text` stores, or raise `UnreadableValue`."""
+        serializer = self.serializer
+        if type(serializer) is not PickleSerializer:  # A subclass may override `loads`.
+            return super().decode(key, text)
+        verified = self._verified.get(key)
+        try:
+            if verified is not None and verified[0] is text:
+                return pickle.loads(verified[1])  # noqa: S301 - the signature is verified
+            if (data := unwrap_bytes(text)) is not None:
+                payload = serializer._verify(data)
+                self._remember(key, text, payload)
+                return pickle.loads(payload)  # noqa: S301 - the signature is verified
+        except Exception as e:  # Unpickling can raise any exception.
+            raise UnreadableValue(key, str(e) or type(e).__name__) from e
+        return super().decode(key, text)
+
+    def _remember(self, key: str, text: bytes, payload: bytes) -> None:
+        size = len(key) + len(text) + len(payload) + _VERIFIED_ENTRY_BYTES
+        if self._verified_bytes + size > MAX_VERIFIED_BYTES:
+            self._verified, self._verified_bytes = {}, 0
+        self._verified[key] = text, payload
+        self._verified_bytes += size

@@ -29,6 +29,7 @@ from mesi_cache.errors import (
     NotRunning,
     UnreadableValue,
     Untrusted,
+    ValueTooLarge,
     VersionMismatch,
     WrongService,
 )
@@ -50,6 +51,7 @@ __all__ = [
     "Serializer",
     "UnreadableValue",
     "Untrusted",
+    "ValueTooLarge",
     "VersionMismatch",
     "WrongService",
 ]

@@ -58,7 +58,6 @@ class Cluster:
         # If no node has ever responded, the URLs are probably wrong and waiting would not help.
         self._first_limits = Limits(timeout_s, retry_unreachable=False)
         self._retrying_limits = Limits(timeout_s)
-        self._single_round_limits = Limits(timeout_s, retry_s=0.0)
         self._has_connected = False
         self._down_homes: set[str] = set()
 
@@ -80,13 +79,12 @@ class Cluster:
 
     def _choose_limits(self, key: str, fail_after_s: float | None) -> Limits | None:
         """Return the limits for a request, or None if it should fail without being sent."""
-        if fail_after_s is not None:
-            if self.group.monitor.first_choice().health is Health.SILENT:
-                return None  # No node responds. Probes detect when that changes.
-            return Limits(min(fail_after_s, self._timeout_s), retry_s=0.0)
-        if self._down_homes and self.router.home(key) in self._down_homes:
-            return self._single_round_limits
-        return self._retrying_limits if self._has_connected else self._first_limits
+        is_home_down = bool(self._down_homes) and self.router.home(key) in self._down_homes
+        if fail_after_s is None and not is_home_down:
+            return self._retrying_limits if self._has_connected else self._first_limits
+        if self.group.monitor.first_choice().health is Health.SILENT:
+            return None  # No node responds. Probes detect when that changes.
+        return Limits(min(fail_after_s or self._timeout_s, self._timeout_s), retry_s=0.0)
 
     async def _deliver(self, request: Request, limits: Limits | None) -> tuple[Row, str]:
         """Return the result of a request, and the URL of the node that served it, if any."""

@@ -11,7 +11,7 @@ import msgspec
 from mesi_cache.core.records import KEEP_TTL, Cas, Delete, Incr, Operation, Outcome, Write
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE
-from mesi_cache.errors import CacheError, ListingUnsupportedError, WrongService
+from mesi_cache.errors import CacheError, ListingUnsupportedError, ValueTooLarge, WrongService
 from mesi_cache.vendor.nodekit.client.messages import Response
 
 # Values of the `error` field that describe the state of a key.
@@ -97,7 +97,8 @@ def parse_response(response: Response) -> Row:
         return row
     message = ": ".join(filter(None, (row.error, row.field, row.detail)))
     if status in (400, 413):
-        raise ValueError(message or f"{response.url} returned HTTP {status}")
+        error_type = ValueError if status == 400 else ValueTooLarge
+        raise error_type(message or f"{response.url} returned HTTP {status}")
     if status >= 500 and status != 501:
         return Row(definite=bool(row.definite), reason=message or f"HTTP status {status}")
     if not message:

@@ -14,10 +14,10 @@ from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.records import Operation
 from mesi_cache.core.step import Found, Unavailable
 from mesi_cache.embedded.lifecycle import EmbeddedMember
-from mesi_cache.errors import CacheUnavailable, NotRunning
+from mesi_cache.errors import CacheUnavailable, NotRunning, ValueTooLarge
 from mesi_cache.node import NodeDriver
 from mesi_cache.operations import CacheOperations, ReadResponse, WriteResponse
-from mesi_cache.serializers import Serializer
+from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.vendor.nodekit.client.blocking import run
 
 CLEAR_RETRY_S = 0.1
@@ -30,6 +30,8 @@ T = TypeVar("T")
 
 class MemberOperations(CacheOperations):
     """The operations of `member`, for callers on any event loop."""
+
+    _codec_class = LocalValueCodec
 
     def __init__(
         self, member: EmbeddedMember, serializer: Serializer | None, *, miss_on_outage: bool
@@ -107,7 +109,7 @@ class MemberOperations(CacheOperations):
         text = self._codec.encode(value)
         max_bytes = self._member.config.max_body_bytes
         if len(text) > max_bytes:
-            raise ValueError(f"value of {len(text)} bytes exceeds max_body_bytes={max_bytes}")
+            raise ValueTooLarge(f"value of {len(text)} bytes exceeds max_body_bytes={max_bytes}")
         return text
 
 

@@ -35,7 +35,7 @@ import msgspec
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES
-from mesi_cache.errors import CacheUnavailable
+from mesi_cache.errors import CacheUnavailable, ValueTooLarge
 from mesi_cache.memoize.cached_function import CachedFunction
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
@@ -199,7 +199,7 @@ class Computations:
         if len(stored) <= MAX_RESULT_BYTES:
             try:
                 await self._try_replace(key, version, stored, call.ttl_ms / 1000)
-            except ValueError as e:  # A client is also subject to the node's --max_body_bytes.
+            except ValueTooLarge as e:  # A client is also subject to the node's --max_body_bytes.
                 log.debug("%s: %s", key, e)
             else:
                 return result

@@ -1,0 +1,168 @@
+"""Cache backends for Django. Install them with the `django` extra.
+
+Example:
+    CACHES = {
+        "default": {
+            "BACKEND": "mesi_cache.django.EmbeddedCache",
+            "LOCATION": ["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"],
+            "OPTIONS": {"capacity": 10_000},
+        }
+    }
+
+Values are pickled and signed with `SECRET_KEY`. `SECRET_KEY_FALLBACKS` are accepted for reading.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, ClassVar
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+
+from mesi_cache.web_cache import Secrets, WebCache
+
+__all__ = ["ClientCache", "EmbeddedCache"]
+
+# Django's options for backends that cull their entries. A node has `capacity` and `store_bytes`.
+_CULLING_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
+
+
+def _get_secrets() -> Secrets:
+    return settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS
+
+
+class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotations
+    """The methods of Django's cache API."""
+
+    _is_embedded: ClassVar[bool]
+
+    def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        options = {
+            name: value
+            for name, value in params.get("OPTIONS", {}).items()
+            if name not in _CULLING_OPTIONS
+        }
+        try:
+            self._web_cache = WebCache(
+                location, options, "django:", _get_secrets, is_embedded=self._is_embedded
+            )
+        except (TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"CACHES: {error}") from error
+
+    def _to_ttl(self, timeout: Any) -> Any:
+        return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+
+    def _to_keys(self, keys: Iterable[Any], version: int | None) -> dict[str, Any]:
+        return {self.make_and_validate_key(key, version): key for key in keys}
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        """Return the value of `key`, or `default`."""
+        return self._web_cache.get(self.make_and_validate_key(key, version), default)
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """Return the values of those `keys` that exist."""
+        originals = self._to_keys(keys, version)
+        return {originals[key]: value for key, value in self._web_cache.get_many(originals).items()}
+
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
+        """Write a value."""
+        self._web_cache.set(self.make_and_validate_key(key, version), value, self._to_ttl(timeout))
+
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        """Atomically write a value if the key is absent, and return whether it was written."""
+        full_key = self.make_and_validate_key(key, version)
+        return self._web_cache.add(full_key, value, self._to_ttl(timeout))
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """Write several values, and return the keys that could not be written."""
+        originals = self._to_keys(data, version)
+        values = {full_key: data[key] for full_key, key in originals.items()}
+        return [originals[key] for key in self._web_cache.set_many(values, self._to_ttl(timeout))]
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        """Replace the expiry time of `key`, and return whether the key existed."""
+        full_key = self.make_and_validate_key(key, version)
+        return self._web_cache.touch(full_key, self._to_ttl(timeout))
+
+    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+        """Atomically add to a number, and return the sum. Raise ValueError if the key is absent."""
+        full_key = self.make_and_validate_key(key, version)
+        try:
+            return self._web_cache.increment_existing(full_key, delta)
+        except KeyError:
+            raise ValueError(f"Key '{key}' not found") from None
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        """Delete `key`, and return whether it existed."""
+        return self._web_cache.delete(self.make_and_validate_key(key, version))
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Delete several keys."""
+        self._web_cache.delete_many(self._to_keys(keys, version))
+
+    def delete_prefix(self, prefix: str, version: int | None = None) -> int:
+        """Delete all keys that start with a prefix. Django's own backends lack this method.
+
+        Args:
+            prefix: The beginning of the keys. A custom `KEY_FUNCTION` must keep the key at the end
+                of its result.
+            version: The version of the keys. The default is the `VERSION` setting.
+
+        Returns:
+            The number of deleted keys.
+        """
+        return self._web_cache.clear(self.make_key(prefix, version))
+
+    def clear(self) -> None:
+        """Delete all keys in this backend's namespace."""
+        self._web_cache.clear()
+
+    # The inherited versions of these methods handle one key at a time, and `aincr` is not atomic.
+
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """Like `get_many`, for coroutines."""
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """Like `set_many`, for coroutines."""
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Like `delete_many`, for coroutines."""
+        await sync_to_async(self.delete_many)(keys, version)
+
+    async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+        """Like `incr`, for coroutines."""
+        return await sync_to_async(self.incr)(key, delta, version)
+
+
+class ClientCache(_Backend):
+    """A backend that sends requests to a running cluster.
+
+    `LOCATION` lists the nodes. `OPTIONS` takes the arguments of `mesi_cache.CacheClient`, and also
+    `namespace` and `ignore_write_errors`.
+    """
+
+    _is_embedded = False
+
+
+class EmbeddedCache(_Backend):
+    """A backend that runs a node in each process, so that a hit needs no network request.
+
+    `LOCATION` lists one address for each process that may run. `OPTIONS` takes the arguments of
+    `mesi_cache.CacheNode`, and also `namespace` and `ignore_write_errors`.
+    """
+
+    _is_embedded = True
