@@ -150,7 +150,8 @@ class AdminOperations:
             if member is None:
                 raise ApiError(409, "Not a member", id=name)
             if member.node_id in self._connected_peers():
-                raise ApiError(409, "It lives, and has its disk", id=name)
+                detail = "The node is reachable, so it must not be declared lost"
+                raise ApiError(409, "It lives, and has its disk", id=name, detail=detail)
         positions = frozenset(
             member.node_id for member in lost_members.values() if member is not None
         )
