@@ -34,6 +34,7 @@ export class Pair {
           ${replica && html`${link(local, primary, replica, isPeerReporting)}${node(replica, localId)}`}
           <div class="rate"><span class="label">Writes/s</span><${Spark} values=${rates} label="Writes per second" /></div>
         </div>
+        ${local.witness && failoverReadiness(local.witness)}
       </section>`;
   }
 }
@@ -50,6 +51,12 @@ function node({ id, url, role, last_seq: seq, audit }, localId) {
       <div class="soft">${seq === undefined ? "no status" : `record ${formatNumber(seq)}`}</div>
       ${audit?.failure && html`<div class="bad">audit log: ${audit.failure}</div>`}
     </div>`;
+}
+
+function failoverReadiness({ url, failover_ready: isReady, reason }) {
+  return isReady
+    ? html`<p class="soft">Automatic failover is ready (witness ${url}).</p>`
+    : html`<p class="bad">Automatic failover is not possible: ${reason}.</p>`;
 }
 
 /** Render the connection between the nodes as a label and a solid or dashed arrow. */
