@@ -260,11 +260,16 @@ def test_command_can_prompt_on_the_terminal_while_its_input_is_a_pipe(sandbox: S
 
 def test_job_continues_after_ctrl_z_and_fg(sandbox: Sandbox) -> None:
     sandbox.start_shell()
-    sandbox.type(f"{WRAP} sh -c 'echo > up; read a; echo $a > got'\n")
+    script = "echo > up; until [ -e proceed ]; do sleep 0.02; done; read a; echo $a > got"
+    sandbox.type(f"{WRAP} sh -c '{script}'\n")
     sandbox.read("up")
     sandbox.type("\x1a")
     sandbox.expect("Stopped")
-    sandbox.type("fg\nresumed\n")
+    sandbox.expect("\n> ")
+    sandbox.type("fg\n")
+    sandbox.expect("proceed")  # The shell prints the command that it resumes.
+    sandbox.touch("proceed")
+    sandbox.type("resumed\n")
     assert sandbox.read("got") == "resumed"
 
 

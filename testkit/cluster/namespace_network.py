@@ -70,7 +70,7 @@ _client_namespace: Final = _ClientNamespace()
 
 
 def stay_in_client_namespace() -> None:
-    """Move the calling thread into the clients' namespace for good.
+    """Move the calling thread into the clients' namespace permanently.
 
     The threads that it starts from now on can reach every network that it creates later.
     """

@@ -2,7 +2,7 @@
 
 Each run has a *main node*: the lock manager's leader, the owner of the queues in use, or the secure
 store's primary. All cache nodes are alike, because each is the home of some of the keys. Several
-clients run at once, so that every node is the first one in some client's list of URLs.
+clients run concurrently, so that every node is the first one in some client's list of URLs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ CACHE_KEYS: Final = tuple(f"key{number}" for number in range(12))
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """What a workload needs to create the operations of one client.
+    """One client of a run, and the context in which its operations are created.
 
     Attributes:
         cluster: The running cluster.
