@@ -81,6 +81,7 @@ def _token_spec(approle: AppRole, secret_id: SecretId) -> TokenSpec:
         if settings.token_period_ms
         else settings.token_max_ttl_ms or DEFAULT_TTL_MS,
         renewable=settings.token_renewable,
+        is_periodic=settings.token_period_ms > 0,
         uses=settings.token_uses or None,
         metadata={**secret_id.metadata, "role_name": approle.name},
     )

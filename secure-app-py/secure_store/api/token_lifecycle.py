@@ -36,6 +36,7 @@ class TokenSpec:
     name: str = ""
     ttl_ms: int | None = None
     renewable: bool = False
+    is_periodic: bool = False  # Whether every renewal grants exactly `ttl_ms`.
     max_ttl_ms: int | None = None  # The longest total lifetime, including renewals.
     uses: int | None = None
     metadata: dict[str, str] = field(default_factory=dict)
@@ -146,6 +147,7 @@ async def issue(
         renewal_ms=ttl_ms if spec.renewable else 0,
         max_expires_ms=created_ms + spec.max_ttl_ms if spec.max_ttl_ms else 0,
         quota_owner=quota_owner,
+        is_periodic=spec.is_periodic,
         metadata=spec.metadata,
     )
     _describe_for_audit(context, token)

@@ -6,7 +6,17 @@ from collections.abc import Sequence
 
 import click
 
-from secure_store.cli import audit, backup, doctor, keys, policies, promote, quarantine, tokens
+from secure_store.cli import (
+    approles,
+    audit,
+    backup,
+    doctor,
+    keys,
+    policies,
+    promote,
+    quarantine,
+    tokens,
+)
 from secure_store.cli.common import CommandError, warn
 from secure_store.cli.parsing import Group
 from secure_store.config import ConfigError
@@ -20,10 +30,13 @@ def build_group() -> Group:
         help=f"Administer a secure store. To start a node, see `{serve} --help`.",
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
         commands=[
+            approles.approle_group,
+            approles.login_command,
             audit.audit_group,
             backup.backup_command,
             backup.restore_command,
             doctor.doctor_command,
+            init.init_command,
             keys.cert_command,
             keys.key_group,
             policies.policy_group,

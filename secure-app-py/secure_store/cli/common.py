@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar
 
@@ -19,6 +20,7 @@ from secure_store.vendor.nodekit.system import process
 T = TypeVar("T")
 
 TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable, not a token
+SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the variable
 
 
 class CommandError(Exception):
@@ -41,6 +43,13 @@ def echo(text: str) -> None:
 def warn(text: str) -> None:
     """Write a line to standard error."""
     print(text, file=sys.stderr)  # noqa: T201 - command output
+
+
+def format_time(time_ms: int | None) -> str:
+    """Format a time in UTC milliseconds as RFC 3339, or return "never" for None."""
+    if time_ms is None:
+        return "never"
+    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 @dataclass(frozen=True)

@@ -1,19 +1,28 @@
-"""The `token` commands: create, list, revoke and bootstrap."""
+"""The `token` commands: create, list, renew, revoke and bootstrap."""
 
 from __future__ import annotations
 
 import hashlib
 import secrets
 import sys
-from collections.abc import Sequence
-from datetime import UTC, datetime
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from operator import attrgetter
 
 import click
 import msgspec
 
-from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path
-from secure_store.cli.parsing import Group
+from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path, format_time
+from secure_store.cli.credentials import (
+    deliver,
+    duration_option,
+    out_option,
+    report_file,
+    report_revocation,
+    warn_about_roles,
+)
+from secure_store.cli.parsing import Group, option_group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.client import NewToken, SecureClient
 from secure_store.config import ConfigError
@@ -21,11 +30,9 @@ from secure_store.core.policy import PolicyError, check_role_name
 from secure_store.storage.static_access import StaticToken, read_tokens_file
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
 
-_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-
 token_group = Group(
     "token",
-    help="Create, list and revoke tokens.",
+    help="Create, list, renew and revoke tokens.",
     examples=[
         f"export {TOKEN_VARIABLE}=...   # an admin token",
         "main.py token list",
@@ -36,12 +43,30 @@ token_group = Group(
 )
 
 
-def _parse_duration_ms(text: str) -> int:
-    number = text.rstrip("msdh")
-    unit = text[len(number) :]
-    if not (number.isascii() and number.isdigit() and int(number) and unit in _UNITS_MS):
-        raise ValueError(f"expected a duration such as 90s, 15m, 12h or 30d, got {text!r}")
-    return int(number) * _UNITS_MS[unit]
+@dataclass(frozen=True)
+class _TokenOptions:
+    """The options of the commands that create a token."""
+
+    ttl: timedelta | None
+    renewable: bool
+    max_ttl: timedelta | None
+    uses: int | None
+    name: str
+    out: str | None
+
+
+_token_options = option_group(
+    "options",
+    _TokenOptions,
+    duration_option(
+        "ttl", "Lifetime, such as 90s, 15m, 12h or 30d. Default: until the parent token expires."
+    ),
+    click.option("--renewable", is_flag=True, help="Let the token renew itself. Requires --ttl."),
+    duration_option("max_ttl", "Longest total lifetime, including renewals. Default: unlimited."),
+    click.option("--uses", type=int, help="Maximum number of uses. Default: unlimited."),
+    click.option("--name", default="", help="Name to show in `token list` and the audit log."),
+    out_option("token"),
+)
 
 
 @token_group.command(
@@ -52,54 +77,91 @@ def _parse_duration_ms(text: str) -> int:
     ],
 )
 @click.option("--role", "roles", multiple=True, required=True, help="A role. Can be repeated.")
-@click.option(
-    "--ttl",
-    "ttl_ms",
-    type=_parse_duration_ms,
-    metavar="DURATION",
-    help="Lifetime, such as 90s, 15m, 12h or 30d. Default: until the parent token expires.",
-)
-@click.option("--uses", type=int, help="Maximum number of uses. Default: unlimited.")
-@click.option("--name", default="", help="Name to show in `token list`.")
-@click.option("--out", metavar="FILE", help="Write the token to this new file (mode 0600).")
+@_token_options
 @connection_options()
 def create_token(
-    connection: ConnectionOptions,
-    roles: tuple[str, ...],
-    ttl_ms: int | None,
-    uses: int | None,
-    name: str,
-    out: str | None,
+    connection: ConnectionOptions, options: _TokenOptions, roles: tuple[str, ...]
 ) -> int:
     """Create a token.
 
-    The token is printed, or written to --out. It cannot be retrieved later.
+    The token is printed as JSON, or written to --out. It cannot be retrieved later. --token_file
+    accepts both forms.
     """
-    # Create the file first, so that a bad path fails before a token exists.
-    path = None if out is None else _create_private_file(out)
+    return _create(connection, options, roles, SecureClient.create_token)
 
-    async def create(client: SecureClient) -> NewToken:
-        token = await client.create_token(roles, ttl_ms=ttl_ms, uses=uses, name=name)
-        try:
-            if path is not None:
-                write_durably(path, token.token.encode() + b"\n", is_secret=True)
-            else:
-                echo(msgspec.json.encode(token).decode())
-                sys.stdout.flush()
-        except OSError as e:  # The user never received the token, so it must not remain valid.
-            await client.revoke_token(token.accessor)
-            raise ConfigError(f"cannot write the token, so it was revoked: {e}") from None
-        return token
 
-    token = None
-    try:
-        token = run_admin_request(connection, create)
-    finally:
-        if token is None and path is not None:
-            unlink(path)
-    if path is not None:
-        echo(f"wrote {path}; accessor {token.accessor}; expires {_format_expiry(token.expires_ms)}")
+@token_group.command("child", examples=["main.py token child --ttl 10m --name backup-job"])
+@click.option(
+    "--role", "roles", multiple=True, help="A role. Can be repeated. Default: this token's roles."
+)
+@_token_options
+@connection_options()
+def create_child(
+    connection: ConnectionOptions, options: _TokenOptions, roles: tuple[str, ...]
+) -> int:
+    """Create a child of your own token, for example for one job.
+
+    Unlike `token create`, this needs no permission. The output is the same.
+    """
+    return _create(connection, options, roles or None, SecureClient.create_child_token)
+
+
+def _create(
+    connection: ConnectionOptions,
+    options: _TokenOptions,
+    roles: tuple[str, ...] | None,
+    method: Callable[..., Awaitable[NewToken]],
+) -> int:
+    if options.renewable and options.ttl is None:
+        raise ConfigError("--renewable requires --ttl")
+    settings = asdict(options)
+    out = settings.pop("out")
+    token = deliver(
+        connection,
+        out,
+        create=lambda client: method(client, roles, **settings),
+        render=_format_json if out is None else attrgetter("token"),
+        revoke=lambda client, token: client.revoke_token(token.accessor),
+    )
+    warn_about_roles(token.undefined_roles)
+    report_file(out, token.accessor, token.expires_ms)
     return 0
+
+
+def _format_json(token: NewToken) -> str:
+    fields = {"token": token.token, "accessor": token.accessor, "expires_ms": token.expires_ms}
+    return msgspec.json.encode(fields).decode()
+
+
+@token_group.command("renew-self", examples=["main.py token renew-self --token_file ci.token"])
+@duration_option("ttl", "New lifetime from now. Default: the token's original lifetime.")
+@connection_options()
+def renew_self(connection: ConnectionOptions, ttl: timedelta | None) -> int:
+    """Extend the lifetime of your own token."""
+    expires_ms = run_admin_request(connection, lambda client: client.renew_self(ttl=ttl))
+    echo(f"expires {format_time(expires_ms)}")
+    return 0
+
+
+@token_group.command("revoke-self", examples=["main.py token revoke-self --token_file ci.token"])
+@connection_options()
+def revoke_self(connection: ConnectionOptions) -> int:
+    """Revoke your own token and all of its descendants.
+
+    The exit codes are those of `revoke`.
+    """
+    result = run_admin_request(connection, lambda client: client.revoke_self())
+    return report_revocation("revoked this token", result)
+
+
+@token_group.command("capabilities", examples=["main.py token capabilities billing/db"])
+@click.argument("key")
+@connection_options()
+def capabilities(connection: ConnectionOptions, key: str) -> int:
+    """Print what your own token may do with KEY. Exit with 1 if it may do nothing."""
+    verbs = run_admin_request(connection, lambda client: client.capabilities(key))
+    echo(" ".join(verbs) or "none")
+    return 0 if verbs else 1
 
 
 @token_group.command("list", examples=["main.py token list", "main.py token list --json"])
@@ -117,7 +179,7 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
         (
             token["accessor"],
             ",".join(token["roles"]),
-            _format_expiry(token["expires_ms"]),
+            format_time(token["expires_ms"]),
             "" if token["uses_left"] is None else str(token["uses_left"]),
             token["parent"] or "",
             token["name"],
@@ -145,11 +207,7 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
     replica is unreachable and will apply it when it reconnects.
     """
     result = run_admin_request(connection, lambda client: client.revoke_token(accessor))
-    if result.degraded:
-        echo(f"revoked {accessor} on the primary only: the replica is unreachable")
-        return 3
-    echo(f"revoked {accessor}")
-    return 0
+    return report_revocation(f"revoked {accessor}", result)
 
 
 @token_group.command(
@@ -215,21 +273,3 @@ def _encode_tokens_file(entries: Sequence[StaticToken]) -> bytes:
         for entry in entries
     ]
     return msgspec.json.format(msgspec.json.encode(rows)) + b"\n"
-
-
-def _create_private_file(name: str) -> Path:
-    """Create an empty file with mode 0600. Fail if it already exists."""
-    path = expand_path(name)
-    try:
-        write_private(path, b"")
-    except FileExistsError:
-        raise ConfigError(f"--out: {name} already exists and will not be overwritten") from None
-    except OSError as e:
-        raise ConfigError(f"--out: {name}: {e.strerror or e}") from None
-    return path
-
-
-def _format_expiry(expires_ms: int | None) -> str:
-    if expires_ms is None:
-        return "never"
-    return datetime.fromtimestamp(expires_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

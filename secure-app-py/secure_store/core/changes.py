@@ -79,6 +79,7 @@ class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="token"):
     # The AppRole or ancestor whose quota this token counts toward. It is empty if the token's
     # creator may administer tokens.
     quota_owner: str = ""
+    is_periodic: bool = False  # Whether every renewal grants `renewal_ms`, whatever it requests.
     metadata: dict[str, str] = {}  # Set and read through the Vault API.
 
 

@@ -448,7 +448,7 @@ def _plan_renewal(op: RenewOp, tokens: TokenSet, now_ms: int) -> PutToken:
         raise kv.MissingError
     parent = tokens.by_accessor.get(token.parent)
     limits_ms = (
-        now_ms + (op.ttl_ms or token.renewal_ms),
+        now_ms + (token.renewal_ms if token.is_periodic else op.ttl_ms or token.renewal_ms),
         # A token without a maximum lifetime must keep being renewed at its own interval.
         token.max_expires_ms or now_ms + token.renewal_ms,
         parent.expires_ms if parent is not None else 0,

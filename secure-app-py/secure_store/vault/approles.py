@@ -261,7 +261,11 @@ def _ttl_s(secret_id: registry.SecretId) -> int:
 
 def list_secret_ids(request: RequestContext) -> Response:
     """List the accessors of an AppRole's secret IDs."""
-    secret_ids = registry.list_secret_ids(request.service, _read_approle(request))
+    name = _authorized_name(request)
+    approle, _ = registry.find(request.service, name) or (None, 0)
+    if approle is None:
+        raise ApiError(400, f'role "{name}" does not exist')
+    secret_ids = registry.list_secret_ids(request.service, approle)
     return _respond_with_keys(request, [stored.secret_id.accessor for stored in secret_ids])
 
 

@@ -140,7 +140,9 @@ async def read_mount(request: RequestContext) -> Response:
     mount = next((mount for mount in (ROOT_MOUNT, *enabled) if _contains(mount, path)), None)
     if mount is None:
         mount = _implicit_mount(path, request.headers.get("User-Agent", ""))
-    return envelope(request, _encode({**_describe(mount), "path": f"{mount}/"}))
+    data = _encode({**_describe(mount), "path": f"{mount}/"})
+    is_flattened = not request.target.startswith("/v1/sys/internal/")
+    return envelope(request, data, mount_type="system", is_flattened=is_flattened)
 
 
 def _implicit_mount(path: str, user_agent: str) -> str:

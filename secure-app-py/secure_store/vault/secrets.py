@@ -160,7 +160,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     version = state.find(query.version) if query.version else state.newest
     if version is None or not version.number:
         raise not_found()
-    metadata = _encode({**_version_metadata(version), "custom_metadata": _custom_metadata(state)})
+    metadata = _encode(_describe_version(state, version))
     stored = request.service.read(key, query.version or None)
     if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
         return envelope(request, template % (b"null", metadata), 404, request.read_headers())
@@ -182,6 +182,10 @@ def _version_metadata(version: Version) -> dict[str, object]:
         "deletion_time": format_timestamp(version.deleted_ms or version.expires_ms),
         "destroyed": version.destroyed,
     }
+
+
+def _describe_version(state: KeyState, version: Version) -> dict[str, object]:
+    return {**_version_metadata(version), "custom_metadata": _custom_metadata(state)}
 
 
 def _custom_metadata(state: KeyState) -> dict[str, str] | None:
@@ -213,7 +217,8 @@ async def read_metadata(request: RequestContext) -> Response:
     data = {
         "versions": versions_by_number,
         "current_version": state.newest.number,
-        "oldest_version": versions[0].number if versions else 0,
+        # Vault reports 0 until it has dropped a version.
+        "oldest_version": versions[0].number if versions and versions[0].number > 1 else 0,
         "created_time": format_timestamp(state.versions[0].created_ms),
         "updated_time": format_timestamp(max(v.deleted_ms or v.created_ms for v in state.versions)),
         "max_versions": settings.max_versions,
@@ -329,8 +334,7 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
     # The version may be gone if this request is a retry of an earlier write.
     if state is None or version is None:
         return envelope(request, _encode({"version": written.version}), headers=headers)
-    data = {**_version_metadata(version), "custom_metadata": _custom_metadata(state)}
-    return envelope(request, _encode(data), headers=headers)
+    return envelope(request, _encode(_describe_version(state, version)), headers=headers)
 
 
 async def patch(request: RequestContext) -> Response:
@@ -339,13 +343,15 @@ async def patch(request: RequestContext) -> Response:
     access.require_primary(request.service)
     for _ in range(MAX_PATCH_ATTEMPTS):
         state = await _key_state(request, key)
-        stored = request.service.read(key, None)
-        if stored is None:
-            raise not_found()
         if cas is None and (state.settings or DEFAULT_SETTINGS).must_expect:
             raise ApiError(400, CAS_REQUIRED)
-        if cas not in (None, stored[0]):
+        if cas not in (None, state.newest.number):
             raise ApiError(400, CAS_MISMATCH)
+        if not state.newest.number:
+            raise not_found()
+        stored = request.service.read(key, None)
+        if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
+            return envelope(request, _encode(_describe_version(state, state.newest)), 404)
         secret = _as_object(await large_values.resolve(request.service, stored[1]))
         merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (secret, data))
         merged = await _restore_type(request, key, merged)
@@ -424,13 +430,13 @@ async def _requested_versions(
     request: RequestContext, verb: Verb = "delete"
 ) -> tuple[str, list[Version]]:
     """Return the key, and the versions listed in the body that exist."""
+    key = _authorized_key(request, verb)
     listed = read_json(request, _versions_decoder).versions
     numbers = set(
         map(_parse_version_number, listed if isinstance(listed, tuple) else str(listed).split(","))
     )
     if not numbers:
         raise ApiError(400, "No version number provided")
-    key = _authorized_key(request, verb)
     access.require_primary(request.service)
     await request.service.wait_until_decided(key)
     state = request.service.key_state(key)

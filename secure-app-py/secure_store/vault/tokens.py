@@ -30,7 +30,7 @@ from secure_store.vault.dialect import (
     reject_unsupported_headers,
 )
 from secure_store.vault.fields import parse_metadata, parse_policies
-from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 # The TTL that is reported for a token that never expires. Vault's clients accept a TTL of 0 only
 # for Vault's root token, and `vault agent` would otherwise log in again every second.
@@ -81,6 +81,7 @@ async def create(request: RequestContext) -> Response:
         name=body.display_name or "",
         ttl_ms=ttl_ms or DEFAULT_TTL_MS,
         renewable=body.renewable is not False and body.type != "batch",
+        is_periodic=period_ms > 0,
         max_ttl_ms=max_ttl_ms or (None if period_ms else DEFAULT_TTL_MS),
         uses=body.num_uses or None,
         metadata=parse_metadata(body.meta or {}, "meta"),
@@ -198,7 +199,7 @@ def lookup_accessor(request: RequestContext) -> Response:
     """Describe the token that has the accessor in the request body."""
     token = _find_by_accessor(request, read_body(request, _TokenBody).accessor)
     if token is None:
-        return error_list(403, "invalid accessor")
+        raise ApiError(400, "invalid accessor")
     return _describe(request, token, "")
 
 
@@ -239,8 +240,8 @@ def _describe(request: RequestContext, token: PutToken, secret: str) -> Response
         "entity_id": "",
         "meta": token.metadata or None,
     }
-    if token.renewal_ms and not token.max_expires_ms:
-        data["period"] = token.renewal_ms // 1000
+    if token.is_periodic:
+        data["period"] = data["creation_ttl"]
     return envelope(request, _encode(data), mount_type="token")
 
 
@@ -280,8 +281,7 @@ async def _renew(
         return auth_envelope(request, _auth(token, secret, NEVER_EXPIRES_S), [], ())
     if not token.renewal_ms:
         raise ApiError(400, "lease is not renewable: create a new token before this one expires")
-    is_periodic = not token.max_expires_ms  # Vault ignores the increment of such a token.
-    ttl_ms = token.renewal_ms if is_periodic else increment_ms or token.renewal_ms
+    ttl_ms = token.renewal_ms if token.is_periodic else increment_ms or token.renewal_ms
     token, headers = await token_lifecycle.renew(request, token.accessor, ttl_ms)
     lease_s = _whole_seconds(token.expires_ms - now_ms())
     warnings = _cap_warnings(ttl_ms, lease_s)
@@ -301,18 +301,18 @@ async def revoke(request: RequestContext) -> Response:
     """Revoke the token in the request body, and its descendants."""
     secret = read_body(request, _TokenBody).token
     access.require_primary(request.service)  # A replica may not know a new token yet.
-    return await _revoke(request, _find_by_secret(request, secret))
+    token = _find_by_secret(request, secret)
+    return no_content(
+        () if token is None else await token_lifecycle.revoke(request, token.accessor)
+    )
 
 
 async def revoke_accessor(request: RequestContext) -> Response:
     """Revoke the token that has the accessor in the request body, and its descendants."""
     accessor = read_body(request, _TokenBody).accessor
     access.require_primary(request.service)
-    return await _revoke(request, _find_by_accessor(request, accessor))
-
-
-async def _revoke(request: RequestContext, token: PutToken | None) -> Response:
-    headers: Headers = ()
-    if token is not None:
-        headers = await token_lifecycle.revoke(request, token.accessor)
-    return no_content(headers)
+    token = _find_by_accessor(request, accessor)
+    if token is None:
+        warnings = ["No token found with this accessor"]
+        return envelope(request, b"null", mount_type="token", warnings=warnings)
+    return no_content(await token_lifecycle.revoke(request, token.accessor))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import signal
 import sqlite3
 import stat
 import subprocess
@@ -19,6 +18,7 @@ from click.testing import CliRunner
 from secure_store.cli.main import main
 from secure_store.client import Conflict, NotFound, SecureClient, Unauthenticated, Unavailable
 from secure_store.client.trust import Trust
+from secure_store.vendor.nodekit.cli import subprocesses
 from secure_store.vendor.nodekit.system import process
 from store_support.cluster import USER, eventually, http_get, make_pair, run_command
 from testkit.cluster import Cluster
@@ -109,11 +109,9 @@ def _check_with_environment(root: Path, urls: str) -> None:
     assert invoke("get", "n") == f"{numbers}\n"
     assert invoke("get", "n", "--json") == f'{{"key":"n","value":{numbers},"version":1}}\n'
     assert "absent: 404" in invoke("run", "--env", "A=absent", "--", "never-run")
-    if sys.platform != "win32":  # Windows has neither exec nor SIGPIPE.
-        with mock.patch("os.execvpe") as execute, mock.patch("signal.signal") as handle:
-            invoke("run", "--env", "N=n", "--", "true")
-        assert execute.call_args.args[2]["N"] == numbers
-        handle.assert_any_call(signal.SIGPIPE, signal.SIG_DFL)
+    with mock.patch.object(subprocesses, "replace_process") as replace_process:
+        invoke("run", "--env", "N=n", "--", "true")
+    assert replace_process.call_args.args[1]["N"] == numbers
 
 
 async def test_commands_have_examples_and_one_line_usage_errors(tmp_path) -> None:

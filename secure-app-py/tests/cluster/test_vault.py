@@ -160,7 +160,7 @@ def test_tokens_follow_the_stores_policies_and_denials_give_no_reason(pair: Clus
         response = send(pair, method, path, headers={})
         assert (response.status_code, response.json()) == (403, {"errors": ["permission denied"]})
     with pytest.raises(InvalidPath, match="no handler for route"):
-        client(pair).sys.list_auth_methods()
+        client(pair).sys.list_enabled_audit_devices()
     wrapping_headers = {"X-Vault-Token": ADMIN, "X-Vault-Wrap-TTL": "60"}
     assert send(pair, "GET", "/v1/secret/data/led", headers=wrapping_headers).status_code == 400
 

@@ -24,7 +24,8 @@ def test_durations_use_go_syntax() -> None:
     for text, ms in (("0s", 0), ("30s", 30_000), ("30m0s", 1_800_000), ("26h0m1.5s", 93_601_500)):
         assert (parse_duration(text), format_duration(ms)) == (ms, text)
     assert parse_duration(90) == parse_duration("1m30s") == 90_000
-    for invalid in ("", "-1s", "1x", "s", "1 m", "0.0001s", "99999999h", "9" * 25, "9" * 400):
+    assert parse_duration("") == parse_duration(None) == 0
+    for invalid in ("-1s", "1x", "s", "1 m", "0.0001s", "99999999h", "9" * 25, "9" * 400):
         with pytest.raises(ApiError):
             parse_duration(invalid)
 

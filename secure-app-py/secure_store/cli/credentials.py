@@ -1,0 +1,124 @@
+"""Options and output that the commands for tokens and AppRoles share."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import timedelta
+from pathlib import Path
+from typing import TypeVar
+
+import click
+
+from secure_store.cli.common import echo, expand_path, format_time, warn
+from secure_store.cli.parsing import Callback
+from secure_store.cli.remote import ConnectionOptions, run_admin_request
+from secure_store.client import SecureClient, Written
+from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
+
+T = TypeVar("T")
+
+_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+
+
+def duration_option(name: str, help: str) -> Callable[[Callback], Callback]:
+    """Return an option whose value is a `timedelta`, or None if the option is omitted."""
+    return click.option(f"--{name}", type=_parse_duration, metavar="DURATION", help=help)
+
+
+def _parse_duration(text: str) -> timedelta:
+    number = text.rstrip("msdh")
+    unit = text[len(number) :]
+    is_number = number.isascii() and number.isdigit() and int(number) > 0
+    if not (is_number and unit in _UNITS_MS):
+        raise ValueError(f"expected a duration such as 90s, 15m, 12h or 30d, got {text!r}")
+    try:
+        return timedelta(milliseconds=int(number) * _UNITS_MS[unit])
+    except OverflowError:
+        raise ValueError(f"the duration {text!r} is too long") from None
+
+
+def out_option(noun: str) -> Callable[[Callback], Callback]:
+    """Return the `--out` option, whose value is for `deliver`."""
+    return click.option(
+        "--out", metavar="FILE", help=f"Write the {noun} to this new file (mode 0600)."
+    )
+
+
+def deliver(
+    connection: ConnectionOptions,
+    out: str | None,
+    *,
+    create: Callable[[SecureClient], Awaitable[T]],
+    render: Callable[[T], str],
+    revoke: Callable[[SecureClient, T], Awaitable[object]],
+    needs_token: bool = True,
+) -> T:
+    """Create a credential, and print it or write it to the new file `out`.
+
+    If the output fails, the user never receives the credential, so it is revoked.
+
+    Raises:
+        ConfigError: The file exists, or the output failed.
+        CommandError: The request failed.
+    """
+    # Create the file first, so that a bad path fails before a credential exists.
+    path = None if out is None else _create_private_file(out)
+
+    async def create_and_write(client: SecureClient) -> T:
+        credential = await create(client)
+        try:
+            if path is not None:
+                write_durably(path, render(credential).encode() + b"\n", is_secret=True)
+            else:
+                echo(render(credential))
+                sys.stdout.flush()
+        except OSError as e:
+            await revoke(client, credential)
+            raise ConfigError(f"cannot write the token, so it was revoked: {e}") from None
+        return credential
+
+    try:
+        return run_admin_request(connection, create_and_write, needs_token=needs_token)
+    except BaseException:
+        if path is not None:
+            unlink(path)
+        raise
+
+
+def _create_private_file(name: str) -> Path:
+    """Create an empty file with mode 0600. Fail if it already exists."""
+    path = expand_path(name)
+    try:
+        write_private(path, b"")
+    except FileExistsError:
+        raise ConfigError(f"--out: {name} already exists and will not be overwritten") from None
+    except OSError as e:
+        raise ConfigError(f"--out: {name}: {e.strerror or e}") from None
+    return path
+
+
+def report_file(out: str | None, accessor: str, expires_ms: int | None) -> None:
+    """Describe the credential that `deliver` has written to `out`, unless that is None."""
+    if out is not None:
+        echo(f"wrote {expand_path(out)}; accessor {accessor}; expires {format_time(expires_ms)}")
+
+
+def warn_about_roles(undefined_roles: Iterable[str]) -> None:
+    """Print a warning for each role that has no policy."""
+    for role in undefined_roles:
+        warn(
+            f"{process.program}: warning: the role {role!r} does not exist, so it grants nothing: "
+            "check its spelling, or define it with `policy put`"
+        )
+
+
+def report_revocation(message: str, result: Written) -> int:
+    """Print the result of a revocation. Return exit code 3 if the replica has not applied it."""
+    if result.degraded:
+        echo(f"{message} on the primary only: the replica is unreachable")
+        return 3
+    echo(message)
+    return 0

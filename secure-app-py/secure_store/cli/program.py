@@ -1,0 +1,125 @@
+"""The command group of the `secure-store` executable, and what its client commands share."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from secure_store.cli import remote
+from secure_store.cli.common import TOKEN_VARIABLE
+from secure_store.client import Refused, SecureClient, SecureError, Unavailable, Written
+from secure_store.config import DEFAULT_CERT, ConfigError
+from secure_store.vendor.nodekit.cli import commands, dev_cluster, terminal
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public, and accepted only on loopback
+
+
+def _plan_nodes(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
+    nodes = []
+    for index, name in enumerate(("nodeA", "nodeB")[:count]):
+        flags = [
+            f"--id={name}",
+            f"--addr={dev_cluster.HOST}:{port + index}",
+            f"--data_dir={directory / name}",
+        ]
+        if index == 0 and count == 2:
+            flags.append(f"--replica=https://{dev_cluster.HOST}:{port + 1}")
+        nodes.append(dev_cluster.NodeSpec(name, (port + index,), tuple(flags)))
+    return nodes
+
+
+def _client_environment(directory: Path) -> dict[str, str]:
+    return {remote.CERT_VARIABLE: str(directory / DEFAULT_CERT), TOKEN_VARIABLE: DEMO_TOKEN}
+
+
+main = commands.create_program(
+    dev_cluster.ClusterSpec(
+        package="secure_store",
+        plan=_plan_nodes,
+        example_command="secure-store set a/password 's3cret' && secure-store get a/password",
+        count=2,
+        count_range=(1, 2),
+        scheme="https",
+        variables=_client_environment,
+    ),
+    "A replicated key-value store for secrets.",
+)
+
+
+def connection_options(function: F) -> F:
+    """Add the connection options, which the command receives as keyword arguments."""
+    options = (
+        commands.url_option(main),
+        click.option(
+            "--cert",
+            multiple=True,
+            type=click.Path(),
+            help="Trust this PEM certificate. Can be repeated.  "
+            f"[default: ${remote.CERT_VARIABLE}, or {DEFAULT_CERT}]",
+        ),
+        click.option(
+            "--ca",
+            help=f"Trust certificates issued by this CA (PEM).  [default: ${remote.CA_VARIABLE}]",
+        ),
+        click.option("--pin", multiple=True, help="Trust the certificate with this SHA-256."),
+        click.option(
+            "--token_file",
+            help=f"File that contains the token, or - for stdin.  [default: ${TOKEN_VARIABLE}]",
+        ),
+        click.option(
+            "--timeout",
+            type=float,
+            default=10.0,
+            show_default=True,
+            help="How long to retry, in seconds.",
+        ),
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+def run_or_exit(connection: dict[str, Any], operation: Callable[[SecureClient], Awaitable[T]]) -> T:
+    """Run `operation` with a client and return its result, or exit with an error message."""
+    with exit_on_error():
+        return remote.run_with_client(remote.ConnectionOptions(**connection), operation)
+
+
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Turn invalid input or a failed request into an error message and an exit code."""
+    try:
+        yield
+    except (ConfigError, ValueError) as e:  # ValueError: an argument is not valid UTF-8.
+        commands.fail(str(e), 2)
+    except Unavailable as e:
+        commands.fail(str(e), commands.EXIT_UNAVAILABLE)
+    except SecureError as e:
+        commands.fail(remote.describe_error(e), 1)
+
+
+@contextmanager
+def naming(key: str) -> Iterator[None]:
+    """Add a key's name to the message of a rejected request."""
+    try:
+        yield
+    except Refused as e:
+        raise SecureError(f"{key}: {remote.describe_error(e)}") from None
+
+
+def warn(message: str) -> None:
+    """Print a warning to standard error."""
+    terminal.echo(f"secure-store: {terminal.escape(message)}", error=True)
+
+
+def warn_if_degraded(written: Written) -> None:
+    """Print a warning if only the primary has stored a write."""
+    if written.degraded:
+        warn("written to the primary only: the replica is unreachable")

@@ -1,0 +1,149 @@
+"""Reading and writing `.env` and JSON files of secrets.
+
+Error messages name the line but never quote it, because it may contain a secret.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+import msgspec
+from dotenv.parser import Binding, parse_stream
+
+from secure_store.vendor.nodekit.formats import encoding
+
+_PLAIN_NAME = re.compile(r"[\w./:@+-]+")
+_JSON_TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")(\s*:)?|[{}\[\]\n]')
+_REFERENCE = re.compile(r"\$\{\w[^}]*\}")
+# Word processors replace straight quotes, and Node's dotenv also accepts backticks. python-dotenv
+# would make them part of the value.
+_FOREIGN_QUOTES = "\u201c\u201d\u201e\u2018\u2019`"
+_decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class FileError(ValueError):
+    """A file cannot be imported. The message starts with the line, if the problem has one."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileEntry:
+    """One secret in a file. `value` is JSON text."""
+
+    name: str
+    value: msgspec.Raw
+    line: int
+    warning: str = ""
+
+
+def parse(data: bytes) -> list[FileEntry]:
+    """Parse a `.env` or JSON file in any Unicode encoding, or raise `FileError`."""
+    try:
+        text = encoding.decode(data)
+    except encoding.TextError as e:
+        raise FileError(f"the file is {e}") from None
+    # Concatenating files leaves byte order marks at the start of lines, and DOS ends with Ctrl-Z.
+    text = re.sub(r"\r\n?", "\n", text).replace("\n\ufeff", "\n").lstrip("\ufeff").rstrip("\x1a")
+    is_json = text.lstrip().startswith(("{", "["))
+    entries: dict[str, FileEntry] = {}
+    for entry in _parse_json(text) if is_json else _parse_dotenv(text):
+        first = entries.setdefault(entry.name, entry)
+        if first.value != entry.value:
+            raise FileError(
+                f"line {entry.line}: {entry.name} already has another value in line {first.line}"
+            )
+    if not entries:
+        raise FileError("the file contains no secrets")
+    return list(entries.values())
+
+
+def _parse_dotenv(text: str) -> Iterator[FileEntry]:
+    for binding in parse_stream(io.StringIO(text)):
+        if binding.error or binding.key is not None:  # Anything else is a comment or is blank.
+            yield _to_entry(binding)
+
+
+def _to_entry(binding: Binding) -> FileEntry:
+    source = binding.original.string.lstrip()
+    # The parser counts the blank lines before an assignment as part of it.
+    line = binding.original.line + binding.original.string.removesuffix(source).count("\n")
+    name, value = binding.key, binding.value
+    if name is None or value is None:
+        raise FileError(f"line {line}: expected NAME=VALUE, with matching quotes around the value")
+    if "\0" in source:
+        raise FileError(f"line {line}: it contains NUL characters, so the file may mix encodings")
+    if not (_PLAIN_NAME.fullmatch(name) or f"'{name}'" in source):
+        raise FileError(f"line {line}: the name has unusual characters: put it in single quotes")
+    opening_quote = source.partition("=")[2].lstrip()[:1]
+    if len(value) > 1 and opening_quote in _FOREIGN_QUOTES and value[-1] in _FOREIGN_QUOTES:
+        raise FileError(f"line {line}: the value of {name} needs straight quotes (\" or ')")
+    warning = ""
+    if opening_quote != "'" and _REFERENCE.search(value):
+        warning = f"line {line}: {name} is stored as written, without expanding ${{...}}"
+    return FileEntry(name, msgspec.Raw(msgspec.json.encode(value)), line, warning)
+
+
+def _parse_json(text: str) -> Iterator[FileEntry]:
+    try:
+        json.loads(text, parse_int=str)  # Unlike msgspec, this reports the line of an error.
+        members = _decode_members(text)
+    except json.JSONDecodeError as e:
+        raise FileError(f"line {e.lineno}: invalid JSON: {e.msg} (column {e.colno})") from None
+    except msgspec.ValidationError:
+        line = text.count("\n", 0, text.index("[")) + 1
+        raise FileError(
+            f'line {line}: expected a JSON object such as {{"NAME": "value"}}, or NAME=VALUE lines'
+        ) from None
+    except (msgspec.DecodeError, RecursionError) as e:  # NaN, a lone surrogate or deep nesting.
+        position = re.search(r"\(byte (\d+)\)", str(e))
+        line = text.encode().count(b"\n", 0, int(position[1]) if position else 0) + 1
+        raise FileError(f"line {line}: invalid JSON: {e}") from None
+    for name, line in _member_lines(text).items():
+        yield FileEntry(name, members[name].copy(), line)
+
+
+def _member_lines(text: str) -> dict[str, int]:
+    """Return the line of each member of a valid JSON object. Reject duplicates at any depth."""
+    line = 1
+    open_containers: list[dict[str, int]] = []
+    members: dict[str, int] = {}
+    for token in _JSON_TOKEN.finditer(text):
+        if token[0] in "{[":
+            open_containers.append({})
+        elif token[0] in "}]":
+            members = open_containers.pop()
+        elif token[2]:
+            name = json.loads(token[1])
+            if name in open_containers[-1]:
+                first_line = open_containers[-1][name]
+                raise FileError(f"line {line}: {name} already has a value in line {first_line}")
+            open_containers[-1][name] = line
+        line += token[0].count("\n")
+    return members
+
+
+def format_json(secrets: Mapping[str, msgspec.Raw]) -> str:
+    """Return a JSON file that `parse` reads back exactly."""
+    return msgspec.json.format(msgspec.json.encode(secrets)).decode() + "\n"
+
+
+def format_dotenv_line(name: str, value: str) -> str:
+    """Return one line of a `.env` file, or raise `FileError` if that format cannot hold it."""
+    if "'" in name or "=" in name or not name or "\0" in value:
+        raise FileError("a .env file cannot hold this name or value")
+    if not _PLAIN_NAME.fullmatch(name):
+        name = f"'{name}'"
+    # Single quotes mean the same to dotenv parsers and to shells, as long as nothing is escaped.
+    if not re.search(r"['\r\ufeff]|\\(\\|\Z)", value):
+        return f"{name}='{value}'\n"
+    escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\r", "\\r")
+    # `parse` would drop a byte order mark at the start of a line.
+    return '{}="{}"\n'.format(name, escaped.replace("\n\ufeff", "\\n\ufeff"))
+
+
+def is_expanded_by_shell(line: str) -> bool:
+    """Return whether a shell would substitute part of a line from `format_dotenv_line`."""
+    return line.endswith('"\n') and ("$" in line or "`" in line)

@@ -1,0 +1,260 @@
+"""Tests of AppRoles, renewable tokens and child tokens in the native API, client and command."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from secure_store.blocking import Forbidden, NotFound, Refused, Unauthenticated
+from secure_store.core.limiter import MAX_INVALID
+from store_support.cluster import DEADLINE_S, files_under
+from store_support.shared_pair import USER_TOKEN, Store, running_store
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+HOUR_MS = 3_600_000
+READ_APP = {"pattern": "app/*", "verbs": ["read"]}
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running_store(tmp_path_factory.mktemp("login")) as running:
+        running.client().put_policy("app", [READ_APP])
+        running.client().set("app/db", "hunter2")
+        yield running
+
+
+def credentials(store: Store, name: str, **settings: object) -> dict[str, str]:
+    """Create an AppRole with the role `app`, and return the body of a login request."""
+    admin = store.client()
+    admin.put_approle(name, "app", **settings)
+    secret_id = admin.create_secret_id(name)
+    return {"role_id": secret_id.role_id, "secret_id": secret_id.secret_id}
+
+
+def hours_until(expires_ms: int) -> float:
+    return round((expires_ms - time.time() * 1000) / HOUR_MS, 1)
+
+
+def test_login_grants_exactly_the_approles_roles_on_both_nodes(store: Store) -> None:
+    machine = store.client(None)
+    token = machine.login(**credentials(store, "web"))
+    assert hours_until(token.expires_ms) == 1
+    assert machine.get("app/db").value == "hunter2"
+    assert machine.capabilities("app/db") == ["read"]
+    assert store.send("GET", "/get?key=app/db", token=token.token, node=1).status == 200
+    for forbidden in (lambda: machine.set("app/db", "x"), lambda: machine.create_secret_id("web")):
+        with pytest.raises(Forbidden):
+            forbidden()
+    assert machine.approles() == []
+
+
+def test_credentials_of_one_approle_do_not_work_for_another(store: Store) -> None:
+    first, second = credentials(store, "first"), credentials(store, "second")
+    mixed = store.send("POST", "/login", {**first, "secret_id": second["secret_id"]}, token="")
+    unknown = store.send("POST", "/login", {**first, "role_id": "unknown"}, token="")
+    assert mixed == unknown == (401, {"error": "Invalid role ID or secret ID"})
+    assert store.send("GET", "/whoami", token=first["secret_id"]).status == 401
+
+
+def test_concurrent_logins_never_exceed_the_use_limit(store: Store) -> None:
+    body = credentials(store, "limited", secret_id_uses=5)
+    with ThreadPoolExecutor(8) as pool:
+        results = pool.map(lambda _: store.send("POST", "/login", body, token=""), range(8))
+    assert Counter(result.status for result in results) == {200: 5, 401: 3}
+    assert store.client().secret_ids("limited") == []
+
+
+def test_expired_or_destroyed_secret_id_cannot_log_in(store: Store) -> None:
+    admin, body = store.client(), credentials(store, "ending", secret_id_ttl=3600)
+    with pytest.raises(Refused, match="400"):
+        admin.create_secret_id("ending", ttl=7200)
+    brief = admin.create_secret_id("ending", ttl=timedelta(milliseconds=1))
+    deadline = time.monotonic() + DEADLINE_S
+    while len(rows := admin.secret_ids("ending")) > 1:
+        assert time.monotonic() < deadline
+    token = store.client(None).login(**body)
+    admin.destroy_secret_id("ending", rows[0]["accessor"])
+    for secret_id in (body["secret_id"], brief.secret_id):
+        with pytest.raises(Unauthenticated):
+            store.client(None).login(body["role_id"], secret_id)
+    assert store.client(token.token).get("app/db").value == "hunter2"
+
+
+def test_deleting_an_approle_revokes_its_tokens_and_secret_ids(store: Store) -> None:
+    admin, machine, body = store.client(), store.client(None), credentials(store, "retired")
+    machine.login(**body)
+    child = machine.create_child_token()
+    admin.delete_approle("retired")
+    with pytest.raises(NotFound):
+        admin.delete_approle("retired")
+    for client in (machine, store.client(child.token)):
+        with pytest.raises(Unauthenticated):
+            client.get("app/db")
+    role_id = admin.put_approle("retired", "app")["role_id"]
+    with pytest.raises(Unauthenticated):
+        machine.login(role_id, body["secret_id"])
+
+
+def test_login_token_never_exceeds_the_approles_creator_or_the_issuer(store: Store) -> None:
+    manage = {"pattern": "approles/team", "verbs": ["admin"]}
+    lead = store.client(store.token_for("lead", manage, READ_APP))
+    for name, role in (("team", "admin"), ("team", "user"), ("other", "app")):
+        with pytest.raises(Forbidden):
+            lead.put_approle(name, role)
+    # A role that is undefined now may be defined later.
+    assert lead.put_approle("team", "later")["undefined_roles"] == ["later"]
+    lead_secret = lead.create_secret_id("team")
+    admin_secret = store.client().create_secret_id("team")
+    store.client().put_policy("later", [{"pattern": "*", "verbs": ["read", "write"]}])
+    machine = store.client(None)
+    machine.login(admin_secret.role_id, admin_secret.secret_id)
+    assert (machine.capabilities("app/db"), machine.capabilities("bank")) == (["read"], [])
+
+    store.client().put_approle("team", "admin")
+    with pytest.raises(Forbidden):
+        lead.create_secret_id("team")
+    machine.login(lead_secret.role_id, lead_secret.secret_id)
+    assert (machine.capabilities("app/db"), machine.capabilities("bank")) == (["read"], [])
+
+
+def test_renewal_respects_the_maximum_lifetime_and_the_parent(store: Store) -> None:
+    admin = store.client()
+    token = admin.create_token("app", ttl=3600, renewable=True, max_ttl=timedelta(hours=5))
+    parent = store.client(token.token)
+    child = store.client(parent.create_child_token(ttl=9 * 3600, renewable=True).token)
+    assert hours_until(child.renew_self()) == 1
+    assert hours_until(parent.renew_self(ttl=timedelta(days=30))) == 5
+    assert hours_until(child.renew_self(ttl=3 * 3600)) == 3
+    assert hours_until(parent.renew_self(ttl=60)) == 3, "a child must not outlive its parent"
+    assert (
+        hours_until(store.send("GET", "/whoami", token=token.token, node=1).json["expires_ms"]) == 3
+    )
+    with pytest.raises(Refused, match="not renewable"):
+        store.client(admin.create_token("app", ttl=3600).token).renew_self()
+    assert admin.renew_self() is None
+
+
+def test_shortened_token_expires_although_it_was_cached(store: Store) -> None:
+    token = store.client().create_token("app", ttl=3600, renewable=True).token
+    assert store.send("GET", "/whoami", token=token, node=1).status == 200
+    store.client(token).renew_self(ttl=0.05)
+    deadline = time.monotonic() + DEADLINE_S
+    while store.send("GET", "/whoami", token=token, node=1).status == 200:
+        assert time.monotonic() < deadline
+    assert store.send("POST", "/tokens/self/renew", token=token).status == 401
+
+
+def test_any_token_can_create_weaker_children_and_revoke_itself(store: Store) -> None:
+    user = store.client(USER_TOKEN)
+    with pytest.raises(Forbidden):
+        user.create_child_token("admin")
+    with pytest.raises(Forbidden):
+        user.create_token("user")
+    with pytest.raises(Refused, match="static"):
+        user.revoke_self()
+    token = user.create_child_token("app", ttl=timedelta(days=365))
+    assert hours_until(token.expires_ms) == 24
+    child = store.client(token.token)
+    with pytest.raises(Forbidden):
+        child.create_child_token("user")
+    with pytest.raises(Forbidden):
+        child.revoke_token(user.create_child_token().accessor)
+    grandchild = child.create_child_token()
+    child.revoke_self()
+    for revoked in (token, grandchild):
+        assert store.send("GET", "/whoami", token=revoked.token, node=1).status == 401
+
+
+def test_deny_rule_or_use_limit_prevents_child_tokens(store: Store) -> None:
+    denied = store.token_for("barren", {"pattern": "tokens", "verbs": ["admin"], "effect": "deny"})
+    limited = store.client().create_token("admin", uses=5).token
+    for token in (denied, limited):
+        assert store.send("POST", "/tokens/self/children", token=token).status == 403
+    assert store.send("PUT", "/approles/escape", {"roles": ["app"]}, token=limited).status == 403
+
+
+def test_audit_log_identifies_logins_and_token_owners(store: Store) -> None:
+    body = credentials(store, "audited")
+    store.send("POST", "/login", {**body, "secret_id": "wrong"}, token="")
+    store.client(None).login(**body)
+    success, failure = (e for e in store.audit_entries("audited") if e["action"] == "login")
+    assert (success["who"], success["outcome"]) == ("approle:audited", "allowed")
+    assert (failure["key"], failure["outcome"]) == ("approle audited", "denied")
+
+    token = store.client().create_token(["user", "app"], name="nightly job")
+    client = store.client(token.token)
+    client.get("app/db")
+    client.revoke_self()
+    revocation, read, creation = store.audit_entries(token.accessor)
+    for entry in (revocation, read):
+        assert (entry["name"], entry["roles"]) == ("nightly job", "user,app")
+    assert creation["detail"].endswith("roles=user,app name=nightly job")
+
+
+def test_approle_data_is_invisible_and_never_stored_in_plaintext(store: Store) -> None:
+    body = credentials(store, "hidden")
+    store.client(None).login(**body)
+    assert list(store.client().list()) == ["app/db"]
+    assert store.send("GET", "/v1/secret/metadata?list=true").json["data"]["keys"] == ["app/"]
+    assert store.send("GET", "/get?key=%01approles/hidden").status == 400
+    for path in files_under(store.cluster.root):
+        assert not any(secret.encode() in path.read_bytes() for secret in body.values()), path
+
+
+def test_commands_log_in_renew_and_revoke(store: Store, tmp_path: Path) -> None:
+    secret_file, token_file = tmp_path / "ci.secret", tmp_path / "ci.token"
+    created = store.command("approle", "put", "ci", "--role", "app", "--token_period", "2h")
+    assert json.loads(created.stdout)["token_period_ms"] == 2 * HOUR_MS
+    assert (
+        store.command("approle", "secret-id", "ci", "--uses", "2", "--out", secret_file).exit_code
+        == 0
+    )
+    login = store.command("login", "--secret_id_file", secret_file, token="")
+    assert store.command("get", "app/db", token=login.stdout).stdout == "hunter2\n"
+    [row] = store.command("approle", "list-secret-ids", "ci", "--json").stdout.splitlines()
+    assert json.loads(row)["uses_left"] == 1
+
+    # The JSON that the command prints works as a token file.
+    token_file.write_text(store.command("token", "child", token=login.stdout).stdout)
+    assert (
+        store.command("token", "capabilities", "app/x", "--token_file", token_file).stdout
+        == "read\n"
+    )
+    assert store.command("token", "renew-self", token=login.stdout).exit_code == 0
+    assert store.command("token", "revoke-self", token=login.stdout).exit_code == 0
+    assert "401" in store.command("get", "app/db", "--token_file", token_file).stderr
+    assert store.command("approle", "delete", "ci").exit_code == 0
+    assert store.command("login", "--secret_id_file", secret_file, token="").exit_code == 1
+
+
+def test_mistyped_role_prints_a_warning(store: Store) -> None:
+    result = store.command("token", "create", "--role", "usr", "--role", "user")
+    assert json.loads(result.stdout).keys() == {"token", "accessor", "expires_ms"}
+    assert ("'usr'" in result.stderr, "'user'" in result.stderr) == (True, False)
+
+
+def test_jwt_login_is_refused_by_name(store: Store) -> None:
+    result = store.send("POST", "/login", {"role": "web", "jwt": "a.b.c"}, token="")
+    assert result.status == 400
+    assert "Kubernetes and JWT" in result.json["error"]
+
+
+def test_failed_logins_lock_out_only_that_role_id(tmp_path: Path) -> None:
+    with running_store(tmp_path) as store:
+        guessed, other = credentials(store, "guessed"), credentials(store, "other")
+        wrong = {**guessed, "secret_id": "wrong"}
+        deadline = time.monotonic() + DEADLINE_S
+        # On a slow machine, the first failures may leave the limiter's window again.
+        while store.send("POST", "/login", guessed, token="").status != 429:
+            assert time.monotonic() < deadline
+            for _ in range(MAX_INVALID):
+                assert store.send("POST", "/login", wrong, token="").status in (401, 429)
+        assert store.send("POST", "/login", other, token="").status == 200

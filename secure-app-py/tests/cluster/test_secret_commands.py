@@ -1,0 +1,240 @@
+"""Tests of the commands that read, write, import and export secrets."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from secure_store.blocking import Forbidden
+from store_support.shared_pair import Store, running_store
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+PRIVATE_KEY = b"-----BEGIN KEY-----\nAAAA\n-----END KEY-----\n"
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running_store(tmp_path_factory.mktemp("commands")) as running:
+        yield running
+
+
+def put(store: Store, secrets: dict[str, object]) -> None:
+    store.client().txn([{"op": "set", "key": k, "value": v} for k, v in secrets.items()])
+
+
+def folder(store: Store, prefix: str) -> dict[str, object]:
+    client = store.client()
+    return {key.removeprefix(prefix): client.get(key).value for key in client.list(prefix)}
+
+
+# set and get
+
+
+@pytest.mark.parametrize(
+    ("stdin", "value"),
+    [
+        (b"hunter2\n", "hunter2"),
+        ("caf\u00e9\r\n".encode("utf-16"), "caf\u00e9"),
+        (PRIVATE_KEY, PRIVATE_KEY.decode()),
+    ],
+)
+def test_set_stores_piped_text(store: Store, stdin: bytes, value: str) -> None:
+    assert store.command("set", "piped", stdin=stdin).exit_code == 0
+    assert store.client().get("piped").value == value
+    assert store.command("get", "piped").stdout == value.removesuffix("\n") + "\n"
+
+
+@pytest.mark.parametrize(
+    "stdin", [b"A\0\234\177\20\342", b"A\0B\0", b"\xff\xfe\x91\x4e\x22\x7f", b"0\x82\n\x01"]
+)
+def test_binary_input_is_rejected_or_preserved(store: Store, tmp_path: Path, stdin: bytes) -> None:
+    rejected = store.command("set", "binary", stdin=stdin)
+    assert (rejected.exit_code, "--binary" in rejected.stderr) == (2, True)
+    assert store.command("set", "binary", "--binary", stdin=stdin).exit_code == 0
+    assert store.command("get", "binary").stdout_bytes == stdin
+    assert store.client().get_bytes("binary").value == stdin
+    store.command("get", "binary", "--out", tmp_path / "out")
+    assert (tmp_path / "out").read_bytes() == stdin
+    assert sys.platform == "win32" or (tmp_path / "out").stat().st_mode & 0o077 == 0
+    assert store.run_variables("--env", "B=binary").exit_code == 2
+
+
+def test_empty_input_does_not_replace_a_secret(store: Store) -> None:
+    put(store, {"precious": "kept"})
+    for options in ((), ("-",), ("--binary",)):
+        assert store.command("set", "precious", *options).exit_code == 2
+    assert store.client().get("precious").value == "kept"
+    assert store.command("set", "precious", "").exit_code == 0
+
+
+@pytest.mark.parametrize("arguments", [("PW=hunter2",), ("PW=hunter2", "OTHER=x")])
+def test_assignment_never_becomes_a_key_name(store: Store, arguments: tuple[str, ...]) -> None:
+    result = store.command("set", *arguments, stdin=b"rest of the CI script")
+    assert (result.exit_code, "hunter2" in result.output) == (2, False)
+    assert store.audit_entries("hunter2") == []
+
+
+@pytest.mark.parametrize(("key", "sibling"), [("/app/db", "/app/b"), ("a/./b", "a/./c")])
+def test_stray_slash_is_rejected_unless_such_keys_exist(
+    store: Store, key: str, sibling: str
+) -> None:
+    assert store.command("set", key, "x").exit_code == 2
+    assert store.command("set", key, "x", "--force").exit_code == 0
+    assert store.command("set", sibling, "x").exit_code == 0
+
+
+def test_get_selects_a_field_or_a_version(store: Store) -> None:
+    put(store, {"db": {"user": "ana", "port": 5432}})
+    put(store, {"db": {"user": "budi"}})
+    assert store.command("get", "db", "--field", "user").stdout == "budi\n"
+    assert store.command("get", "db", "--field", "port", "--version", "1").stdout == "5432\n"
+    assert store.command("get", "db", "--field", "port").exit_code == 1
+
+
+def test_list_history_delete_and_destroy(store: Store) -> None:
+    put(store, {"life/a": 1, "life/b": 1})
+    put(store, {"life/a": 2})
+    assert store.command("list", "life/").stdout == "life/a\nlife/b\n"
+    assert store.command("delete", "life/a").exit_code == 0
+    assert store.command("destroy", "life/a", "--version", "1").exit_code == 0
+    rows = store.command("history", "life/a").stdout.splitlines()[1:]
+    assert [row.split()[-1] for row in rows] == ["destroyed", "deleted"]
+    assert store.command("list", "life/").stdout == "life/b\n"
+    assert store.command("undelete", "life/a").exit_code == 0
+    assert store.command("destroy", "life/b").exit_code == 0
+    assert folder(store, "life/") == {"a": 2}
+    assert store.command("delete", "life/b").exit_code == 1
+
+
+def test_destroy_is_a_separate_right_only_in_roles_that_name_it(store: Store) -> None:
+    put(store, {"rights/a": 1, "rights/b": 1})
+    allow = {"pattern": "rights/*", "verbs": ["read", "write", "delete"]}
+    deny = {"pattern": "*", "verbs": ["destroy"], "effect": "deny"}
+    token = store.token_for("careful", allow, deny)
+    assert store.client().policy("careful") == [{**allow, "effect": "allow"}, deny]
+    assert store.client(token).delete("rights/a").version == 1
+    with pytest.raises(Forbidden):
+        store.client(token).destroy("rights/a")
+    for method, path, body in (
+        ("POST", "destroy", {"versions": [1]}),
+        ("DELETE", "metadata", None),
+        ("POST", "metadata", {"max_versions": 1}),
+    ):
+        assert store.send(method, f"/v1/secret/{path}/rights/a", body, token).status == 403
+    earlier_token = store.token_for("earlier", allow)
+    with pytest.raises(Forbidden):
+        store.client(token).create_child_token("earlier")
+    store.client(earlier_token).destroy("rights/b")
+
+
+# run
+
+
+def test_run_exports_unchanged_names_beside_normalized_ones(store: Store) -> None:
+    put(store, {"af/A__B": "1", "af/TF_VAR_db": "2", "af/db-user": "3", "af2/other": "4"})
+    expected = {"A__B": "1", "A_B": "1", "TF_VAR_db": "2", "TF_VAR_DB": "2", "DB_USER": "3"}
+    assert store.run_variables("--prefix", "af/") == expected
+    assert store.run_variables("--prefix", "af") == expected
+    put(store, {"af/A_B": "own"})
+    assert store.run_variables("--prefix", "af") == {**expected, "A_B": "own"}
+
+
+def test_run_prefix_may_end_at_another_separator(store: Store) -> None:
+    put(store, {"flat_PW": "1", "flatter_PW": "2"})
+    for prefix in ("flat_", "flat"):
+        assert store.run_variables("--prefix", prefix)["PW"] == "1"
+    assert store.run_variables("--prefix", "fla").exit_code == 1
+
+
+def test_run_does_not_start_without_its_secrets(store: Store) -> None:
+    put(store, {"billing/db": "x", "billing/keys/a": "y"})
+    reader = store.token_for("reader", {"pattern": "billing/*", "verbs": ["read"]})
+    assert store.run_variables("--prefix", "billing/", token=reader).exit_code == 1
+    assert store.run_variables("--prefix", "billing/", "--allow_empty", token=reader) == {}
+    billing = store.token_for(
+        "billing",
+        {"pattern": "billing/*", "verbs": ["read", "list"]},
+        {"pattern": "billing/keys/*", "verbs": ["read"], "effect": "deny"},
+    )
+    assert "billing/keys/a: 403" in store.run_variables("--prefix", "billing", token=billing).stderr
+
+
+def test_run_selects_fields(store: Store) -> None:
+    put(store, {"fields/db#1": {"PGUSER": "ana", "pg-port": 5432}})
+    assert store.run_variables("--field", "U=fields/db#1#PGUSER") == {"U": "ana"}
+    assert store.run_variables("--fields", "fields/db#1") == {"PGUSER": "ana", "PG_PORT": "5432"}
+    assert store.run_variables("--field", "U=fields/db#1#missing").exit_code == 1
+
+
+# import and export
+
+
+def test_import_writes_hundreds_of_secrets(store: Store) -> None:
+    text = "".join(f"export NAME_{n}='{n}'\r\n" for n in range(300))
+    assert (
+        store.command("import", "-", "--prefix", "big", stdin=text.encode("utf-16")).exit_code == 0
+    )
+    assert len(list(store.client().list("big/"))) == 300
+    assert store.client().get("big/NAME_299").value == "299"
+
+
+def test_rejected_import_names_the_line_and_writes_nothing(store: Store) -> None:
+    put(store, {"partial/TAKEN": "old"})
+    token = store.token_for("importer", {"pattern": "partial/A", "verbs": ["write"]})
+    huge = b"B=" + b"x" * (1 << 20)
+    for line, options in (
+        (b"B='unterminated", {}),
+        (b"../B=1", {}),
+        (b"TAKEN=new", {}),
+        (huge, {}),
+        (b"B=1", {"token": token}),
+    ):
+        arguments = ("import", "-", "--prefix", "partial/", "--no_overwrite")
+        result = store.command(*arguments, stdin=b"A=1\n\n" + line, **options)
+        assert result.exit_code != 0
+        assert "line 3" in result.stderr
+    assert folder(store, "partial/") == {"TAKEN": "old"}
+
+
+def test_export_and_import_preserve_every_value(store: Store, tmp_path: Path) -> None:
+    texts = {"A": 'it\'s "$HOME" \\n', "a b/c": PRIVATE_KEY.decode(), "EMPTY": "", "CR": "a\r\nb"}
+    put(store, {f"source/{name}": value for name, value in texts.items()})
+    store.command("export", "--prefix", "source", "--out", tmp_path / ".env")
+    store.command("import", tmp_path / ".env", "--prefix", "from-env")
+    assert folder(store, "from-env/") == texts
+
+    put(store, {"source/object": {"n": 2**70}})
+    store.client().set_bytes("source/bytes", b"\0\xff")
+    assert store.command("export", "--prefix", "source").exit_code == 2
+    store.command("export", "--prefix", "source", "--out", tmp_path / "all.json")
+    store.command("import", tmp_path / "all.json", "--prefix", "from-json")
+    assert folder(store, "from-json/") == folder(store, "source/")
+
+
+@pytest.mark.skipif(shutil.which("sh") is None, reason="there is no POSIX shell")
+def test_shell_export_can_be_sourced(store: Store) -> None:
+    value = 'it\'s $(echo expanded) `echo too` \\\n"end"'
+    put(store, {"shell/db-password": value})
+    script = store.command("export", "--prefix", "shell", "--format", "shell").stdout
+    shell = subprocess.run(
+        ["sh"],
+        input=script + 'printf %s "$DB_PASSWORD"',
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert shell.stdout == value
+
+
+def test_status_verifies_the_certificate_on_request(store: Store, tmp_path: Path) -> None:
+    verified = store.command("status", "--json", "--cert", store.certificate)
+    assert [json.loads(row)["ready"] for row in verified.stdout.splitlines()] == [True, True]
+    assert store.command("status", "--pin", "ab" * 32).exit_code == 1
+    assert store.command("status").exit_code == 0

@@ -1,0 +1,94 @@
+"""Tests of reading and writing `.env` and JSON files."""
+
+from __future__ import annotations
+
+import codecs
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from secure_store.cli.secret_files import FileError, format_dotenv_line, parse
+
+DOTENV = """# A comment
+
+export PLAIN=one two # trailing comment
+SINGLE='$not ${expanded} # text'
+DOUBLE = "tab\\there"
+EMPTY=
+PEM="line 1
+line 2
+"
+URL=postgres://ana:p#ss@db/x?a=b
+"""
+SECRETS = {
+    "PLAIN": "one two",
+    "SINGLE": "$not ${expanded} # text",
+    "DOUBLE": "tab\there",
+    "EMPTY": "",
+    "PEM": "line 1\nline 2\n",
+    "URL": "postgres://ana:p#ss@db/x?a=b",
+}
+
+
+def parse_values(data: bytes) -> dict[str, object]:
+    return {entry.name: json.loads(bytes(entry.value)) for entry in parse(data)}
+
+
+@pytest.mark.parametrize("text", [DOTENV, json.dumps(SECRETS, indent=2)], ids=["env", "json"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_encoding_and_line_endings_do_not_matter(text: str, newline: str, encoding: str) -> None:
+    assert parse_values(text.replace("\n", newline).encode(encoding)) == SECRETS
+
+
+def test_concatenated_files_may_repeat_a_value() -> None:
+    data = codecs.BOM_UTF8 + b"A=1\n" + codecs.BOM_UTF8 + b"A=1\nB=2\n"
+    assert parse_values(data) == {"A": "1", "B": "2"}
+
+
+def test_json_numbers_keep_their_digits() -> None:
+    [entry] = parse(b'{"n": 1.10}')
+    assert bytes(entry.value) == b"1.10"
+
+
+def test_reference_is_not_expanded_but_reported() -> None:
+    _, entry = parse(b"A=1\nB=${A}/x")
+    assert (bytes(entry.value), entry.warning.startswith("line 2")) == (b'"${A}/x"', True)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"A=1\n\nhunter2\n",
+        b'A=1\n\nB="hunter2\nC=3\n',
+        b'A=1\n# comment\nB="hunter2\nC="3"\n',
+        b"A=1\n\nB: hunter2\n",
+        b"A=1\n\n$env:B=hunter2\n",
+        b"A=1\n\nA=hunter2\n",
+        b"A=1\n\nB=hunter2\xe9\n",
+        "A=1\n\nB=\u201chunter2\u201d\n".encode(),
+        b"A=1\nB=2\n" + "C=hunter2\n".encode("utf-16-le"),
+        b'{\n"A": 1,\n"B": hunter2}',
+        b'{\n"A": {"B": 1},\n"A": "hunter2"}',
+        b'{\n"A": {"B": 1,\n"B": "hunter2"}}',
+        b'{\n"A": 1,\n"B": NaN}',
+        b'\n\n["hunter2"]',
+    ],
+)
+def test_error_names_the_line_without_quoting_it(data: bytes) -> None:
+    with pytest.raises(FileError, match="line 3") as error:
+        parse(data)
+    assert "hunter2" not in str(error.value)
+
+
+@pytest.mark.parametrize("data", [b"", b"# only a comment\n", b"{}"])
+def test_file_without_secrets_is_rejected(data: bytes) -> None:
+    with pytest.raises(FileError):
+        parse(data)
+
+
+@given(st.sampled_from(["A", "a b", "#x", "export", "[x]"]), st.text("an'\"\\\r\n $#`\ufeff\u201c"))
+def test_exported_line_is_read_back_unchanged(name: str, value: str) -> None:
+    assert parse_values(format_dotenv_line(name, value).encode()) == {name: value}
