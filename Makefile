@@ -37,13 +37,13 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	security shell test sim mutations teeth exercise story bench windows start stop demo pictures check
+	security shell docs test sim mutations teeth exercise story bench windows start stop demo pictures check
 
 help: ## Show this list.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 lint-environment:
-	@set -euo pipefail; . scripts/lib.sh; prepare .run/lint $(FULL_REQUIREMENTS) .ci/requirements.txt
+	@set -euo pipefail; . scripts/lib.sh; prepare .run/lint $(FULL_REQUIREMENTS) .ci/requirements.txt docs/site/requirements.txt
 
 environment:
 	@set -euo pipefail; . scripts/lib.sh; prepare .venv $(REQUIREMENTS)
@@ -66,6 +66,7 @@ types: $(LINT_READY) ## Type-check the packages, each main.py and the scripts wi
 	$(MYPY) $(PACKAGES:%=-p %)
 	set -e; for directory in $(MAIN_DIRECTORIES); do (cd $$directory && $(MYPY) main.py); done
 	cd scripts && MYPYPATH=. $(MYPY) *.py
+	MYPYPATH=docs/site $(MYPY) docs/site/*.py
 
 layers: $(LINT_READY) ## Check the import rules: layers, pure cores and independent services.
 	PYTHONPATH=$(PYTHON_PATH) $(LINT) -c 'from importlinter.cli import lint_imports_command; lint_imports_command()'
@@ -77,6 +78,9 @@ security: $(LINT_READY) ## Run bandit and pip-audit.
 shell: ## Check the shell scripts with shellcheck, which is installed from PyPI if it is missing.
 	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt
 	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/run
+
+docs: $(LINT_READY) ## Build the documentation site into .run/site. Any warning is an error.
+	NO_MKDOCS_2_WARNING=1 $(LINT) -m mkdocs build --strict
 
 test: ## Run the quick tests: [ARGS="--full"] [ARGS="queue-py -k recovery"]
 	./scripts/test.sh $(ARGS)

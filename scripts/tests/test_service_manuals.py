@@ -230,31 +230,18 @@ async def test_store_operations_manual(tmp_path):
 
 async def set_up_pair(machine_a, machine_b):
     """Set up a primary and a replica. A directory and a loopback port represent each machine."""
-    steps = shell_commands("secure-app-py/docs/operating.md", "Setting the pair up")
-    create_key, create_certificate, create_token, export_token, start_node = (
-        command for command, _ in steps
-    )
+    ((init, _),) = shell_commands("secure-app-py/docs/operating.md", "Setting the pair up")
     address_a, address_b = (await machine_a.run("echo 127.0.0.1:8000 127.0.0.1:8001")).split()
-    machine_a.replacements = {"0.0.0.0:8000": address_a}
-    machine_b.replacements = {
-        "0.0.0.0:8000": address_b,
-        "store-a": "store-b",
-        "id a": "id b",
-        "--replica $B": "",
-    }
-    for command in (
-        f"A=https://{address_a} B=https://{address_b}",
-        create_key,
-        create_certificate,
-        create_token,
-        export_token,
-    ):
-        await machine_a.run(command)
-    for command in (create_key, create_certificate):
-        await machine_b.run(command)
-    await machine_a.run("cp tokens.json ../b; cp node.crt ../b/peer.crt; cp ../b/node.crt peer.crt")
-    await machine_b.run(start_node)
-    await machine_a.run(start_node)
+    # Later steps restart the primary and expect it to keep its role, so this pair has no witness.
+    hosts = "store-a store-b --witness store-c"
+    assert hosts in init
+    output = await machine_a.run(init.replace(hosts, f"{address_a} {address_b}"))
+    await machine_a.run(f"A=https://{address_a} B=https://{address_b}")
+    await machine_a.run("export SECURE_STORE_TOKEN=$(cat setup/client/ops.token)")
+    await machine_a.run("mv setup/a/* .; mv setup/b/* ../b")
+    flags_a, flags_b = re.findall(r"--id=.*", output)
+    await machine_b.run(f"python main.py {flags_b}")
+    await machine_a.run(f"python main.py {flags_a}")
     await wait_for_replica(machine_a, "$A")
 
 

@@ -1,0 +1,157 @@
+# The documentation site. `make docs` builds it into .run/site.
+site_name: Four distributed systems
+docs_dir: docs/site/static
+site_dir: .run/site
+use_directory_urls: false
+hooks:
+  - docs/site/hooks.py
+extra_css:
+  - site.css
+
+theme:
+  name: material
+  font: false # Web fonts would need network access.
+  features:
+    - content.code.copy
+    - navigation.indexes
+    - navigation.tabs
+    - search.highlight
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - attr_list
+  - tables
+  - pymdownx.highlight
+  - pymdownx.magiclink
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+  - toc:
+      permalink: true
+      # The same anchors as on GitHub.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [., distributed-lock-py/src, queue-py, cache-py, secure-app-py]
+          options:
+            heading_level: 3
+            inherited_members: true
+            filters: ["!^_", "^__init__$"]
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Getting started:
+      - README.md
+      - Running the clusters: docs/running.md
+      - Windows: docs/windows.md
+      - Lock manager: distributed-lock-py/README.md
+      - Queue: queue-py/README.md
+      - Cache: cache-py/README.md
+      - Secure store: secure-app-py/README.md
+      - The tour: LEARN.md
+      - Classroom tools: docs/classroom.md
+      - Bahasa Indonesia:
+          - Ikhtisar: README.id.md
+          - Tur: LEARN.id.md
+  - How-to guides:
+      - The Python clients: docs/clients.md
+      - The commands: docs/commands.md
+      - Recipes: recipes/README.md
+      - Lock manager:
+          - Python: distributed-lock-py/docs/python.md
+          - Command: distributed-lock-py/docs/command.md
+          - HTTP: distributed-lock-py/docs/http.md
+          - Operating: distributed-lock-py/docs/operating.md
+          - Dashboard: distributed-lock-py/docs/dashboard.md
+      - Queue:
+          - Python: queue-py/docs/python.md
+          - HTTP: queue-py/docs/http.md
+          - Operating: queue-py/docs/operating.md
+          - Dashboard: queue-py/docs/dashboard.md
+          - Coming from SQS: queue-py/docs/coming-from-sqs.md
+      - Cache:
+          - Python: cache-py/docs/python.md
+          - HTTP: cache-py/docs/http.md
+          - Operating: cache-py/docs/operating.md
+          - Dashboard: cache-py/docs/dashboard.md
+      - Secure store:
+          - Python: secure-app-py/docs/python.md
+          - HTTP: secure-app-py/docs/http.md
+          - Operating: secure-app-py/docs/operating.md
+          - Dashboard: secure-app-py/docs/dashboard.md
+          - Coming from Vault: secure-app-py/docs/coming-from-vault.md
+      - Deployment:
+          - deploy/README.md
+          - TLS: deploy/tls.md
+          - Tokens: deploy/tokens.md
+      - Testing your program: testkit/README.md
+  - Reference:
+      - Lock manager:
+          - Guarantees: distributed-lock-py/docs/guarantees.md
+          - Python API: reference/lock/python.md
+          - HTTP API: reference/lock/http.md
+          - Flags and subcommands: reference/lock/command.md
+          - Metrics: reference/lock/metrics.md
+          - Speed: distributed-lock-py/docs/speed.md
+      - Queue:
+          - Guarantees: queue-py/docs/guarantees.md
+          - Python API: reference/queue/python.md
+          - HTTP API: reference/queue/http.md
+          - Flags and subcommands: reference/queue/command.md
+          - Metrics: reference/queue/metrics.md
+          - Speed: queue-py/docs/speed.md
+      - Cache:
+          - Guarantees: cache-py/docs/guarantees.md
+          - Python API: reference/cache/python.md
+          - HTTP API: reference/cache/http.md
+          - Flags and subcommands: reference/cache/command.md
+          - Metrics: reference/cache/metrics.md
+          - Speed: cache-py/docs/speed.md
+      - Secure store:
+          - Guarantees: secure-app-py/docs/guarantees.md
+          - Python API: reference/secure/python.md
+          - HTTP API: reference/secure/http.md
+          - Flags and subcommands: reference/secure/command.md
+          - Metrics: reference/secure/metrics.md
+          - Speed: secure-app-py/docs/speed.md
+          - ASVS checklist: secure-app-py/docs/asvs.md
+      - pytest fixtures: reference/fixtures.md
+      - Glossary: docs/glossary.md
+      - Changelog: CHANGELOG.md
+  - Design:
+      - Architecture: docs/architecture.md
+      - Lock manager: distributed-lock-py/DESIGN.md
+      - Queue: queue-py/DESIGN.md
+      - Cache: cache-py/DESIGN.md
+      - Secure store: secure-app-py/DESIGN.md
+      - Testing the cache: cache-py/docs/testing.md
+      - Shared code: nodekit/README.md
+      - Contributing: CONTRIBUTING.md
+
+# Notes for contributors, which other pages link to.
+not_in_nav: |
+  tests/
+  bench/
