@@ -11,6 +11,7 @@ from secure_store.cli import (
     audit,
     backup,
     doctor,
+    init,
     keys,
     policies,
     promote,
