@@ -223,6 +223,10 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     # Partitions whose leader is a third node that responds to the sender. A receiver that cannot
     # reach that leader may relay requests through the sender.
     relays: tuple[PartitionId, ...] = ()
+    log_end: Count = 0  # A number that grows with the sender's log.
+    # The last `log_end` of the receiver's previous incarnation. If the receiver started with less,
+    # its disk was rolled back.
+    peer_log_end: Count = 0
 
 
 @final

@@ -320,7 +320,8 @@ class Transfer(Struct, frozen=True, array_like=True, tag=22):
 
     The queue's leader stores the position of the last message that it accepted from the topic, and
     skips messages up to that position. The response body is the new position, encoded as msgpack.
-    A queue that is almost full accepts only the leading messages.
+    A queue that is almost full accepts only the leading messages. A restore uses this operation
+    too, with the number of its run as `origin`.
     """
 
     queue: Name
@@ -331,6 +332,28 @@ class Transfer(Struct, frozen=True, array_like=True, tag=22):
     """The untagged LSN of each message in the topic's partition, in ascending order."""
     messages: Annotated[tuple[NewMessage, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     must_exist: bool = False
+    ignores_limit: bool = False
+    """Whether the queue accepts the messages even beyond its `max_length`."""
+
+
+class Export(Struct, frozen=True, array_like=True, tag=23):
+    """An operation that reads a partition's messages for a backup. It returns an `ExportPage`.
+
+    The page starts after the untagged LSN `after`. If `upto` is 0, the page also contains all
+    queue settings and topics, and the leader chooses its last committed LSN as the end.
+    """
+
+    partition: PartitionId
+    after: Lsn
+    upto: Lsn
+
+
+class ExportPage(Struct, frozen=True, array_like=True):
+    """The result of an `Export`: JSON records, and the `after` and `upto` for the next page."""
+
+    records: list[bytes]
+    position: int
+    upto: int
 
 
 TopicOperation = Publish | ConfigureTopic | DeleteTopic | Subscribe | Unsubscribe | ShowTopic
@@ -357,9 +380,10 @@ Operation = (
     | TopicOperation
     | ListTopics
     | Transfer
+    | Export
 )
 
-Version2Operation = Revoke | TopicOperation | ListTopics | Transfer
+Version2Operation = Revoke | TopicOperation | ListTopics | Transfer | Export
 """Operations that a peer can decode only if it supports version 2 of the protocol."""
 
 
@@ -367,7 +391,7 @@ def target_partition(op: Operation) -> int:
     """Return an operation's partition, or `RING_PARTITION` if no queue is involved."""
     if type(op) is Produce or type(op) is Consume:
         return partition_of(op.queue)
-    if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend)):
+    if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend, Export)):
         return op.partition
     if isinstance(op, (ListQueues, ListTopics, ChangeRing)):
         return RING_PARTITION
@@ -377,7 +401,8 @@ def target_partition(op: Operation) -> int:
 class Response(Struct, frozen=True, array_like=True):
     """The response to an operation.
 
-    `body` is the JSON for the client. For `Settle` and `SettleRuns` it is msgpack instead.
+    `body` is the JSON for the client. It is msgpack instead for `Settle`, `SettleRuns`, `Transfer`
+    and `Export`.
     """
 
     status: int

@@ -11,7 +11,16 @@ from message_queue.vendor.nodekit.http.events import EventHub
 log = logging.getLogger(__name__)
 
 _WARNING_KINDS = frozenset(
-    {"damaged", "disk_lost", "implausible", "origin_conflict", "outlived", "puts_lost"}
+    {
+        "damaged",
+        "disk_lost",
+        "implausible",
+        "origin_conflict",
+        "outlived",
+        "puts_lost",
+        "rolled_back",
+        "void_dropped",
+    }
 )
 """Events that are logged as a warning, once per partition.
 

@@ -273,7 +273,7 @@ def _response_of_older_release(operation: Operation) -> Response:
         return Response(200, b'{"released":0}')
     if isinstance(operation, ListTopics):
         return Response(200, b"[]")
-    return definite_failure("Owner runs an earlier release", "Upgrade all nodes to use topics")
+    return definite_failure("Owner runs an earlier release", "Upgrade all nodes first")
 
 
 def _split_tags(op: Operation) -> tuple[Operation, tuple[int, ...]]:

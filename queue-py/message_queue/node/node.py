@@ -73,6 +73,7 @@ from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
 from message_queue.node.routing import Router
 from message_queue.step_scheduler import StepScheduler
+from message_queue.storage import copy_check
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.log import Fsync, WriteBlockReason
 from message_queue.storage.store import Store
@@ -198,7 +199,17 @@ class QueueNode:
             on_halt=node._halt,
             on_blocked=node._on_disk_state,
         )
-        recovered = node.store.recovered
+        recovered, log_end = node.store.recovered, node.store.log_end
+        if copy_check.is_copy(data_dir.path):
+            log.warning(
+                "%s is a copy and may be outdated: this node does not vote until the other "
+                "replicas have confirmed its data",
+                data_dir.path,
+            )
+            events.publish("rolled_back", detail="the data directory is a copy")
+            await node.store.withdraw_all()
+            await node.store.log.force_sync()
+        copy_check.mark_original(data_dir.path)
         now_ms = monotonic_ms()
         replication = ReplicationConfig(
             node=config.position,
@@ -211,6 +222,7 @@ class QueueNode:
             else NEVER_MS,
             fresh=not node.store.states,
             seed=node.incarnation,
+            log_end=log_end,
             wall_ms=wall_ms(),
             downtime_ms=estimate_downtime_ms(
                 recovered.clock, now_ms, wall_ms(), alone=len(assignment.ring.members) == 1
@@ -609,7 +621,7 @@ class QueueNode:
                         leader.machine.memory_bytes for leader in self.leaders.values()
                     )
                     self.memory.update(message_bytes, self.store.index_bytes)
-                self.apply(self.replicator.tick(now_ms))
+                self.apply(self.replicator.tick(now_ms, self.store.log_end))
                 self._handle_silence()
             loop_s = loop.time()
             if now_ms >= leader_check_due_ms:

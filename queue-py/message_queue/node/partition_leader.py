@@ -36,6 +36,7 @@ from message_queue.core.operations import (
     Consume,
     DeleteTopic,
     Delivered,
+    Export,
     Extend,
     ListQueues,
     ListTopics,
@@ -63,6 +64,7 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover, MovingNode
+from message_queue.node.export import export_page
 from message_queue.node.fanout import Fanout
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.log import WriteBlockReason
@@ -226,7 +228,7 @@ class PartitionLeader:
         elif isinstance(op, Publish):
             self._publish(op, done)
             return None
-        elif isinstance(op, (Peek, Redrive, ListQueues, ListTopics, ChangeRing)):
+        elif isinstance(op, (Peek, Redrive, Export, ListQueues, ListTopics, ChangeRing)):
             node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
             return None
         elif isinstance(op, ShowQueue):
@@ -296,10 +298,12 @@ class PartitionLeader:
             confirm(Response(201))
 
     async def _run_async_operation(
-        self, op: Peek | Redrive | ListQueues | ListTopics | ChangeRing
+        self, op: Peek | Redrive | Export | ListQueues | ListTopics | ChangeRing
     ) -> Response | None:
         if self.ended or isinstance(op, (ListQueues, ListTopics, ChangeRing)):
             return None
+        if isinstance(op, Export):
+            return await export_page(self, op)
         return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
 
     def _wait_for_commit(self, token: int, done: ResponseCallback) -> None:

@@ -28,6 +28,8 @@ from message_queue.core.messages import (
     CopyRecord,
     LogRecord,
     Put,
+    ReplicaStatus,
+    WithdrawRecord,
     leader_of,
 )
 from message_queue.core.sequence_sets import Spans
@@ -44,7 +46,7 @@ from message_queue.storage.records import (
     stored_runs,
 )
 from message_queue.storage.recovery import RecoveryResult, recover
-from message_queue.storage.segments import span_of
+from message_queue.storage.segments import HEADER, span_of
 
 log = logging.getLogger(__name__)
 
@@ -184,6 +186,18 @@ class Store:
             await store.flush()
             await store.compactor.drop_snapshot()
         return store
+
+    async def withdraw_all(self) -> None:
+        """Stop counting toward any majority until each partition has been checked against peers.
+
+        Call this before the replication core has taken over `states`.
+        """
+        for state in self.states.values():
+            if state.status is ReplicaStatus.VOTER:
+                record = WithdrawRecord(state.partition, ())
+                state.apply(record)
+                self.persist(0, [record])
+        await self.flush()
 
     def start(self) -> None:
         """Start compaction. Call this after the replication core has taken over `states`."""
@@ -343,6 +357,14 @@ class Store:
         await flushed
 
     # Statistics
+
+    @property
+    def log_end(self) -> int:
+        """A number for the end of the written log, which falls only if records are lost."""
+        for segment, size in reversed(self.log.sizes.items()):
+            if size > len(HEADER):  # An empty segment may be deleted.
+                return min(segment << 31 | min(size, (1 << 31) - 1), 1 << 53)
+        return 0
 
     @property
     def index_bytes(self) -> int:

@@ -267,13 +267,15 @@ class PartitionMachine:
 
     # Operations
 
-    def produce(self, token: int, op: Produce, now_ms: int, wall_ms: int) -> Response | None:
+    def produce(
+        self, token: int, op: Produce, now_ms: int, wall_ms: int, ignores_limit: bool = False
+    ) -> Response | None:
         """Add messages to the next batch. Return a response only if they are rejected."""
         queue = op.queue
         if op.must_exist and not self.queues.exists(queue):
             return error_response(404, "No such queue", queue=queue)
         limit = self.queues.settings(queue).max_length
-        if limit is not None:
+        if limit is not None and not ignores_limit:
             free_slots = self.free_slots(queue)
             # Duplicates are already stored and need no extra space.
             if (

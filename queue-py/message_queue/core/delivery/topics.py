@@ -29,6 +29,7 @@ from msgspec.structs import asdict, replace
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 from message_queue.core.operations import (
+    MAX_BATCH,
     ConfigureTopic,
     DeleteTopic,
     NewMessage,
@@ -294,9 +295,11 @@ class TopicInbox:
         if start == len(op.messages):
             return Response(200, _msgpack.encode(position))
         # If the queue is full, offer it one message, so that `produce` builds the error response.
-        count = max(1, min(len(op.messages) - start, machine.free_slots(op.queue)))
+        free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
+        count = max(1, min(len(op.messages) - start, free_slots))
         produce = Produce(op.queue, op.messages[start : start + count], True, op.must_exist)
-        if (rejection := machine.produce(0, produce, now_ms, wall_ms)) is not None:
+        rejection = machine.produce(0, produce, now_ms, wall_ms, op.ignores_limit)
+        if rejection is not None:
             return rejection
         position = op.positions[start + count - 1]
 

@@ -551,7 +551,8 @@ class Replica:
 
         The replica stops counting toward majorities until it has copied the partition again.
         """
-        self.step.emit("damaged", self.partition, self.state.sealed, f"{lost}")
+        if lost:
+            self.step.emit("damaged", self.partition, self.state.sealed, f"{lost}")
         self.step.persist(WithdrawRecord(self.partition, lost), self.state)
         self.election = None
         self._step_down(clean=False)
@@ -751,7 +752,8 @@ class CatchUp:
             step.emit("copied", state.partition, seal.epoch)
         void = self._find_void_puts()
         if void:
-            step.emit("void_dropped", state.partition, seal.epoch, f"{void}")
+            detail = f"{void} were never confirmed, unless another node's disk was rolled back"
+            step.emit("void_dropped", state.partition, seal.epoch, detail)
         step.persist(SealRecord(state.partition, seal.epoch, seal.ring, seal.summary), state)
         return True
 

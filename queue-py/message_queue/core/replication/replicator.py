@@ -179,12 +179,14 @@ class Replicator:
 
     # Steps
 
-    def tick(self, now_ms: int) -> Effects:
+    def tick(self, now_ms: int, log_end: int = 0) -> Effects:
         """Run all timers.
 
-        Call this about every 50 ms. Its cost does not depend on the stored data.
+        Call this about every 50 ms. Its cost does not depend on the stored data. `log_end` is
+        the current value for `Heartbeat.log_end`.
         """
         effects = self._begin(now_ms)
+        self._heartbeats.log_end = log_end
         self._heartbeats.tick()
         self.reachability.tick()
         for replica in self.replicas.values():

@@ -73,6 +73,7 @@ class ReplicationConfig(Struct, frozen=True):
     place: Callable[[Membership], dict[int, tuple[int, ...]]] = placement
     fresh: bool = False  # The store was empty at startup: a new node or a lost disk.
     seed: int = 0  # Seeds the election jitter and the partition origins.
+    log_end: int = 0  # The `Heartbeat.log_end` of the stored log at startup.
     wall_ms: int = 0  # Wall clock at startup, which is the initial time of a new cluster.
     downtime_ms: int = 0  # An estimate of how long this node was stopped.
     heartbeat_ms: int = 200
@@ -415,6 +416,8 @@ class Peer:
         self.last_seen_ms: int | None = None
         self.last_reply_ms: int | None = None
         """When the peer last replied to a heartbeat, which proves that both directions work."""
+        self.log_end = self.previous_log_end = 0
+        """The last `Heartbeat.log_end` of the peer's current and previous incarnations."""
         self.relays: tuple[int, ...] = ()
         """The partitions for which the peer offered to relay requests in its last heartbeat."""
         self.alive_since_ms = 0
@@ -445,6 +448,7 @@ class Peer:
         self.knows_my_incarnation = False
         self.ring = 0
         self.relays = ()
+        self.previous_log_end, self.log_end = self.log_end or self.previous_log_end, 0
         self.last_seen_ms = None
 
     def record_heartbeat(self, beat: int, leases: tuple[tuple[int, int], ...], now_ms: int) -> None:

@@ -1,0 +1,257 @@
+"""The routes for backup and restore, which `message-queue backup` and `restore` use.
+
+Neither route keeps state on a node, so each request can go to any node and can be repeated.
+
+A backup reads the partitions one after another while clients keep working. A message can move from
+an unread partition to one that was already read, as a dead letter or from a topic. The backup
+therefore makes several *passes*, each of which reads what was stored since the previous one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from message_queue.api.schemas import (
+    NoQuery,
+    SettingsBody,
+    check_name,
+    decode_json,
+    read_query,
+    to_api_error,
+)
+from message_queue.api.service import Service
+from message_queue.clock import wall_ms
+from message_queue.core.backup_records import BackupRecord, MessageRecord, QueueRecord, TopicRecord
+from message_queue.core.operations import (
+    MAX_BATCH,
+    ConfigureTopic,
+    Export,
+    ExportPage,
+    Lsn,
+    NewMessage,
+    Response,
+    Subscribe,
+    Transfer,
+)
+from message_queue.core.placement.ring import PARTITIONS
+from message_queue.core.sequence_sets import Count
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.request import Request
+from message_queue.vendor.nodekit.http.routes import Route
+
+PASSES: Final = 4
+"""A backup finds a message even if it moves three times, each time just ahead of the reading."""
+PAGE_BYTES: Final = 1 << 20
+PAGE_TIME_S: Final = 0.5
+MAX_RESTORE_BYTES: Final = 48 << 20
+"""The size limit of a restore request. It allows for the escaping of one large message."""
+RESTORE_SOURCE: Final = "\0restore"
+"""The name under which a queue stores its position in a restore. No topic can have this name."""
+
+
+class BackupQuery(Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `GET /admin/backup`. `after` is the `next` value of the previous page."""
+
+    after: Annotated[str, Meta(max_length=2048)] = ""
+
+
+class BackupPage(Struct, frozen=True, omit_defaults=True):
+    """One page of a backup. The last page has no `next`."""
+
+    records: list[BackupRecord]
+    next: str = ""
+
+
+class RestoreBody(Struct, frozen=True, forbid_unknown_fields=True):
+    """Consecutive records of a backup.
+
+    `run` is a random number for the whole restore, and `offset` is the number of records that the
+    run has sent before these. A request that repeats both stores no message twice.
+    """
+
+    run: Count
+    offset: Count
+    records: Annotated[list[BackupRecord], Meta(max_length=MAX_BATCH)]
+
+
+class Restored(Struct, frozen=True):
+    """The result of a restore request. `expired` counts the messages that were skipped."""
+
+    status: str
+    expired: int
+
+
+class _Cursor(Struct, array_like=True):
+    step: Annotated[int, Meta(ge=0, lt=PASSES * PARTITIONS)]
+    """The number of partitions that have been read, in all passes together."""
+    upto: Lsn
+    """The LSN at which the current pass over the current partition ends, or 0 at its start."""
+    positions: Annotated[list[Lsn], Meta(min_length=PARTITIONS, max_length=PARTITIONS)]
+
+
+class _Origin(Struct, forbid_unknown_fields=True):
+    """The fields that a delivery can have in addition to the usual ones."""
+
+    source_id: str = ""
+    source: str = ""
+    reason: str = ""
+    deliveries: int = 0
+    priority: Annotated[int, Meta(ge=0, le=9)] = 0
+    group_id: str | None = None
+    topic: str = ""
+
+
+_restore_decoder = msgspec.json.Decoder(RestoreBody)
+_page_decoder = msgspec.msgpack.Decoder(ExportPage)
+_TEXT_DECODERS: Final[dict[str, msgspec.json.Decoder[Any]]] = {
+    "body": msgspec.json.Decoder(msgspec.Raw),
+    "headers": msgspec.json.Decoder(dict[str, msgspec.Raw]),
+    "origin": msgspec.json.Decoder(_Origin),
+}
+
+
+class BackupHandlers:
+    """The request handlers. Their names are the operation IDs in `/openapi.json`."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+
+    async def backup(self, request: Request) -> None:
+        """Handle `GET /admin/backup`."""
+        cursor = _decode_cursor(read_query(request.target, BackupQuery).after)
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + PAGE_TIME_S
+        records: list[bytes] = []
+        size = 0
+        while cursor.step < PASSES * PARTITIONS and size < PAGE_BYTES and loop.time() < deadline_s:
+            partition = cursor.step % PARTITIONS
+            export = Export(partition, cursor.positions[partition], cursor.upto)
+            page = _page_decoder.decode(_require_success(await self._service.execute(export)).body)
+            records += page.records
+            size += sum(map(len, page.records))
+            cursor.positions[partition], cursor.upto = page.position, page.upto
+            if page.position >= page.upto:
+                cursor.step, cursor.upto = cursor.step + 1, 0
+        next_field = b""
+        if cursor.step < PASSES * PARTITIONS:
+            next_field = b',"next":"%b"' % urlsafe_b64encode(msgspec.msgpack.encode(cursor))
+        request.respond(b'{"records":[%b]%b}' % (b",".join(records), next_field))
+
+    async def restore(self, request: Request) -> None:
+        """Handle `POST /admin/restore`."""
+        read_query(request.target, NoQuery)
+        body = decode_json(request.body, _restore_decoder)
+        for record in body.records:
+            _check_record(record)
+        now_ms, expired = wall_ms(), 0
+        by_queue: dict[str, dict[int, NewMessage]] = {}
+        for position, record in enumerate(body.records, body.offset + 1):
+            if not isinstance(record, MessageRecord):
+                await self._declare(record)
+            elif (message := record.to_message(now_ms)) is None:
+                expired += 1
+            else:
+                by_queue.setdefault(record.queue, {})[position] = message
+        transfers = [
+            Transfer(
+                queue,
+                RESTORE_SOURCE,
+                body.run,
+                tuple(messages),
+                tuple(messages.values()),
+                ignores_limit=True,
+            )
+            for queue, messages in by_queue.items()
+        ]
+        for response in await asyncio.gather(*map(self._service.execute, transfers)):
+            _require_success(response)
+        request.respond(msgspec.json.encode(Restored("restored", expired)))
+
+    async def _declare(self, record: QueueRecord | TopicRecord) -> None:
+        service = self._service
+        if isinstance(record, QueueRecord):
+            changes = msgspec.json.encode(record.settings)
+            _require_success(await service.configure(record.queue, changes))
+            return
+        _require_success(await service.execute(ConfigureTopic(record.topic, {**record.attributes})))
+        subscribes = [Subscribe(record.topic, *item) for item in record.subscriptions.items()]
+        for response in await asyncio.gather(*map(service.execute, subscribes)):
+            _require_success(response)
+
+
+def _require_success(response: Response) -> Response:
+    if response.status >= 400:
+        raise to_api_error(response)
+    return response
+
+
+def _decode_cursor(text: str) -> _Cursor:
+    if not text:
+        return _Cursor(0, 0, [0] * PARTITIONS)
+    try:
+        return msgspec.msgpack.decode(urlsafe_b64decode(text), type=_Cursor)
+    except (ValueError, msgspec.MsgspecError):
+        detail = "Expected the `next` value of the previous page"
+        raise ApiError(400, "Invalid field", field="after", detail=detail) from None
+
+
+def _check_record(record: BackupRecord) -> None:
+    """Apply the checks of the ordinary routes to a record. Raise `ApiError` (400) if one fails."""
+    if isinstance(record, TopicRecord):
+        check_name(record.topic, "topic")
+        for queue in record.subscriptions:
+            check_name(queue, "queue")
+        return
+    check_name(record.queue, "queue")
+    if isinstance(record, QueueRecord):
+        check_name(record.settings.dead_letter or "", "dead_letter")
+        native_settings = msgspec.structs.replace(record.settings, sqs=msgspec.UNSET)
+        decode_json(msgspec.json.encode(native_settings), msgspec.json.Decoder(SettingsBody))
+        return
+    check_name(record.group_id or "", "group_id")
+    for field, decoder in _TEXT_DECODERS.items():
+        text = getattr(record, field)
+        try:
+            if text is not None:
+                decoder.decode(text)
+        except (msgspec.MsgspecError, RecursionError) as error:
+            raise ApiError(400, "Invalid field", field=field, detail=str(error)) from None
+
+
+def backup_routes(handlers: BackupHandlers) -> tuple[Route, ...]:
+    """Return the routes for backup and restore."""
+    return (
+        Route(
+            "GET",
+            "/admin/backup",
+            handlers.backup,
+            "Read one page of a backup of all queues, topics and messages",
+            "admin",
+            query=BackupQuery,
+            response_types=(BackupPage,),
+            responses={200: "OK", 400: "Invalid request", 503: "No quorum"},
+        ),
+        Route(
+            "POST",
+            "/admin/restore",
+            handlers.restore,
+            "Store records from a backup",
+            "admin",
+            body=RestoreBody,
+            response_types=(Restored,),
+            responses={
+                200: "Stored on a majority",
+                400: "Invalid request",
+                409: "A topic has too many subscriptions",
+                429: "Node is full",
+                503: "No quorum",
+                507: "Disk full",
+            },
+            max_body_bytes=MAX_RESTORE_BYTES,
+        ),
+    )

@@ -1,0 +1,211 @@
+"""The `backup` and `restore` subcommands."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import click
+import msgspec
+
+from message_queue.cli.backup_file import BackupWriter, Contents, InvalidBackupError, read_records
+from message_queue.cli.program import connection_options, main
+from message_queue.core.backup_records import BackupRecord, MessageRecord
+from message_queue.core.operations import MAX_BATCH
+from message_queue.vendor.nodekit.cli import commands, progress, terminal
+from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.system import files
+
+MAX_REQUEST_BYTES: Final = 1 << 20
+MAX_DECLARATIONS: Final = 100
+"""The limit on queues and topics in one request. A node stores them one after another."""
+OUTAGE_TIMEOUT_S: Final = 30.0
+"""How long a backup or restore that has started waits for the cluster to recover."""
+RETRY_S: Final = 0.5
+
+
+class _Cluster:
+    """The requests of one backup or restore, all of which can be repeated safely."""
+
+    def __init__(self, urls: tuple[str, ...], token: str | None) -> None:
+        self._urls = urls
+        self._token = token
+
+    async def message_counts(self) -> dict[str, int]:
+        """Return the number of messages in each queue."""
+        rows = await admin_client.list_all(
+            self._urls, "queues", self._token, commands.tls_context()
+        )
+        return {row["queue"]: row["ready"] + row["in_flight"] + row["delayed"] for row in rows}
+
+    async def request(self, method: str, path: str, **options: Any) -> Any:
+        """Send a request, and retry it for up to `OUTAGE_TIMEOUT_S`."""
+        deadline_s = time.monotonic() + OUTAGE_TIMEOUT_S
+        while True:
+            try:
+                return await admin_client.request(
+                    self._urls,
+                    method,
+                    path,
+                    token=self._token,
+                    tls=commands.tls_context(),
+                    idempotent=True,
+                    **options,
+                )
+            except admin_client.UnavailableError:
+                if time.monotonic() > deadline_s:
+                    raise
+            await asyncio.sleep(RETRY_S)
+
+
+@main.command(short_help="Save all queues, topics and messages to a file.")
+@connection_options
+@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
+def backup(url: tuple[str, ...], token: str | None, force: bool, file: Path) -> None:
+    """Save all queues, topics and messages of a running cluster to FILE.
+
+    Clients can keep working. FILE contains every message that stays unacknowledged while the
+    command runs, and it appears only when it is complete.
+    """
+    if file.exists() and not (force and file.is_file()):
+        commands.fail(f"{file} exists: choose another name, or replace a file with --force", 1)
+
+    async def save(writer: BackupWriter) -> None:
+        cluster = _Cluster(url, token)
+        total = sum((await cluster.message_counts()).values())
+        query: dict[str, str] = {}
+        with progress.bar("Saving") as update:
+            while True:
+                page = await cluster.request("GET", "/admin/backup", query=query)
+                for record in msgspec.convert(page["records"], list[BackupRecord]):
+                    writer.write(record)
+                update(writer.contents.messages, total)
+                if "next" not in page:
+                    return
+                query = {"after": page["next"]}
+
+    try:
+        with _replace_when_complete(file) as output:
+            writer = BackupWriter(output)
+            commands.run_or_exit(save(writer))
+            writer.finish()
+    except OSError as error:
+        commands.fail(f"cannot write {file}: {error.strerror or error}", 1)
+    terminal.echo(f"Saved {_describe(writer.contents)} to {file}.")
+
+
+@contextmanager
+def _replace_when_complete(path: Path) -> Iterator[BinaryIO]:
+    """Yield a temporary file that only its owner can read, and rename it if the block succeeds."""
+    descriptor, name = tempfile.mkstemp(".partial", f"{path.name}.", path.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            yield file
+            files.sync(descriptor)
+        files.replace(Path(name), path)
+        files.sync_directory(path.parent)
+    finally:
+        Path(name).unlink(missing_ok=True)
+
+
+@main.command(short_help="Load a backup into a running cluster.")
+@connection_options
+@click.option("--merge", is_flag=True, help="Also add to queues that already hold messages.")
+@click.option(
+    "--resume",
+    "run",
+    type=click.IntRange(1, 2**53),
+    metavar="NUMBER",
+    help="Continue the interrupted restore that printed this number.",
+)
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+def restore(
+    url: tuple[str, ...], token: str | None, merge: bool, run: int | None, file: Path
+) -> None:
+    """Load the backup in FILE into a running cluster of any size.
+
+    The whole file is checked first. Its settings and subscriptions replace existing ones with the
+    same names. The messages get new IDs.
+    """
+    run_number = run or 1 + secrets.randbelow(2**53)
+
+    async def load(contents: Contents) -> int:
+        cluster = _Cluster(url, token)
+        counts = await cluster.message_counts()
+        occupied = sorted(queue for queue in contents.queues if counts.get(queue))
+        if occupied and not (merge or run):
+            commands.fail(
+                f"the queue {occupied[0]} already holds messages, which a restore may duplicate: "
+                "purge it, or use --merge",
+                1,
+            )
+        terminal.echo(
+            f"If this restore is interrupted, repeat it with --resume {run_number}.", error=True
+        )
+        offset = expired = messages = 0
+        with progress.bar("Restoring") as update:
+            for batch in _batches(file, contents.has_pending):
+                body = {"run": run_number, "offset": offset, "records": msgspec.to_builtins(batch)}
+                expired += (await cluster.request("POST", "/admin/restore", body=body))["expired"]
+                offset += len(batch)
+                messages += sum(isinstance(record, MessageRecord) for record in batch)
+                update(messages, contents.messages)
+        return expired
+
+    try:
+        contents = _check(file)
+        expired = commands.run_or_exit(load(contents))
+    except InvalidBackupError as error:
+        commands.fail(f"cannot restore {file}: {error}", 1)
+    except OSError as error:
+        commands.fail(f"cannot read {file}: {error.strerror or error}", 1)
+    contents.messages -= expired
+    skipped = f" Skipped {_count(expired, 'expired message')}." if expired else ""
+    terminal.echo(f"Restored {_describe(contents)}.{skipped}")
+
+
+def _check(path: Path) -> Contents:
+    contents = Contents()
+    records = progress.track("Checking", read_records(path), path.stat().st_size, lambda r: r[1])
+    for record, _ in records:
+        contents.add(record)
+    return contents
+
+
+def _batches(path: Path, has_pending: bool) -> Iterator[list[BackupRecord]]:
+    """Split a backup into requests. Messages that were pending in a topic come last."""
+    batch: list[BackupRecord] = []
+    batch_bytes = declarations = 0
+    for wants_pending in (False, True) if has_pending else (False,):
+        for record, size in read_records(path):
+            is_message = isinstance(record, MessageRecord)
+            if wants_pending != (isinstance(record, MessageRecord) and record.pending):
+                continue
+            is_full = len(batch) == MAX_BATCH or declarations == MAX_DECLARATIONS
+            if batch and (is_full or batch_bytes + size > MAX_REQUEST_BYTES):
+                yield batch
+                batch, batch_bytes, declarations = [], 0, 0
+            batch.append(record)
+            batch_bytes += size
+            declarations += not is_message
+    if batch:
+        yield batch
+
+
+def _describe(contents: Contents) -> str:
+    return (
+        f"{_count(contents.messages, 'message')}, {_count(len(contents.queues), 'queue')} and "
+        f"{_count(len(contents.topics), 'topic')}"
+    )
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -1,0 +1,95 @@
+"""The records of a backup, which describe queues, topics and messages independently of any cluster.
+
+The JSON form of these records is a stored format. Times are milliseconds since the Unix epoch, so
+that a delay ends at the same moment after a restore. Bodies and headers are strings that contain
+JSON, because they must be restored byte for byte and may contain line breaks.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from message_queue.core.delivery.message import Settings
+from message_queue.core.operations import (
+    MAX_DELAY_MS,
+    MAX_LIFETIME_MS,
+    Name,
+    NewMessage,
+    Subscription,
+)
+from message_queue.core.sequence_sets import Count
+
+
+class _Record(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    pass
+
+
+class QueueRecord(_Record, frozen=True, tag="queue"):
+    """A queue's settings."""
+
+    queue: Name
+    settings: Settings
+
+
+class TopicRecord(_Record, frozen=True, tag="topic"):
+    """A topic with its subscriptions, by queue."""
+
+    topic: Name
+    attributes: dict[str, str]
+    subscriptions: dict[Name, Subscription]
+
+
+class MessageRecord(_Record, frozen=True, tag="message"):
+    """A message that was not acknowledged. A time of 0 means none."""
+
+    queue: Name
+    body: str
+    headers: str | None = None
+    origin: str | None = None
+    """The source of a dead letter or of a topic's message, as a JSON object."""
+    group_id: Name | None = None
+    priority: Annotated[int, Meta(ge=0, le=9)] = 0
+    enqueued_ms: Count = 0
+    deliver_ms: Count = 0
+    expires_ms: Count = 0
+    pending: bool = False
+    """Whether the message was still in a topic. It then follows all other messages of its queue."""
+
+    @classmethod
+    def of(
+        cls, queue: str, message: NewMessage, wall_ms: int, pending: bool = False
+    ) -> MessageRecord:
+        """Describe a message whose delay and TTL count from `wall_ms`."""
+        return cls(
+            queue,
+            message.body.decode(),
+            None if message.headers is None else message.headers.decode(),
+            None if message.origin is None else f"{{{message.origin.decode()}}}",
+            message.group_id,
+            message.priority,
+            message.wall_ms,
+            message.delay_ms and wall_ms + message.delay_ms,
+            message.ttl_ms and wall_ms + message.ttl_ms,
+            pending,
+        )
+
+    def to_message(self, wall_ms: int) -> NewMessage | None:
+        """Return the message to store at the time `wall_ms`, or None if it has expired."""
+        if 0 < self.expires_ms <= wall_ms:
+            return None
+        origin = (self.origin or "").strip()[1:-1].strip()  # The fields without the braces.
+        return NewMessage(
+            self.body.encode(),
+            None if self.headers is None else self.headers.encode(),
+            delay_ms=min(max(0, self.deliver_ms - wall_ms), MAX_DELAY_MS),
+            priority=self.priority,
+            ttl_ms=min(max(0, self.expires_ms - wall_ms), MAX_LIFETIME_MS),
+            group_id=self.group_id,
+            origin=origin.encode() or None,
+            wall_ms=self.enqueued_ms,
+        )
+
+
+BackupRecord = QueueRecord | TopicRecord | MessageRecord

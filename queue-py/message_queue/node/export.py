@@ -1,0 +1,139 @@
+"""Reading of a partition's queues, topics and messages for a backup, one page at a time.
+
+An export changes nothing and keeps no state at the leader. Pages follow the order of the LSNs,
+which every replica shares, so the next page can come from another leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, Protocol
+
+import msgspec
+
+from message_queue.core.backup_records import BackupRecord, MessageRecord, QueueRecord, TopicRecord
+from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
+from message_queue.core.delivery.topics import logged_message_decoder
+from message_queue.core.ids import pack_lsn, unpack_lsn
+from message_queue.core.operations import (
+    MAX_BATCH,
+    Export,
+    ExportPage,
+    NewMessage,
+    Response,
+    definite_failure,
+)
+from message_queue.node.dead_letters import MovingLeader
+from message_queue.node.fanout import Fanout
+from message_queue.storage.store import Store
+
+PAGE_BYTES: Final = 1 << 20
+_json = msgspec.json.Encoder()
+
+
+class Clocks(Protocol):
+    """The part of `QueueNode` that an export uses."""
+
+    def cluster_ms(self) -> int:
+        """Return the current cluster time."""
+
+    def wall_ms(self) -> int:
+        """Return the wall-clock time."""
+
+
+class ExportingLeader(MovingLeader, Protocol):
+    """The part of `PartitionLeader` that an export uses."""
+
+    store: Store
+    fanout: Fanout
+
+    @property
+    def node(self) -> Clocks:
+        """The node that the leader runs on."""
+
+
+async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
+    """Return the next page of a partition, or None if the leadership ended meanwhile."""
+    upto = op.upto or leader.machine.committed_lsn
+    lsns = _next_lsns(leader, op.after, upto)
+    puts = await leader.reader.read(lsns)
+    if leader.ended:
+        return None
+    held = leader.store.states[leader.partition].held
+    if any(lsn not in puts and held.has(*unpack_lsn(lsn)) for lsn in lsns):
+        return definite_failure("Message unreadable here")
+    records: list[BackupRecord] = [] if op.upto else list(_declarations(leader))
+    size = 0
+    for lsn in lsns:
+        if lsn in puts:  # The other messages were acked during the read.
+            new_records = list(_message_records(leader, lsn, *puts[lsn]))
+            records += new_records
+            size += len(puts[lsn][0]) + len(puts[lsn][1]) * len(new_records)
+        if size > PAGE_BYTES:  # Headers and a topic's copies are known only after the read.
+            lsns = lsns[: lsns.index(lsn) + 1]
+            break
+    page = ExportPage(
+        [_json.encode(record) for record in records], lsns[-1] if lsns else upto, upto
+    )
+    return Response(200, msgspec.msgpack.encode(page))
+
+
+def _next_lsns(leader: ExportingLeader, after: int, upto: int) -> list[int]:
+    """Return the held LSNs in a range, up to the limits of one page."""
+    store, partition = leader.store, leader.partition
+    lsns: list[int] = []
+    size = 0
+    for epoch, first, last in store.states[partition].held.after(*unpack_lsn(after), MAX_BATCH):
+        for seq in range(first, last + 1):
+            if pack_lsn(epoch, seq) > upto or size >= PAGE_BYTES:
+                return lsns
+            location = store.location(partition, epoch, seq)
+            size += location.body_bytes if location is not None else 0
+            lsns.append(pack_lsn(epoch, seq))
+    return lsns
+
+
+def _declarations(leader: ExportingLeader) -> Iterator[QueueRecord | TopicRecord]:
+    for queue in leader.machine.queues.by_name.values():
+        if queue.configured:
+            yield QueueRecord(queue.name, queue.settings)
+    for topic in leader.fanout.topics.by_name.values():
+        subscriptions = {queue: item.options for queue, item in topic.subscribers.items()}
+        yield TopicRecord(topic.name, topic.attributes, subscriptions)
+
+
+def _message_records(
+    leader: ExportingLeader, lsn: int, raw_meta: bytes, body: bytes
+) -> Iterator[MessageRecord]:
+    """Yield the record of a message, or one for each subscriber that lacks a topic's message."""
+    meta = decode_meta(raw_meta)
+    if not isinstance(meta, MessageMeta):
+        return
+    now_ms, wall_ms = leader.node.cluster_ms(), leader.node.wall_ms()
+    if meta.queue.startswith(TOPIC_LOG_PREFIX):
+        topic = leader.fanout.topics.by_name.get(meta.queue.removeprefix(TOPIC_LOG_PREFIX))
+        if topic is None:
+            return
+        logged = logged_message_decoder.decode(body)
+        for subscriber in topic.subscribers.values():
+            if subscriber.position < lsn and (
+                copy := logged.copy_for(subscriber, topic.name, now_ms)
+            ):
+                yield MessageRecord.of(subscriber.queue, copy, wall_ms, pending=True)
+        return
+    if 0 < meta.expires_ms <= now_ms:
+        return
+    entry = leader.machine.queues.entries.get(lsn)
+    is_delayed = entry is not None and entry.state is State.DELAYED  # Also after a nack.
+    ready_ms = entry.due_ms if entry is not None and is_delayed else meta.ready_at_ms
+    message = NewMessage(
+        body,
+        meta.headers,
+        delay_ms=max(0, ready_ms - now_ms),
+        priority=meta.priority,
+        ttl_ms=max(0, meta.expires_ms - now_ms),
+        group_id=meta.group,
+        origin=meta.origin,
+        wall_ms=meta.wall_ms,
+    )
+    yield MessageRecord.of(meta.queue, message, wall_ms)

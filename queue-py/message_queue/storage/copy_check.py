@@ -1,0 +1,65 @@
+"""Detection of a data directory that was replaced by a copy.
+
+A copy may be older than the original. A node that trusted it would vote as if it still had all the
+records that it once confirmed, and could win an election that discards them. The node cannot tell
+how old a copy is, but it can tell a copy from the original: every start creates an empty *anchor*
+file and records the identity that the file system gave it, which no copying tool can reproduce.
+
+A snapshot of a whole file system or virtual machine keeps that identity. Only the peers can detect
+such a rollback (see `Heartbeat.peer_log_end`).
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from message_queue.vendor.nodekit.system.files import unlink, write_durably
+
+ANCHOR_FILE: Final = "anchor"
+IDENTITY_FILE: Final = "anchor.id"
+_FS_IOC_GETVERSION: Final = 0x80007601 | struct.calcsize("l") << 16  # From linux/fs.h.
+
+
+def is_copy(directory: Path) -> bool:
+    """Return whether `directory` is a copy of one that `mark_original` was called on."""
+    try:
+        recorded = (directory / IDENTITY_FILE).read_bytes()
+    except FileNotFoundError:
+        return False  # The directory is new, or was last used by an earlier release.
+    try:
+        return recorded != _file_identity(directory / ANCHOR_FILE)
+    except FileNotFoundError:
+        return True
+
+
+def mark_original(directory: Path) -> None:
+    """Create a new anchor, so that all existing copies of `directory` differ from it.
+
+    Raises:
+        OSError: The files cannot be written.
+    """
+    # Delete the record first, so that a crash in between does not look like a copy.
+    unlink(directory / IDENTITY_FILE, missing_ok=True)
+    write_durably(directory / ANCHOR_FILE, b"")
+    write_durably(directory / IDENTITY_FILE, _file_identity(directory / ANCHOR_FILE))
+
+
+def _file_identity(path: Path) -> bytes:
+    with path.open("rb") as file:
+        stat = os.fstat(file.fileno())
+        if sys.platform != "linux":  # NTFS and APFS do not reuse file numbers.
+            return b"%d" % stat.st_ino
+        import fcntl
+
+        # Linux reuses inode numbers, but with a new generation. The change time is only the
+        # fallback, because `chown` changes it too.
+        with suppress(OSError):
+            generation = fcntl.ioctl(file, _FS_IOC_GETVERSION, bytes(8))
+            if any(generation):
+                return b"%d generation %b" % (stat.st_ino, generation.hex().encode())
+        return b"%d changed %d" % (stat.st_ino, stat.st_ctime_ns)

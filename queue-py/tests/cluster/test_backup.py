@@ -1,0 +1,203 @@
+"""Tests of `message-queue backup` and `restore` against real clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tarfile
+from itertools import count
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+import pytest
+
+from message_queue.core.placement.ring import partition_of
+from queue_support.nodes import MAIN, owner_of, queue_cluster, until
+from testkit.cluster import Cluster, HttpClient, Reply
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+FIXTURES = Path(__file__).parents[1] / "fixtures"
+SPACED_BODY = b'{\n "n": 1e999, "text": "\xd1\x8f"}'
+
+
+async def run_command(cluster: Cluster, *arguments: object) -> tuple[int | None, str]:
+    """Run `message-queue` against a cluster, and return its exit code and output."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        *("-m", "message_queue", *map(str, arguments), "--url", cluster.url(0)),
+        cwd=MAIN.parent,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    output, _ = await process.communicate()
+    return process.returncode, output.decode()
+
+
+async def call(client: HttpClient, method: str, path: str, body: object = None) -> Reply:
+    text = None if body is None else msgspec.json.encode(body)
+    reply = await client.request(method, path, body=text)
+    assert isinstance(reply, Reply), reply
+    assert reply.status < 300, reply
+    return reply
+
+
+async def produce(client: HttpClient, queue: str, body: object, **fields: object) -> None:
+    await call(client, "POST", "/produce", {"queue": queue, "body": body, **fields})
+
+
+async def consume(client: HttpClient, queue: str, query: str = "") -> list[dict[str, Any]]:
+    reply = await call(client, "GET", f"/consume?queue={queue}&max=1000{query}")
+    return reply.json["messages"] if reply.status == 200 else []
+
+
+async def fill(client: HttpClient) -> None:
+    """Store one of everything that a backup must preserve. The fixtures hold the same data."""
+    await call(client, "PUT", "/queues/jobs", {"max_deliveries": 1, "visibility_ms": 60_000})
+    await produce(client, "jobs", "poison", group_id="p")
+    [poison] = await consume(client, "jobs")
+    await call(client, "POST", "/nack", {"message_id": poison["id"]})
+    assert await consume(client, "jobs.dead", "&wait_ms=10000&visibility_ms=0")
+    messages = [{"body": n, "group_id": "g", "dedupe_id": f"d{n}"} for n in (1, 2)]
+    await call(client, "POST", "/produce", {"queue": "jobs", "messages": messages})
+    await produce(client, "jobs", "urgent", priority=9, headers={"k": "v"})
+    await call(client, "PUT", "/queues/small", {"max_length": 1})
+    await call(client, "PUT", "/topics/news/subscriptions/small", {"filter": {"k": "v"}})
+    for body in ("first", "pending"):
+        await call(
+            client, "POST", "/publish", {"topic": "news", "body": body, "headers": {"k": "v"}}
+        )
+
+
+async def check_filled(client: HttpClient) -> None:
+    urgent, first = await consume(client, "jobs")
+    assert (urgent["body"], urgent["headers"]) == ("urgent", {"k": "v"})
+    assert (first["body"], first["group_id"]) == (1, "g")
+    await call(client, "POST", "/ack", {"message_id": first["id"]})
+    assert [message["body"] for message in await consume(client, "jobs")] == [2]
+    assert (await call(client, "GET", "/queues/jobs")).json["settings"]["max_deliveries"] == 1
+    assert (await call(client, "POST", "/queues/jobs/redrive")).json["messages"] == 1
+    [poison] = await consume(client, "jobs")
+    assert (poison["body"], poison["group_id"]) == ("poison", "p")
+    [subscription] = (await call(client, "GET", "/topics/news")).json["subscriptions"]
+    assert (subscription["queue"], subscription["filter"]) == ("small", {"k": "v"})
+    received: list[tuple[str, str]] = []
+    while len(received) < 2:
+        messages = await consume(client, "small", "&wait_ms=10000")
+        received += [(message["topic"], message["body"]) for message in messages]
+        await call(client, "POST", "/ack", {"message_ids": [m["id"] for m in messages]})
+    assert received == [("news", "first"), ("news", "pending")]
+
+
+async def test_backup_is_restored_into_a_cluster_of_another_size(tmp_path: Path) -> None:
+    file = tmp_path / "queues.backup"
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    async with queue_cluster(tmp_path / "old") as cluster, cluster.client(0) as client:
+        await fill(client)
+        await produce(client, "raw", msgspec.Raw(SPACED_BODY))
+        await produce(client, "later", 1, delay_ms=3_600_000)
+        for first in (0, 1000):
+            messages = [{"body": n} for n in range(first, first + 1000)]
+            await call(client, "POST", "/produce", {"queue": "deep", "messages": messages})
+        leased, *_ = await consume(client, "deep")
+        code, output = await run_command(cluster, "backup", file)
+        assert (code, "2,008 messages" in output) == (0, True), output
+        assert (await run_command(cluster, "backup", file))[0] == 1
+    async with queue_cluster(tmp_path / "new", size=1) as cluster, cluster.client(0) as client:
+        for _ in range(2):  # Resuming stores nothing twice.
+            code, output = await run_command(cluster, "restore", file, "--resume", 7)
+            assert code == 0, output
+        code, output = await run_command(cluster, "restore", file)
+        assert (code, "--merge" in output) == (1, True), output
+        await check_filled(client)
+        deep = await consume(client, "deep") + await consume(client, "deep")
+        assert [message["body"] for message in deep] == list(range(2000))
+        assert deep[0]["enqueued_at"] == leased["enqueued_at"]
+        assert await consume(client, "deep") == []
+        assert (await call(client, "GET", "/queues/later")).json["delayed"] == 1
+        assert SPACED_BODY in (await call(client, "GET", "/consume?queue=raw")).body
+
+
+async def test_backup_finds_a_message_that_moves_while_an_owner_fails(tmp_path: Path) -> None:
+    def queue_in(partition: int) -> str:
+        return next(name for n in count() if partition_of(name := f"q{n}") == partition)
+
+    dead, filler, source = queue_in(0), queue_in(1), queue_in(63)
+    async with queue_cluster(tmp_path) as cluster:
+        victim = await owner_of(cluster, filler)
+        async with cluster.client((victim + 1) % 3) as client:
+            await call(
+                client, "PUT", f"/queues/{source}", {"max_deliveries": 1, "dead_letter": dead}
+            )
+            await produce(client, source, "moves")
+            for n in range(8):
+                await produce(client, filler, f"{n}" + "x" * 300_000)
+            page = (await call(client, "GET", "/admin/backup")).json
+            records = page["records"]
+            await consume(client, source, "&visibility_ms=0")
+            assert await consume(client, dead, "&wait_ms=10000")
+            cluster.kill(victim)
+
+            async def read_page() -> bool:
+                nonlocal page
+                reply = await client.get(f"/admin/backup?after={quote(page['next'])}")
+                if isinstance(reply, Reply) and reply.status == 200:
+                    page = reply.json
+                    records.extend(page["records"])
+                return "next" not in page
+
+            await until("the backup is complete", read_page)
+    found = [(record["queue"], record["body"][1]) for record in records if "body" in record]
+    assert found[:8] == [(filler, str(n)) for n in range(8)]
+    assert (dead, "m") in found
+
+
+async def test_restore_rejects_invalid_input_and_opens_the_first_format(tmp_path: Path) -> None:
+    original = (FIXTURES / "backup_version_1.jsonl").read_bytes()
+    file = tmp_path / "file"
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        for content, reason in (
+            (b"", "not a file from"),
+            (original.rpartition(b'{"type":"end"')[0], "incomplete"),
+            (original.replace(b"urgent", b"URGENT"), "checksum"),
+            (original[:-20], "damaged"),
+        ):
+            file.write_bytes(content)
+            code, output = await run_command(cluster, "restore", file)
+            assert (code, reason in output) == (1, True), output
+        for fields in (
+            {"body": "{"},
+            {"queue": "\0news"},
+            {"origin": '{"id":"x"}'},
+            {"headers": "1"},
+        ):
+            record = {"type": "message", "queue": "q", "body": "1", **fields}
+            reply = await client.post(
+                "/admin/restore", {"run": 1, "offset": 0, "records": [record]}
+            )
+            assert isinstance(reply, Reply)
+            assert reply.status == 400
+        assert (await call(client, "GET", "/queues")).json["queues"] == []
+        file.write_bytes(b"\xef\xbb\xbf" + original.replace(b"\n", b"\r\n"))
+        code, output = await run_command(cluster, "restore", file)
+        assert code == 0, output
+        await check_filled(client)
+
+
+async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None:
+    """The fixture is one node after `fill` and SIGKILL. `ids.json` holds two of its IDs."""
+    with tarfile.open(FIXTURES / "format_topics.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    ids = msgspec.json.decode((tmp_path / "ids.json").read_bytes())
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        repeat = await call(
+            client, "POST", "/produce", {"queue": "jobs", "body": 1, "dedupe_id": "d1"}
+        )
+        assert repeat.json["id"] == ids["first"]
+        late_ack = await client.post("/ack", {"message_id": ids["poison"]})
+        assert isinstance(late_ack, Reply)
+        assert late_ack.status == 409
+        await check_filled(client)
