@@ -13,6 +13,7 @@ from aiohttp import web
 from message_queue import __version__
 from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import PendingAck, settle
+from message_queue.api.backup import BackupHandlers, backup_routes
 from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import OverviewHandler
 from message_queue.api.polling import poll
@@ -350,6 +351,7 @@ def build_api(
     access = Access(tokens)
     queue_routes = _route_table(Handlers(service, metrics, streams, access))
     queue_routes += topic_routes(TopicHandlers(service, access))
+    queue_routes += backup_routes(BackupHandlers(service))
     if peers is not None:
         url = f"{config.scheme}://{config.public_addr}"
         queue_routes += (
