@@ -10,16 +10,7 @@ import pytest
 # Methods without a leading underscore that are nevertheless not part of the blocking API.
 ASYNC_ONLY_METHODS = {
     "QueueClient": {
-        "flush_credit",
-        "handle_cancellation",
-        "mark_finished",
-        "mark_started",
-        "remove_subscription",
-        "request",
-        "send_item",
-        "settle_in_background",
-        "wait_until_idle",
-        # Aliases of the same methods, kept for compatibility.
+        # Aliases of private methods, kept for compatibility.
         "ask",
         "began",
         "done",
@@ -54,9 +45,9 @@ def test_methods_have_same_names_and_signatures(module: str, name: str) -> None:
         if not method_name.startswith("_") and method_name not in ASYNC_ONLY_METHODS.get(name, ()):
             blocking_function = getattr(blocking_class, method_name)
             if method_name not in ("close", "memoize"):  # These define their own signatures.
-                assert inspect.signature(blocking_function) == inspect.signature(async_function), (
-                    method_name
-                )
+                # The return types differ for iterators.
+                parameters = inspect.signature(async_function).parameters
+                assert inspect.signature(blocking_function).parameters == parameters, method_name
 
 
 @pytest.mark.parametrize("module", ["lock_manager.client", "message_queue.client", "mesi_cache"])

@@ -83,12 +83,17 @@ def _python_page(title: str, layout: Layout) -> str:
     ):
         module = import_module(module_name)
         parts.append(f"## `{module_name}`\n\n::: {module_name}\n{_MODULE_DOCSTRING_ONLY}")
-        for name in module.__all__:
-            member = getattr(module, name)
+        for member in sorted((getattr(module, name) for name in module.__all__), key=_rank):
             if member not in documented and (inspect.isclass(member) or inspect.isfunction(member)):
                 documented.append(member)
                 parts.append(f"::: {member.__module__}.{member.__qualname__}\n")
     return "\n".join(parts)
+
+
+def _rank(member: object) -> tuple[bool, bool]:
+    """Order clients first and exceptions last."""
+    is_client = getattr(member, "__name__", "").endswith(("Client", "Node"))
+    return not is_client, inspect.isclass(member) and issubclass(member, BaseException)
 
 
 _MODULE_DOCSTRING_ONLY = """\

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 
 from lock_manager.client.leases import Lease
+from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
 
 _POLL_INTERVAL_S = 0.05
 
@@ -51,17 +53,27 @@ class LockHandle:
         """
         return math.inf if self._lease is None else self._lease.remaining_s
 
-    async def wait_lost(self) -> None:
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is lost.
 
-        Use this to react to a loss from outside the `async with` block, which is itself canceled.
+        Use this after `Lock.acquire`, or from outside an `async with` block. The block itself is
+        canceled when its lock is lost.
+
+        Args:
+            timeout: How long to wait. By default there is no limit.
+
+        Returns:
+            Whether the lock is lost.
         """
         future = self._lost_future
-        if future is not None and future.get_loop() is asyncio.get_running_loop():
-            await asyncio.wait((future,))
-            return
-        while not self.lost:  # noqa: ASYNC110 - the lease belongs to another thread
-            await asyncio.sleep(_POLL_INTERVAL_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if timeout is None else to_seconds(timeout, "timeout")):
+                if future is not None and future.get_loop() is asyncio.get_running_loop():
+                    await asyncio.wait((future,))
+                    return True
+                while not self.lost:  # noqa: ASYNC110 - the lease belongs to another thread
+                    await asyncio.sleep(_POLL_INTERVAL_S)
+        return self.lost
 
 
 Held = LockHandle
