@@ -15,7 +15,6 @@ if TYPE_CHECKING:
         Conflict,
         Entry,
         Forbidden,
-        Misconfigured,
         NewSecretId,
         NewToken,
         NotFound,
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
         Unavailable,
         Untrusted,
         Written,
+        WrongService,
     )
 
 __version__ = "0.2.0"
@@ -35,7 +35,6 @@ __all__ = [
     "Conflict",
     "Entry",
     "Forbidden",
-    "Misconfigured",
     "NewSecretId",
     "NewToken",
     "NotFound",
@@ -47,6 +46,7 @@ __all__ = [
     "Unavailable",
     "Untrusted",
     "Written",
+    "WrongService",
 ]
 
 

@@ -22,7 +22,6 @@ from secure_store.client import (
     Conflict,
     Entry,
     Forbidden,
-    Misconfigured,
     NewSecretId,
     NewToken,
     NotFound,
@@ -32,6 +31,7 @@ from secure_store.client import (
     Unavailable,
     Untrusted,
     Written,
+    WrongService,
 )
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.client.blocking import (
@@ -48,7 +48,6 @@ __all__ = [
     "Conflict",
     "Entry",
     "Forbidden",
-    "Misconfigured",
     "NewSecretId",
     "NewToken",
     "NotFound",
@@ -60,6 +59,7 @@ __all__ = [
     "Unavailable",
     "Untrusted",
     "Written",
+    "WrongService",
 ]
 
 

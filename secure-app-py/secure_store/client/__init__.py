@@ -15,13 +15,13 @@ from secure_store.client.credentials import NewSecretId
 from secure_store.client.errors import (
     Conflict,
     Forbidden,
-    Misconfigured,
     NotFound,
     Refused,
     SecureError,
     Unauthenticated,
     Unavailable,
     Untrusted,
+    WrongService,
 )
 from secure_store.client.models import Change, Entry, NewToken, Written
 from secure_store.client.secure_client import SecureClient
@@ -32,7 +32,6 @@ __all__ = [
     "Conflict",
     "Entry",
     "Forbidden",
-    "Misconfigured",
     "NewSecretId",
     "NewToken",
     "NotFound",
@@ -44,4 +43,5 @@ __all__ = [
     "Unavailable",
     "Untrusted",
     "Written",
+    "WrongService",
 ]

@@ -64,7 +64,7 @@ class Unavailable(SecureError):
         self.definite = definite
 
 
-class Misconfigured(Unavailable):
+class WrongService(Unavailable):
     """The server is not a node of a secure store, or does not use TLS. A retry cannot succeed."""
 
 

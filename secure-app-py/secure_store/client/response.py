@@ -10,10 +10,10 @@ import msgspec
 from secure_store.client.errors import (
     Conflict,
     Forbidden,
-    Misconfigured,
     NotFound,
     Refused,
     Unauthenticated,
+    WrongService,
 )
 from secure_store.vendor.nodekit.client.messages import Response
 
@@ -25,7 +25,7 @@ class _Fields(dict[str, Any]):
     """The fields of a successful response. A missing field means that the server is not a node."""
 
     def __missing__(self, name: str) -> NoReturn:
-        raise Misconfigured(
+        raise WrongService(
             f"the response lacks the field {name!r}: the server is not a secure-store node",
             definite=False,
         )

@@ -17,7 +17,7 @@ import msgspec
 
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.client.credentials import CredentialMethods, to_new_token
-from secure_store.client.errors import Misconfigured
+from secure_store.client.errors import WrongService
 from secure_store.client.models import Change, Entry, NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Session
@@ -672,7 +672,7 @@ def _parse_change(event: Event, *, exact: bool) -> Change:
         fields = {**decode((event.data or "{}").encode()), "kind": event.kind, "id": event.id}
         return msgspec.convert(fields, Change)
     except (msgspec.MsgspecError, TypeError) as e:
-        raise Misconfigured(f"received a malformed watch event: {e}", definite=True) from None
+        raise WrongService(f"received a malformed watch event: {e}", definite=True) from None
 
 
 def _encode_op(op: Mapping[str, Any], name: str) -> dict[str, Any]:

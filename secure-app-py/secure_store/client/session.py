@@ -14,14 +14,15 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
 from typing import Literal
 
-from secure_store.client.errors import Misconfigured, SecureError, Unavailable, Untrusted
+from secure_store.client.errors import SecureError, Unavailable, Untrusted, WrongService
 from secure_store.client.response import NodeResponse, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.arguments import Settings, check_token
 from secure_store.vendor.nodekit.client.failover import Limits
 from secure_store.vendor.nodekit.client.group import NodeGroup
 from secure_store.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
-from secure_store.vendor.nodekit.client.review import Verdict, WrongService
+from secure_store.vendor.nodekit.client.review import Verdict
+from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.streams import Event
 from secure_store.vendor.nodekit.client.transport import Transport
 
@@ -46,12 +47,21 @@ class ClientClosedError(errors.UnavailableError):
     """The client was closed while a request was in flight."""
 
 
-class _SingleNode(NodeGroup):
+class _Pair(NodeGroup):
+    """The nodes of a store, among whose URLs the witness's may have been listed by mistake."""
+
+    def review(self, response: Response) -> Verdict:
+        if response.header("Server") == "secure-store-witness":
+            return WrongServiceVerdict("this is a witness, not a secure-store node")
+        return super().review(response)
+
+
+class _SingleNode(_Pair):
     """One node, whose redirects and temporary errors are returned to the caller."""
 
     def review(self, response: Response) -> Verdict:
         verdict = super().review(response)
-        return verdict if isinstance(verdict, WrongService) else None
+        return verdict if isinstance(verdict, WrongServiceVerdict) else None
 
 
 class Session:
@@ -71,7 +81,7 @@ class Session:
     ) -> None:
         self.urls = urls
         self.is_closed = False
-        self._group = NodeGroup(Settings(SERVICE, urls, tls=tls_context), transport)
+        self._group = _Pair(Settings(SERVICE, urls, tls=tls_context), transport)
         self._single_nodes: dict[str, NodeGroup] = {}
         self._limits = Limits(timeout_s)
         self._read_from = read_from
@@ -260,7 +270,7 @@ class Session:
                 if events is not None:
                     return events
                 raise_for_status(response, is_read=True)
-                raise Misconfigured(f"{response.url} did not open an event stream", definite=True)
+                raise WrongService(f"{response.url} did not open an event stream", definite=True)
 
 
 def _find_node_without_primary(error: errors.UnavailableError) -> str | None:
@@ -274,5 +284,5 @@ def _find_node_without_primary(error: errors.UnavailableError) -> str | None:
 def _convert_error(error: errors.NodeError) -> SecureError:
     if isinstance(error, errors.UntrustedError):
         return Untrusted(str(error))
-    error_class = Misconfigured if isinstance(error, errors.MisconfiguredError) else Unavailable
+    error_class = WrongService if isinstance(error, errors.MisconfiguredError) else Unavailable
     return error_class(str(error), definite=error.definite)

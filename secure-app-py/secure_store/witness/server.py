@@ -102,6 +102,11 @@ class WitnessServer:
         return True
 
 
+def _not_a_node_error() -> ApiError:
+    """Return the error for a client's request. A 404 would mean that the key does not exist."""
+    return ApiError(421, "This is a witness", detail="Send requests to one of the two nodes")
+
+
 def _describe(record: WitnessRecord) -> str:
     if not record.cluster_id:
         return f"witness {record.witness_id}: waiting for a primary to connect"
@@ -137,7 +142,9 @@ async def serve(config: WitnessConfig, listening_socket: socket.socket, tls: Tls
     server = WitnessServer(config.data_dir, tls, stop.set)
     max_descriptors = process.raise_descriptor_limit()
     http_server = HttpServer(WITNESS_SERVICE, max_descriptors // 2)
-    http_server.serve(Api(WITNESS_SERVICE, server.routes(), Metrics()))
+    http_server.serve(
+        Api(WITNESS_SERVICE, server.routes(), Metrics(), fallback_error=_not_a_node_error)
+    )
     # The nodes report failed handshakes themselves, together with the flag to correct.
     listener = Listener(lambda: tls.server, lambda *_: None, max_descriptors // 2)
     reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from secure_store import Entry, SecureClient, Trust, Unavailable, blocking
+from secure_store import Entry, SecureClient, Trust, Unavailable, WrongService, blocking
 from store_support.cluster import DEADLINE_S, MAIN, make_pair
 from store_support.witnessed_pair import make_witnessed_pair
 from testkit.cluster import CLIENTS, namespaces_unavailable
@@ -34,6 +34,16 @@ async def test_blocking_client_reads_from_replica_while_primary_is_frozen(tmp_pa
             assert list(store.list()) == ["k"]
         with pytest.raises(Unavailable):
             blocking.SecureClient(cluster.urls, TOKEN, tls=trust, timeout=1).set("k", 2)
+
+
+async def test_witness_among_urls_is_skipped_or_reported(tmp_path: Path) -> None:
+    async with make_witnessed_pair(tmp_path) as pair:
+        trust = Trust(cert=tmp_path / "server.crt")
+        async with SecureClient(pair.urls[::-1], TOKEN, tls=trust) as store:
+            assert (await store.set("k", 1)).version == 1
+        async with SecureClient(pair.urls[-1], TOKEN, tls=trust) as store:
+            with pytest.raises(WrongService, match="witness"):
+                await store.get("k")
 
 
 @needs_namespaces

@@ -21,7 +21,6 @@ from secure_store import blocking
 from secure_store.client import (
     Conflict,
     Forbidden,
-    Misconfigured,
     NotFound,
     Refused,
     SecureClient,
@@ -29,6 +28,7 @@ from secure_store.client import (
     Unauthenticated,
     Unavailable,
     Untrusted,
+    WrongService,
 )
 from secure_store.client.trust import Trust, TrustError
 from secure_store.transport.tls import make_certificate
@@ -367,7 +367,7 @@ async def test_other_service_is_reported(tmp_path: Path, server: str) -> None:
         SecureClient(node.url, "t", tls=node.cert) as store,
     ):
         node.responses = [json_response(200, '{"other":1}', Server=server)]
-        with pytest.raises(Misconfigured, match="not a secure-store node"):
+        with pytest.raises(WrongService, match="not a secure-store node"):
             await store.get("k")
 
 
