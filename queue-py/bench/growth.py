@@ -12,43 +12,67 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
+from statistics import median
 
 from lean_stream import LeanStream
 from systems import QueueCluster, read_cpu_time_s
 
 CLIENTS = 32
 BATCH_SIZE = 100
+QUEUE_COUNTS = (1, 16, 256)
 DEPTHS = (0, 10_000, 100_000, 1_000_000)
 
 
-async def measure_scaling(root: Path, seconds: float) -> None:
+async def measure_scaling(root: Path, seconds: float, rounds: int) -> None:
     """Produce 256-byte messages from 32 clients in each configuration, and print a table."""
     heading = f"growth: produce, 256 B, {CLIENTS} clients"
     print(f"{heading:<46}{'msgs/s':>10}{'CPU us, all nodes':>20}{'per node':>10}")
-    for nodes, queues in ((1, 1), (3, 1), (5, 1), (3, 16), (3, 256)):
-        path = root / f"growth{nodes}-{queues}"
+    for nodes in (1, 3, 5):
+        path = root / f"growth{nodes}"
         path.mkdir()
         cluster = QueueCluster(path, nodes=nodes, port=18460)
         try:
             await cluster.start()
-            await _print_row(cluster, f"{nodes} nodes, {queues} queues", queues, seconds)
-            if (nodes, queues) == (3, 1):
+            await _print_row(cluster, f"{nodes} nodes, 1 queue", 1, seconds)
+            if nodes == 3:
+                await _compare_queue_counts(cluster, seconds, rounds)
                 stored = 0
                 for depth in DEPTHS[1:]:
                     await _fill(cluster, depth - stored)
                     stored = depth
                     await _print_row(
-                        cluster, f"{nodes} nodes, 1 queue, {depth:,} stored", queues, seconds
+                        cluster, f"{nodes} nodes, 1 queue, {depth:,} stored", 1, seconds
                     )
         finally:
             cluster.stop()
 
 
+async def _compare_queue_counts(cluster: QueueCluster, seconds: float, rounds: int) -> None:
+    """Print the median for each number of queues. The rounds alternate, so noise affects all."""
+    results: dict[int, list[tuple[float, float]]] = {queues: [] for queues in QUEUE_COUNTS}
+    for _ in range(rounds):
+        for queues, samples in results.items():
+            samples.append(await _measure(cluster, queues, seconds))
+    single_rate = median(rate for rate, _ in results[1])
+    for queues, samples in results.items():
+        rate, cpu_us = map(median, zip(*samples, strict=True))
+        label = f"3 nodes, queues: {queues} (rate ratio {rate / single_rate:.2f})"
+        _print(cluster, label, rate, cpu_us)
+
+
 async def _print_row(cluster: QueueCluster, label: str, queues: int, seconds: float) -> None:
+    _print(cluster, label, *await _measure(cluster, queues, seconds))
+
+
+async def _measure(cluster: QueueCluster, queues: int, seconds: float) -> tuple[float, float]:
+    """Return the messages per second, and the CPU time of all nodes per message in µs."""
     await _produce(cluster, queues, 0.5)
     before = read_cpu_time_s(cluster.pids())
     rate = await _produce(cluster, queues, seconds)
-    cpu_us = (read_cpu_time_s(cluster.pids()) - before) / (rate * seconds) * 1e6
+    return rate, (read_cpu_time_s(cluster.pids()) - before) / (rate * seconds) * 1e6
+
+
+def _print(cluster: QueueCluster, label: str, rate: float, cpu_us: float) -> None:
     print(
         f"  {label:<44}{rate:>10,.0f}{cpu_us:>20,.0f}{cpu_us / len(cluster.addresses):>10,.0f}",
         flush=True,

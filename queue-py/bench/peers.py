@@ -182,7 +182,7 @@ class JetStream(System):
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
-        self._leader_port = self.ports[0]
+        self.leader_port = self.ports[0]
 
     async def start(self) -> None:
         """Start three servers and wait for a leader."""
@@ -210,13 +210,13 @@ class JetStream(System):
         with suppress(TimeoutError, OSError, ValueError):
             info = await self._call_api("STREAM.INFO.Q", timeout_s=0.5)
             if "state" in info and info.get("cluster", {}).get("leader"):
-                self._leader_port = self.ports[int(info["cluster"]["leader"][1:])]
+                self.leader_port = self.ports[int(info["cluster"]["leader"][1:])]
                 return True
             return bool(info.get("error", {}).get("code") == 404)
         return False
 
     async def _call_api(self, subject: str, body: object = None, timeout_s: float = 5) -> Any:
-        connection = await Nats.connect(self._leader_port)
+        connection = await Nats.connect(self.leader_port)
         try:
             text = json.dumps(body or {}).encode()
             response = connection.request(b"$JS.API." + subject.encode(), text)
@@ -256,7 +256,7 @@ class JetStream(System):
 
     async def connect(self) -> Session:
         """Open a session with the stream's leader."""
-        return _NatsSession(await Nats.connect(self._leader_port))
+        return _NatsSession(await Nats.connect(self.leader_port))
 
 
 class _NatsSession(Session):

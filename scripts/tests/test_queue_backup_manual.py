@@ -1,0 +1,26 @@
+"""Run the commands on the queue's backup page as they are written."""
+
+import shutil
+import sys
+
+import pytest
+
+from scripts.tests.session_runner import SessionRunner
+
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.cluster,
+    pytest.mark.skipif(
+        sys.platform == "win32" or not shutil.which("curl"), reason="requires bash and curl"
+    ),
+]
+
+
+async def test_backup_and_restore(tmp_path):
+    with SessionRunner("queue", tmp_path) as runner:
+        await runner.run_examples("queue-py/README.md", "Run it")
+        await runner.run("""curl -d '{"queue":"saved","body":"a"}' 127.0.0.1:8000/produce""")
+        assert "Saved" in await runner.run_examples("queue-py/docs/backup.md", "Back up")
+        await runner.run("curl -X DELETE 127.0.0.1:8000/queues/saved")
+        assert "Restored" in await runner.run_examples("queue-py/docs/backup.md", "Restore")
+        await runner.poll("curl 127.0.0.1:8000/queues/saved/peek", '"body":"a"')
