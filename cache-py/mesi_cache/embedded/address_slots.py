@@ -87,9 +87,13 @@ async def _request_release(slot: Config) -> None:
     """Request `slot` from its current holder, which releases it only if it is a stand-in."""
     secret = (slot.cluster_secret or b"").decode("latin-1")
     context = TlsContexts(slot.tls).client if slot.tls else True
+    # The default resolver starts a thread that blocks the whole event loop under gevent.
+    connector = aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver())
     try:
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)) as session,
+            aiohttp.ClientSession(
+                connector=connector, timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)
+            ) as session,
             session.post(
                 slot.url + RELEASE_PATH, headers={CLUSTER_SECRET_HEADER: secret}, ssl=context
             ) as response,

@@ -273,7 +273,11 @@ class HttpOrigin:
     ) -> Any:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=MAX_CONCURRENT_REQUESTS),
+                # The default resolver starts a thread that blocks the whole event loop under
+                # gevent.
+                connector=aiohttp.TCPConnector(
+                    limit=MAX_CONCURRENT_REQUESTS, resolver=aiohttp.ThreadedResolver()
+                ),
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
