@@ -35,6 +35,7 @@ class Layout:
     """The addresses of a new pair. Each process's name is also the name of its directory."""
 
     addresses: dict[str, Address]
+    aliases: tuple[str, ...]  # Further host names for both nodes' certificates.
 
     def url(self, name: str) -> str:
         """Return the URL at which the others reach a process."""
@@ -80,9 +81,18 @@ class Layout:
 @click.argument("replica")
 @click.option("--witness", metavar="HOST", help="A third host, which enables automatic failover.")
 @click.option(
+    "--alias",
+    "aliases",
+    multiple=True,
+    metavar="HOST",
+    help="A name that leads to either node, such as a load balancer's. Can be repeated.",
+)
+@click.option(
     "--out", default="setup", metavar="DIR", help="The directory to create. Default: setup."
 )
-def init_command(primary: str, replica: str, witness: str | None, out: str) -> int:
+def init_command(
+    primary: str, replica: str, witness: str | None, aliases: tuple[str, ...], out: str
+) -> int:
     """Prepare a new pair for the hosts PRIMARY and REPLICA.
 
     Give each host as the name or IP address that clients and the other hosts use, with an optional
@@ -90,7 +100,10 @@ def init_command(primary: str, replica: str, witness: str | None, out: str) -> i
     all keys, certificates and the first token. It then prints the commands that start the pair.
     """
     hosts = {"a": primary, "b": replica} | ({} if witness is None else {WITNESS: witness})
-    layout = Layout({name: _parse_host(text) for name, text in hosts.items()})
+    layout = Layout(
+        {name: _parse_host(text) for name, text in hosts.items()},
+        tuple(_parse_host(alias).host for alias in aliases),
+    )
     if len(set(layout.addresses.values())) < len(hosts):
         raise ConfigError(
             "two hosts have the same address: use other hosts, or add different ports"
@@ -158,7 +171,8 @@ def _write_files(root: Path, layout: Layout) -> None:
     certificates = {}
     for name, address in layout.addresses.items():
         files.create_private_directory(root / name)
-        make_certificate(root / name / "node.crt", root / name / "node.key", (address.host,))
+        hosts = (address.host, *(() if name == WITNESS else layout.aliases))
+        make_certificate(root / name / "node.crt", root / name / "node.key", hosts)
         certificates[name] = (root / name / "node.crt").read_bytes()
         start_command = layout.start_command(name)
         (root / name / "README.txt").write_text(

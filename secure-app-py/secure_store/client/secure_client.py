@@ -661,8 +661,8 @@ def parse_node_urls(urls: Urls) -> tuple[str, ...]:
     parsed = arguments.parse_urls(urls, "https")
     for url in parsed:
         if not url.startswith("https://"):
-            shown = url.rpartition("@")[2]
-            raise ValueError(f"the store accepts only TLS: use an https:// URL, not {shown!r}")
+            address = url.rpartition("@")[2]
+            raise ValueError(f"the store accepts only TLS: use an https:// URL, not {address!r}")
     return parsed
 
 

@@ -89,7 +89,7 @@ def _build_request(state: PairState, now_ms: int) -> WitnessRequest:
 def _update_report(state: PairState, effects: Effects, now_ms: int) -> None:
     """Propose another witness or arm failover. The replica must be in step."""
     desired, failover = state.desired, state.failover
-    # The witness tells the nodes apart by name, so nodes with the same name cannot use it.
+    # The witness identifies the nodes by name, so nodes with the same name cannot use it.
     if desired.witness_pending or desired.peer_id == state.node_id:
         return
     verdict = failover.recent_verdict(now_ms)

@@ -28,7 +28,7 @@ class WitnessRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         witness_id: A random name, chosen when the record is created. A witness that has lost its
-            data gets a new one, so the nodes can tell that it has forgotten its earlier promises.
+            data gets a new one, so the nodes can detect that it has forgotten its earlier promises.
         cluster_id: The cluster that the witness serves, or "" until a primary has contacted it.
         epoch: The newest epoch.
         primary_id: The primary of that epoch.

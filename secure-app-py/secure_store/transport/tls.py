@@ -43,8 +43,8 @@ log = logging.getLogger(__name__)
 
 VALID_DAYS = 825
 RELOAD_INTERVAL_S = 1.0
-# A node offers this ALPN protocol when it dials. The listener uses it only to tell a node's failed
-# handshake from a client's in log messages.
+# A node offers this ALPN protocol when it dials. The listener uses it only for log messages, to
+# distinguish a node's failed handshake from a client's.
 NODE_PROTOCOL = "secure-store-node"
 # Forward-secret AEAD ciphers. TLS 1.3 has its own list.
 TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"

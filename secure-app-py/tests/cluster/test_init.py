@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from secure_store import SecureClient, Trust
+from secure_store.transport.tls import certificate_hosts
 from secure_store.vendor.nodekit.system.files import is_private
 from store_support.cluster import DEADLINE_S, eventually, files_under, run_command
 from testkit.cluster import HttpClient, NodeProcess, Reply, Reservation
@@ -71,6 +72,15 @@ def test_public_hosts_listen_on_all_interfaces(tmp_path: Path) -> None:
     assert "--addr=0.0.0.0:8000 --advertise_url=https://store-a:8000" in output
     assert "--addr=[::]:8000" in output
     assert "--witness" not in output
+
+
+def test_alias_is_valid_for_both_nodes_but_not_for_witness(tmp_path: Path) -> None:
+    run_command(tmp_path, "init", "a", "b", "--witness", "c", "--alias", "store.example")
+    has_alias = [
+        "store.example" in certificate_hosts(tmp_path / "setup" / name / "node.crt")
+        for name in ("a", "b", "witness")
+    ]
+    assert has_alias == [True, True, False]
 
 
 @pytest.mark.parametrize(
