@@ -110,7 +110,7 @@ def replay_cost(record: LogRecord | Moved) -> int:
     if type(record) is AppendRecord:
         puts = 0
         for entry in record.entries:
-            puts += seq_count(entry)
+            puts += seq_count(entry) if type(entry) is Puts else 1
         return len(record.entries) + puts // RUN_PUTS_PER_ENTRY
     return len(record.copies) if isinstance(record, (CopyRecord, Moved)) else 1
 

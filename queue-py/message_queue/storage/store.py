@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,18 +21,20 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.clock import monotonic_ms, wall_ms
-from message_queue.core.ids import pack_lsn, unpack_lsn
+from message_queue.core.ids import SEQ_BITS, pack_lsn, unpack_lsn
 from message_queue.core.messages import (
-    Ack,
     AppendRecord,
     ClockRecord,
     CopyRecord,
     LogRecord,
     Put,
+    Puts,
     ReplicaStatus,
     WithdrawRecord,
     leader_of,
+    sizes_of,
 )
+from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
 from message_queue.storage.compaction import Compactor
 from message_queue.storage.index import Location, PartitionIndexView
@@ -83,7 +86,7 @@ class _FrameCache:
             self._bytes -= span_of(oldest)[1]
 
 
-class _AppendToken(Struct, frozen=True):
+class _AppendToken(Struct, frozen=True, gc=False):
     """The token that accompanies a record through the log."""
 
     batch: int
@@ -262,23 +265,31 @@ class Store:
         state = self.states.get(record.partition)
         if state is None:
             return
-        if type(record) is AppendRecord and len(record.entries) == 1:  # Fast path.
-            entry, epoch = record.entries[0], record.epoch
-            if type(entry) is Ack:
-                return
-            if type(entry) is Put and state.records.held.has(epoch, entry.seq):
-                lsn = pack_lsn(epoch, entry.seq)
-                self._index.put(record.partition, lsn, locator, entry.meta, len(entry.body))
-                return
-        for run in stored_runs(record):
-            epoch, first = unpack_lsn(run.first)
-            if len(run.sizes) > 1 and state.held.covers(epoch, first, first + len(run.sizes) - 1):
-                self._index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
-                continue
-            for offset, size in enumerate(run.sizes):
-                # The put may have been acked or voided while it was being written.
-                if state.has_body(epoch, first + offset):
-                    self._index.put(run.partition, run.first + offset, locator, run.meta, size)
+        if type(record) is not AppendRecord:
+            for run in stored_runs(record):
+                self._index_run(state, run.first, locator, run.meta, run.sizes)
+            return
+        epoch = record.epoch
+        for entry in record.entries:
+            if type(entry) is Put:
+                if state.has_body(epoch, entry.seq):
+                    lsn = epoch << SEQ_BITS | entry.seq
+                    self._index.put(record.partition, lsn, locator, entry.meta, len(entry.body))
+            elif type(entry) is Puts:
+                first = pack_lsn(epoch, entry.seq)
+                self._index_run(state, first, locator, entry.meta, sizes_of(entry))
+
+    def _index_run(
+        self, state: PartitionState, lsn: int, locator: int, meta: bytes, sizes: array[int]
+    ) -> None:
+        epoch, first = unpack_lsn(lsn)
+        if len(sizes) > 1 and state.held.covers(epoch, first, first + len(sizes) - 1):
+            self._index.put_run(state.partition, lsn, locator, meta, sizes)
+            return
+        for offset, size in enumerate(sizes):
+            # The put may have been acked or voided while it was being written.
+            if state.has_body(epoch, first + offset):
+                self._index.put(state.partition, lsn + offset, locator, meta, size)
 
     def forget(self, partition: int, spans: Spans) -> None:
         """Remove puts that are no longer needed from the index."""

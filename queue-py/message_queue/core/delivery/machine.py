@@ -649,6 +649,8 @@ class PartitionMachine:
 
     def collect(self) -> None:
         """Collect grants and removals from `queues`. Call this after using `queues` directly."""
+        if not (self.queues.grants or self.queues.removals):
+            return
         grants, removals = self.queues.drain()
         if grants:
             self.grants += grants

@@ -279,6 +279,7 @@ class Counts(msgspec.Struct, frozen=True):
 # Stored metadata
 
 
+@final
 class MessageMeta(Struct, frozen=True, array_like=True, tag=1):
     """The stored fields of a message other than its body. See `MessageEntry` for their meaning."""
 
@@ -335,7 +336,6 @@ class PlainMeta(Struct, frozen=True, gc=False):
 
 Meta = MessageMeta | DedupeMark | DedupeMarks
 PRIORITY_BITS: Final = 4
-MAX_CACHED_META_BYTES: Final = 128
 UNREADABLE_BYTES: Final = 256
 """The number of bytes kept from a meta that cannot be decoded, so that it can be reported."""
 _decoder: Final[msgspec.msgpack.Decoder[Meta]] = msgspec.msgpack.Decoder(Meta)
@@ -358,25 +358,18 @@ def reduce_meta(raw: bytes) -> PlainMeta | bytes:
     A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
     origin, which stay on disk with the body.
     """
-    # Plain messages that were stored together have identical metas, so the cache usually hits.
-    return _cached_reduce_meta(raw) if len(raw) <= MAX_CACHED_META_BYTES else _reduce_meta(raw)
-
-
-def _reduce_meta(raw: bytes) -> PlainMeta | bytes:
     try:
         meta = _decoder.decode(raw)
     except msgspec.MsgspecError:
         return raw[:UNREADABLE_BYTES]
-    if not isinstance(meta, MessageMeta):
+    if type(meta) is not MessageMeta:
         return raw
     if is_plain(meta):
-        return PlainMeta(meta.queue, min(max(meta.priority, 0), 9), max(0, meta.enqueued_ms))
+        priority = meta.priority and min(max(meta.priority, 0), 9)
+        return PlainMeta(meta.queue, priority, max(0, meta.enqueued_ms))
     if meta.headers is None and meta.origin is None:
         return raw
     return _encoder.encode(msgspec.structs.replace(meta, headers=None, origin=None))
-
-
-_cached_reduce_meta = lru_cache(maxsize=256)(_reduce_meta)
 
 
 def is_plain(meta: MessageMeta) -> bool:
