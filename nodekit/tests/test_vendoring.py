@@ -35,7 +35,8 @@ def test_no_private_name_of_a_dependency_is_used(module: Path) -> None:
 
 
 def _private_names(names: set[str]) -> set[str]:
-    public_names = {"_", "_exit"}  # os._exit is a documented API despite its underscore.
+    # os._exit and the module _thread are documented APIs, and "_ms" is a suffix of argument names.
+    public_names = {"_", "_exit", "_thread", "_ms"}
     return {
         name for name in names - public_names if name.startswith("_") and not name.endswith("__")
     }
