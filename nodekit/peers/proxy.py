@@ -25,7 +25,12 @@ _FORWARDED_HEADERS = ("Authorization", "Content-Type", "X-Request-Id")
 
 
 class Nodes(msgspec.Struct, forbid_unknown_fields=True):
-    """The response to `GET /nodes`: the ID and URL of each node, and its status or an error."""
+    """The response to `GET /nodes`: the ID and URL of each node, and its status or an error.
+
+    Attributes:
+        nodes: One object for each node, with `id`, `url` and either `status` or `error`.
+            Example: [{"id": "node2", "url": "http://10.0.0.2:8000", "error": "no answer in time"}]
+    """
 
     nodes: list[dict[str, Any]]
 
@@ -59,7 +64,12 @@ class PeerProxy:
             request.respond(msgspec.json.encode({"nodes": rows}))
 
         return Route(
-            "GET", "/nodes", nodes, "Get the status of every node", response_types=(Nodes,)
+            "GET",
+            "/nodes",
+            nodes,
+            "Get the status of every node",
+            response_types=(Nodes,),
+            description="Queries `/status` on all nodes at once, with the caller's token.",
         )
 
     async def query_all(

@@ -18,8 +18,9 @@ from nodekit.http.application import Api
 from nodekit.http.auth import Origins, Tokens
 from nodekit.http.errors import ApiError
 from nodekit.http.events import EventHub
+from nodekit.http.openapi import openapi_document
 from nodekit.http.request import Request, parse_query
-from nodekit.http.routes import Route, RouteTable, openapi_document
+from nodekit.http.routes import Route, RouteTable
 from nodekit.http.static import StaticFiles
 from nodekit.tests.support import Counters, FakeNode, send_raw, serving, wait_until
 

@@ -23,10 +23,16 @@ Example:
 from collections.abc import Callable
 from typing import Any, Final
 
-from testkit.contract import fuzz, peers, requests, responses, startup
+from testkit.contract import documentation, fuzz, peers, requests, responses, startup
 from testkit.contract.service import Service, Target, running
 
-CHECKS: Final = (*responses.CHECKS, *requests.CHECKS, *fuzz.CHECKS, *peers.CHECKS)
+CHECKS: Final = (
+    *responses.CHECKS,
+    *requests.CHECKS,
+    *documentation.CHECKS,
+    *fuzz.CHECKS,
+    *peers.CHECKS,
+)
 STARTUP: Final = (*startup.CHECKS, *peers.STARTUP)
 
 

@@ -12,6 +12,7 @@ from secure_store import __version__
 from secure_store.api.request import Dialect, Handler, Stream
 from secure_store.api.responses import Problem, Refusal
 from secure_store.vendor.nodekit.http import routes as nodekit_routes
+from secure_store.vendor.nodekit.http.openapi import openapi_document
 
 # See policy.check_role_name.
 ROLE_SCHEMA = {"type": "string", "pattern": "^[a-z][a-z0-9._-]{0,63}$"}
@@ -71,7 +72,7 @@ class Route:
 
 def build_document(routes: Sequence[Route], title: str) -> bytes:
     """Return the OpenAPI 3.1 document as JSON."""
-    spec = nodekit_routes.openapi_document(
+    spec = openapi_document(
         [_to_nodekit_route(route) for route in routes], title, __version__, Refusal, Problem
     )
     spec["security"] = [{"bearer": []}]
