@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
@@ -60,6 +61,26 @@ def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
 
 def sqs_client(url: str, **options: Any) -> Any:
     return boto3.client("sqs", endpoint_url=url, **options)
+
+
+def queue_arn(queue: str) -> str:
+    return f"arn:aws:sqs:eu-west-1:000000000000:{queue}"
+
+
+@contextmanager
+def celery_worker(program: str, directory: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a Celery worker for the application in `program`. Its output goes to the file `log`."""
+    if not (directory / "worker.py").exists():
+        (directory / "worker.py").write_text(program, "utf-8")
+    command = [sys.executable, "-m", "celery", "-A", "worker", "worker", "--pool", "solo"]
+    with (
+        (directory / "log").open("a") as log,
+        subprocess.Popen(command, cwd=directory, stdout=log, stderr=log) as worker,
+    ):
+        try:
+            yield worker
+        finally:
+            worker.kill()
 
 
 def native_request(url: str, body: object = None, method: str | None = None) -> Any:

@@ -16,7 +16,15 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from queue_support.sqs_clients import KEY, native_request, sqs_client, sqs_cluster
+from queue_support.balancer import load_balancer
+from queue_support.sqs_clients import (
+    KEY,
+    celery_worker,
+    native_request,
+    queue_arn,
+    sqs_client,
+    sqs_cluster,
+)
 from testkit.cluster import Cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -26,8 +34,10 @@ from celery.signals import worker_ready
 
 app = Celery("worker", broker="sqs://{key}:any@{address}")
 app.conf.update(
-    broker_transport_options=dict(is_secure=False, wait_time_seconds=1, polling_interval=0.1),
-    task_default_queue="celery", task_ignore_result=True, worker_enable_remote_control=False,
+    broker_transport_options=dict(
+        is_secure=False, wait_time_seconds={wait_s}, polling_interval=0.1
+    ),
+    task_default_queue="{queue}", task_ignore_result=True, worker_enable_remote_control=False,
 )
 
 @app.task(bind=True, acks_late=True)
@@ -253,10 +263,6 @@ def test_dead_letters_keep_their_id_and_can_be_moved_back(nodes: list[Any]) -> N
     assert redriven["Body"] == "hopeless"
 
 
-def queue_arn(queue: str) -> str:
-    return f"arn:aws:sqs:eu-west-1:000000000000:{queue}"
-
-
 def receive_bodies(sqs: Any, queue: str, **options: object) -> list[str]:
     received = sqs.receive_message(QueueUrl=queue, MaxNumberOfMessages=10, **options)
     return [message["Body"] for message in received.get("Messages", [])]
@@ -349,26 +355,40 @@ def test_query_protocol_returns_valid_xml_for_any_native_message(cluster: Cluste
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
 def test_celery_uses_queue_as_broker(cluster: Cluster, tmp_path: Path) -> None:
-    program = CELERY_WORKER.format(key=KEY, address=cluster.views[0].bind())
-    (tmp_path / "worker.py").write_text(program, "utf-8")
+    program = CELERY_WORKER.format(
+        key=KEY, address=cluster.views[0].bind(), queue="celery", wait_s=1
+    )
+    results_file, expected = tmp_path / "done", {"é 0", "again 0", "again 1"}
+
+    def is_done() -> bool:
+        return (
+            results_file.exists() and set(results_file.read_text("utf-8").split("\n")) >= expected
+        )
+
+    with celery_worker(program, tmp_path):
+        asyncio.run(until(is_done))
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
+def test_celery_worker_survives_a_rolling_restart(cluster: Cluster, tmp_path: Path) -> None:
     results_file = tmp_path / "done"
-    with (tmp_path / "log").open("w") as log:
-        worker = subprocess.Popen(
-            [sys.executable, "-m", "celery", "-A", "worker", "worker", "--pool", "solo"],
-            cwd=tmp_path,
-            stdout=log,
-            stderr=log,
-        )
-    try:
-        expected = {"é 0", "again 0", "again 1"}
+
+    def wait_for(line: str) -> None:
         asyncio.run(
-            until(
-                lambda: (
-                    results_file.exists()
-                    and set(results_file.read_text("utf-8").split("\n")) >= expected
-                )
-            )
+            until(lambda: results_file.exists() and line in results_file.read_text("utf-8"))
         )
-    finally:
-        worker.kill()
-        worker.wait()
+
+    with load_balancer([view.bind() for view in cluster.views]) as address:
+        program = CELERY_WORKER.format(key=KEY, address=address, queue="rolling", wait_s=20)
+        with celery_worker(program, tmp_path) as worker:
+            wait_for("again 1")
+            for index in range(3):
+                stats_url = f"{cluster.urls[index]}/queues/rolling"
+                asyncio.run(until(lambda url=stats_url: native_request(url)["waiting_consumers"]))
+                assert asyncio.run(cluster.nodes[index].terminate()) == 0
+                cluster.start(index)
+                asyncio.run(cluster.ready(index))
+            send = [sys.executable, "-c", "import worker; worker.work.delay('after')"]
+            subprocess.run(send, cwd=tmp_path, check=True)
+            wait_for("after 0")
+            assert worker.poll() is None

@@ -1,0 +1,167 @@
+"""Tests of the blocking client under gevent and eventlet, signal handlers, forks and shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from asyncio.subprocess import PIPE
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+
+from queue_support.http_calls import get
+from queue_support.nodes import DEADLINE_S, MAIN, queue_cluster
+from testkit.cluster import Cluster
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.full,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork, SIGALRM or SIGTERM"),
+]
+PATCHES = {
+    "gevent": "import gevent.monkey; gevent.monkey.patch_all()",
+    "eventlet": "import warnings; warnings.simplefilter('ignore'); import eventlet; "
+    "eventlet.monkey_patch()",
+}
+PRELUDE = """
+import atexit, os, random, signal, sys, threading, time, warnings
+from message_queue.blocking import QueueClient
+url, queue = sys.argv[1:]
+client = QueueClient(url)
+"""
+GREENLETS = """
+workers = [threading.Thread(target=client.produce, args=(queue, n)) for n in range(5)]
+for worker in workers:
+    worker.start()
+for worker in workers:
+    worker.join()
+for count, message in enumerate(client.consume(queue, visibility=1)):
+    with message:
+        if count == 0:  # Block the hub for longer than the lease lasts.
+            deadline = time.monotonic() + 1.5
+            while time.monotonic() < deadline:
+                pass
+            assert not message.lost
+        elif count == 2:
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(60)
+"""
+SIGNALS = """
+class Alarm(Exception):
+    pass
+
+def raise_alarm(*_):
+    if is_armed:
+        raise Alarm
+
+# A signal can arrive between the creation of a call's coroutine and its start.
+warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+signal.signal(signal.SIGALRM, raise_alarm)
+client.produce(queue + ".warm-up", 0)
+for n in range(100):
+    try:
+        is_armed = True
+        signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00001, 0.004))
+        client.produce(queue, n, idempotency_key=str(n))
+        is_armed = False
+    except Alarm:
+        is_armed = False
+        client.produce(queue, n, idempotency_key=str(n))
+try:
+    is_armed = True
+    signal.setitimer(signal.ITIMER_REAL, 0.2)
+    next(client.consume(queue + ".empty"))
+except Alarm:
+    is_armed = False
+with next(client.consume(queue)) as message:
+    assert message.attempt == 1
+"""
+FORKS = """
+client.produce(queue, "parent")
+messages = client.consume(queue)
+is_running = True
+
+def keep_busy():
+    while is_running:
+        client.produce(queue + ".busy", 0)
+
+busy = threading.Thread(target=keep_busy)
+busy.start()
+with next(messages) as message:
+    for n in range(10):
+        if (pid := os.fork()) == 0:
+            client.produce(queue + ".children", n)
+            sys.exit(0)  # This leaves the block, which must not settle the parent's message.
+        assert os.waitpid(pid, 0)[1] == 0
+    assert not message.lost
+is_running = False
+busy.join()
+client.produce(queue, "parent again")
+"""
+SHUTDOWN = """
+def after_main_thread():
+    threading.main_thread().join()
+    client.produce(queue, "from a thread")
+
+atexit.register(lambda: QueueClient(url).produce(queue, "at exit"))
+threading.Thread(target=after_main_thread).start()
+"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    async with queue_cluster(tmp_path_factory.mktemp("blocking"), size=1) as cluster:
+        yield cluster
+
+
+async def run(cluster: Cluster, queue: str, program: str, patch: str = "") -> int | None:
+    """Run a program that must print nothing, and return its exit code."""
+    url = cluster.urls[0].replace("127.0.0.1", "localhost")  # A name also needs a DNS lookup.
+    command = (sys.executable, "-Wignore::DeprecationWarning", "-c", patch + PRELUDE + program)
+    process = await asyncio.create_subprocess_exec(
+        *command, url, queue, cwd=MAIN.parent, stderr=PIPE
+    )
+    try:
+        async with asyncio.timeout(2 * DEADLINE_S):
+            _, errors = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+    assert errors.decode() == ""
+    return process.returncode
+
+
+async def counts(cluster: Cluster, queue: str) -> tuple[int, int]:
+    """Return the numbers of a queue's ready and leased messages."""
+    async with cluster.client(0) as client:
+        stats = (await get(client, f"/queues/{queue}")).json
+    return stats["ready"], stats["in_flight"]
+
+
+@pytest.mark.parametrize("library", PATCHES)
+async def test_greenlets_keep_their_leases_and_release_them_on_sigterm(
+    cluster: Cluster, library: str
+) -> None:
+    assert await run(cluster, library, GREENLETS, PATCHES[library]) == -signal.SIGTERM
+    assert await counts(cluster, library) == (3, 0)
+
+
+async def test_client_works_after_exceptions_from_a_signal_handler(cluster: Cluster) -> None:
+    assert await run(cluster, "signals", SIGNALS) == 0
+    assert await counts(cluster, "signals") == (99, 0)
+
+
+async def test_forked_children_use_the_client_without_affecting_the_parent(
+    cluster: Cluster,
+) -> None:
+    assert await run(cluster, "forks", FORKS) == 0
+    assert await counts(cluster, "forks") == (1, 0)
+    assert await counts(cluster, "forks.children") == (10, 0)
+
+
+async def test_client_works_while_the_interpreter_shuts_down(cluster: Cluster) -> None:
+    assert await run(cluster, "shutdown", SHUTDOWN) == 0
+    assert await counts(cluster, "shutdown") == (2, 0)

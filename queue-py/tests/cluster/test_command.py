@@ -1,0 +1,158 @@
+"""Tests of the `message-queue` command and of `--queues_file`, on a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from asyncio.subprocess import PIPE
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from click.testing import CliRunner, Result
+
+from message_queue.cli.main import main
+from queue_support.http_calls import get, put
+from queue_support.nodes import DEADLINE_S, MAIN, queue_cluster
+from testkit.cluster import Cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
+DECLARATIONS = {
+    "queues": {
+        "declared": {"visibility_ms": 5000},
+        "declared.fifo": {"sqs": {"ContentBasedDeduplication": True}},
+    },
+    "topics": {"declared": {"subscriptions": {"declared": {"filter": {"kind": "a"}}}}},
+}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    root = tmp_path_factory.mktemp("command")
+    (root / "queues.json").write_text(json.dumps(DECLARATIONS), "utf-8")
+    async with queue_cluster(
+        root, size=1, flags=(f"--queues_file={root / 'queues.json'}",)
+    ) as cluster:
+        yield cluster
+
+
+async def run(cluster: Cluster, *args: str, text: str = "") -> Result:
+    """Run a subcommand in this process."""
+    env = {"MESSAGE_QUEUE_URL": cluster.urls[0]}
+    return await asyncio.to_thread(CliRunner().invoke, main, args, text, env, False)
+
+
+async def rows(cluster: Cluster, *args: str) -> list[Any]:
+    """Run a subcommand that must succeed, and return its JSON output."""
+    result = await run(cluster, *args, "--json")
+    assert result.exit_code == 0, result.output
+    return list(map(json.loads, result.stdout.splitlines()))
+
+
+async def bodies(cluster: Cluster, queue: str) -> list[object]:
+    return [message["body"] for message in await rows(cluster, "peek", queue)]
+
+
+async def spawn(cluster: Cluster, name: str, *args: str) -> asyncio.subprocess.Process:
+    """Start a subcommand in its own process."""
+    command = (sys.executable, "-m", "message_queue", name, f"--url={cluster.urls[0]}", *args)
+    return await asyncio.create_subprocess_exec(
+        *command, cwd=MAIN.parent, stdin=PIPE, stdout=PIPE, stderr=PIPE
+    )
+
+
+async def test_queue_can_be_created_configured_inspected_and_removed(cluster: Cluster) -> None:
+    name = "a/b é"
+    assert (await run(cluster, "configure", name, "--max-length=1")).exit_code == 1
+    await rows(cluster, "create", name, "--visibility=1.5", "--max-length=7")
+    [settings] = await rows(cluster, "configure", name, "--max-deliveries=none", "--retention=60")
+    assert (settings["visibility_ms"], settings["max_length"]) == (1500, 7)
+    assert (settings["max_deliveries"], settings["retention_ms"]) == (None, 60_000)
+    await run(cluster, "send", name, "--lines", text="one\ntwo\n")
+    assert await bodies(cluster, name) == await bodies(cluster, name) == ["one", "two"]
+    assert (await rows(cluster, "purge", name))[0]["messages"] == 2
+    assert await bodies(cluster, name) == []
+    await rows(cluster, "delete", name)
+    for subcommand in ("peek", "purge", "delete"):
+        assert (await run(cluster, subcommand, name)).exit_code == 1
+    for option in ("--visibility=none", "--retention=nan", "--max-length=0"):
+        assert (await run(cluster, "create", name, option)).exit_code == 2
+
+
+async def test_topic_delivers_to_the_queues_whose_filter_matches(cluster: Cluster) -> None:
+    assert (await run(cluster, "publish", "events", "early")).exit_code == 1
+    await run(cluster, "subscribe", "events", "all")
+    await run(cluster, "subscribe", "events", "some", "--filter=kind=a", "--filter=kind=b")
+    assert (await run(cluster, "subscribe", "events", "x", '--filter={"a": []}')).exit_code == 1
+    assert await rows(cluster, "publish", "events", "1", "--header=kind=b") == [{"copies": 2}]
+    assert (await run(cluster, "publish", "events", "--lines", text="2\n3\n")).stdout == "2\n"
+    received = await run(cluster, "receive", "all", "--max=3", f"--wait={DEADLINE_S}")
+    assert received.stdout.split() == ["1", "2", "3"]
+    assert (await run(cluster, "receive", "some", f"--wait={DEADLINE_S}")).stdout == "1\n"
+    assert (await run(cluster, "receive", "some", "--wait=0.1")).exit_code == 1
+    assert [(await run(cluster, "unsubscribe", "events", "all")).exit_code for _ in "ab"] == [0, 1]
+    [topic] = [row for row in await rows(cluster, "topics") if row["topic"] == "events"]
+    assert [item["filter"] for item in topic["subscriptions"]] == [{"kind": ["a", "b"]}]
+    await run(cluster, "delete-topic", "events")
+    assert "events" not in (await run(cluster, "topics")).stdout
+
+
+async def test_each_line_is_sent_as_soon_as_it_arrives(cluster: Cluster) -> None:
+    sender = await spawn(cluster, "send", "tail", "--lines")
+    assert sender.stdin is not None
+    assert sender.stdout is not None
+    async with asyncio.timeout(DEADLINE_S):
+        sender.stdin.write(b"one\n")
+        await sender.stdout.readline()
+        assert await bodies(cluster, "tail") == ["one"]
+        await sender.communicate(b"two")
+    assert (sender.returncode, await bodies(cluster, "tail")) == (0, ["one", "two"])
+
+
+async def test_blank_lines_are_skipped_and_a_bad_line_is_named(cluster: Cluster) -> None:
+    result = await run(
+        cluster, "send", "json", "--lines", "--json", text='1\n  \n2\n{"n": 2,}\n3\n'
+    )
+    assert (result.exit_code, "line 4" in result.stderr) == (2, True)
+    assert await bodies(cluster, "json") == [1, 2]
+    result = await run(cluster, "send", "long", "--lines", text="a\n" + "x" * (2 << 20))
+    assert (result.exit_code, "line 2" in result.stderr) == (1, True)
+
+
+async def test_worker_is_not_idle_while_its_commands_run(cluster: Cluster) -> None:
+    await run(cluster, "send", "slow", "--lines", text="1\n2\n3\n")
+    job = (sys.executable, "-c", "import time; time.sleep(0.5); print(input())")
+    worker = await spawn(cluster, "work", "slow", "--idle=0.1", "--", *job)
+    output, _ = await worker.communicate()
+    assert (worker.returncode, output.split()) == (0, [b"1", b"2", b"3"])
+
+
+async def test_mistyped_program_stops_the_worker_without_an_attempt(cluster: Cluster) -> None:
+    await run(cluster, "send", "typo", "--lines", text="1\n2\n3\n")
+    worker = await spawn(cluster, "work", "typo", "--jobs=2", "--", "./resze.sh")
+    _, errors = await worker.communicate()
+    assert (worker.returncode, b"resze.sh" in errors) == (127, True)
+    messages = await rows(cluster, "receive", "typo", "--max=3")
+    assert [message["attempt"] for message in messages] == [1, 1, 1]
+
+
+async def test_declarations_exist_when_ready_and_are_safe_to_apply_again(cluster: Cluster) -> None:
+    async with cluster.client(0) as client:
+        fifo_settings = (await get(client, "/queues/declared.fifo")).json["settings"]
+        assert fifo_settings["sqs"]["ContentBasedDeduplication"] == "true"
+        await put(client, "/queues/declared", {"visibility_ms": 1, "max_length": 9})
+    for body, kind in (("1", "b"), ("2", "a")):
+        await rows(cluster, "publish", "declared", body, f"--header=kind={kind}")
+    assert await cluster.nodes[0].terminate() == 0
+    # Without a node, the commands must not conclude that the queue is empty.
+    assert (await run(cluster, "receive", "declared", "--wait=0.1")).exit_code == 69
+    cluster.start(0)
+    await cluster.ready(0)
+    [settings] = await rows(cluster, "configure", "declared")
+    assert (settings["visibility_ms"], settings["max_length"]) == (5000, 9)
+    assert await rows(cluster, "configure", "declared.fifo") == [
+        {"queue": "declared.fifo", **fifo_settings}
+    ]
+    assert (await run(cluster, "receive", "declared", "--max=2", "--wait=1")).stdout == "2\n"

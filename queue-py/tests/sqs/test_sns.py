@@ -1,0 +1,235 @@
+"""Tests of the SNS API with boto3 and with Celery's broadcast, on three real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import boto3
+import pytest
+from botocore import xform_name
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from queue_support.sqs_clients import (
+    KEY,
+    celery_worker,
+    native_request,
+    queue_arn,
+    sqs_client,
+    sqs_cluster,
+)
+from testkit.cluster import Cluster, until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+BROADCAST_WORKER = """
+import os
+from celery import Celery
+from celery.signals import worker_ready
+from kombu.common import Broadcast
+
+everyone = Broadcast("everyone")
+app = Celery("worker", broker="sqs://{key}:any@{address}")
+app.conf.update(
+    broker_transport_options=dict(
+        is_secure=False, supports_fanout=True, wait_time_seconds=1, polling_interval=0.1
+    ),
+    task_queues=[everyone], task_ignore_result=True,
+    worker_enable_remote_control=False,
+)
+
+@app.task
+def reload(text):
+    with open(f"done-{{os.getpid()}}", "w", encoding="utf-8") as done:
+        done.write(text)
+
+@worker_ready.connect
+def send_when_all_are_ready(**_):
+    open(f"ready-{{os.getpid()}}", "w").close()
+    if sum(name.startswith("ready-") for name in os.listdir()) == 2:
+        reload.apply_async(("é",), queue="everyone", declare=[everyone.exchange])
+"""
+SUPPORTED_ACTIONS = """
+CreateTopic DeleteTopic GetSubscriptionAttributes GetTopicAttributes ListSubscriptions
+ListSubscriptionsByTopic ListTagsForResource ListTopics Publish PublishBatch
+SetSubscriptionAttributes SetTopicAttributes Subscribe TagResource Unsubscribe UntagResource
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with sqs_cluster(tmp_path_factory.mktemp("sns"), 3) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def sns(cluster: Cluster) -> Any:
+    return boto3.client(
+        "sns", endpoint_url=cluster.urls[1], config=Config(parameter_validation=False)
+    )
+
+
+@pytest.fixture(scope="module")
+def sqs(cluster: Cluster) -> Any:
+    return sqs_client(cluster.urls[2])
+
+
+def subscribe(sns: Any, sqs: Any, topic: str, queue: str, **attributes: str) -> str:
+    sqs.create_queue(QueueName=queue, Attributes={"FifoQueue": str(queue.endswith(".fifo"))})
+    return sns.subscribe(
+        TopicArn=topic, Protocol="sqs", Endpoint=queue_arn(queue), Attributes=attributes
+    )["SubscriptionArn"]
+
+
+def receive(sqs: Any, queue: str, count: int) -> list[Any]:
+    """Receive and delete `count` messages."""
+    messages: list[Any] = []
+    while len(messages) < count:
+        [message] = sqs.receive_message(
+            QueueUrl=queue,
+            WaitTimeSeconds=20,
+            MessageAttributeNames=["All"],
+            AttributeNames=["All"],
+        )["Messages"]
+        sqs.delete_message(QueueUrl=queue, ReceiptHandle=message["ReceiptHandle"])
+        messages.append(message)
+    return messages
+
+
+def test_subscribers_receive_the_envelope_or_the_raw_message(sns: Any, sqs: Any) -> None:
+    topic = sns.create_topic(Name="forms")["TopicArn"]
+    subscribe(sns, sqs, topic, "wrapped")
+    subscribe(sns, sqs, topic, "raw", RawMessageDelivery="true")
+    attributes = {
+        "kind": {"DataType": "String", "StringValue": "<a&b>"},
+        "data": {"DataType": "Binary", "BinaryValue": b"\x00\xff"},
+    }
+    message_id = sns.publish(
+        TopicArn=topic, Message='é\r\n"', Subject="News", MessageAttributes=attributes
+    )["MessageId"]
+    [raw], [wrapped] = receive(sqs, "raw", 1), receive(sqs, "wrapped", 1)
+    assert (raw["Body"], raw["MessageAttributes"]) == ('é\r\n"', attributes)
+    envelope = json.loads(wrapped["Body"])
+    assert envelope.pop("Timestamp").endswith("Z")
+    assert "MessageAttributes" not in wrapped
+    assert envelope == {
+        "Type": "Notification",
+        "MessageId": str(UUID(message_id)),
+        "TopicArn": topic,
+        "Subject": "News",
+        "Message": 'é\r\n"',
+        "MessageAttributes": {
+            "kind": {"Type": "String", "Value": "<a&b>"},
+            "data": {"Type": "Binary", "Value": "AP8="},
+        },
+    }
+    sns.publish(TopicArn=topic, Message='{"default":"d","sqs":"s"}', MessageStructure="json")
+    assert receive(sqs, "raw", 1)[0]["Body"] == "s"
+
+
+def test_batch_is_filtered_and_its_entries_fail_independently(sns: Any, sqs: Any) -> None:
+    topic = sns.create_topic(Name="filtered")["TopicArn"]
+    policy = json.dumps({"price": [{"numeric": [">", 10]}], "tags": ["sale"]})
+    subscribe(sns, sqs, topic, "expensive", RawMessageDelivery="true", FilterPolicy=policy)
+    entries = [
+        {
+            "Id": name,
+            "Message": name,
+            "MessageAttributes": {
+                "price": {"DataType": "Number", "StringValue": price},
+                "tags": {"DataType": "String.Array", "StringValue": tags},
+            },
+        }
+        for name, price, tags in (
+            ("cheap", "9", '["sale"]'),
+            ("untagged", "11", "[]"),
+            ("invalid", "many", "[]"),
+            ("wanted", "10.5", '["new", "sale"]'),
+        )
+    ]
+    result = sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)
+    assert [entry["Id"] for entry in result["Successful"]] == ["cheap", "untagged", "wanted"]
+    assert [(item["Id"], item["Code"]) for item in result["Failed"]] == [
+        ("invalid", "InvalidParameter")
+    ]
+    assert receive(sqs, "expensive", 1)[0]["Body"] == "wanted"
+    with pytest.raises(sns.exceptions.BatchEntryIdsNotDistinctException):
+        sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries[:1] * 2)
+    with pytest.raises(sns.exceptions.EmptyBatchRequestException):
+        sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=[])
+
+
+def test_fifo_topic_keeps_groups_and_deduplicates(sns: Any, sqs: Any) -> None:
+    attributes = {"FifoTopic": "true", "ContentBasedDeduplication": "true"}
+    topic = sns.create_topic(Name="order.fifo", Attributes=attributes)["TopicArn"]
+    subscribe(sns, sqs, topic, "order.fifo")
+    for text in "abac":
+        sns.publish(TopicArn=topic, Message=text, MessageGroupId="g")
+    messages = receive(sqs, "order.fifo", 3)
+    assert [json.loads(message["Body"])["Message"] for message in messages] == ["a", "b", "c"]
+    assert messages[0]["Attributes"]["MessageGroupId"] == "g"
+    with pytest.raises(sns.exceptions.InvalidParameterException, match="MessageGroupId"):
+        sns.publish(TopicArn=topic, Message="d")
+
+
+def test_topics_and_subscriptions_can_be_managed(cluster: Cluster, sns: Any, sqs: Any) -> None:
+    for _ in range(2):
+        topic = sns.create_topic(Name="managed", Tags=[{"Key": "a", "Value": "1"}])["TopicArn"]
+        subscription = subscribe(sns, sqs, topic, "listener")
+    assert {"TopicArn": topic} in sns.list_topics()["Topics"]
+    sns.set_topic_attributes(TopicArn=topic, AttributeName="DisplayName", AttributeValue="M")
+    attributes = sns.get_topic_attributes(TopicArn=topic)["Attributes"]
+    assert (attributes["DisplayName"], attributes["SubscriptionsConfirmed"]) == ("M", "1")
+    sns.tag_resource(ResourceArn=topic, Tags=[{"Key": "b", "Value": "2"}])
+    sns.untag_resource(ResourceArn=topic, TagKeys=["a"])
+    assert sns.list_tags_for_resource(ResourceArn=topic)["Tags"] == [{"Key": "b", "Value": "2"}]
+    sns.set_subscription_attributes(
+        SubscriptionArn=subscription, AttributeName="FilterPolicy", AttributeValue='{"a": ["b"]}'
+    )
+    attributes = sns.get_subscription_attributes(SubscriptionArn=subscription)["Attributes"]
+    assert (attributes["FilterPolicy"], attributes["RawMessageDelivery"]) == (
+        '{"a":["b"]}',
+        "false",
+    )
+    [listed] = sns.list_subscriptions_by_topic(TopicArn=topic)["Subscriptions"]
+    assert (listed["SubscriptionArn"], listed["Endpoint"]) == (subscription, queue_arn("listener"))
+    assert listed in sns.list_subscriptions()["Subscriptions"]
+    for _ in range(2):
+        sns.unsubscribe(SubscriptionArn=subscription)
+    assert native_request(f"{cluster.urls[0]}/topics/managed")["subscriptions"] == []
+    sns.delete_topic(TopicArn=topic)
+    with pytest.raises(sns.exceptions.NotFoundException):
+        sns.publish(TopicArn=topic, Message="a")
+
+
+def test_everything_else_is_refused_by_name(sns: Any, sqs: Any) -> None:
+    for action in set(sns.meta.service_model.operation_names) - set(SUPPORTED_ACTIONS.split()):
+        with pytest.raises(ClientError, match=f"SNS action {action} is not supported"):
+            getattr(sns, xform_name(action))()
+    topic = sns.create_topic(Name="strict")["TopicArn"]
+    calls = {
+        "email": lambda: sns.subscribe(TopicArn=topic, Protocol="email", Endpoint="a@example.org"),
+        "SMS": lambda: sns.publish(PhoneNumber="+1", Message="a"),
+        "KmsMasterKeyId": lambda: sns.create_topic(Name="a", Attributes={"KmsMasterKeyId": "k"}),
+        "MessageBody": lambda: subscribe(sns, sqs, topic, "q", FilterPolicyScope="MessageBody"),
+        "regex": lambda: subscribe(sns, sqs, topic, "q", FilterPolicy='{"a": [{"regex": "b"}]}'),
+        "shorter": lambda: sns.publish(TopicArn=topic, Message="x" * (8 << 20)),
+    }
+    for name, call in calls.items():
+        with pytest.raises(sns.exceptions.InvalidParameterException, match=name):
+            call()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
+def test_celery_broadcast_reaches_every_worker(cluster: Cluster, tmp_path: Path) -> None:
+    program = BROADCAST_WORKER.format(key=KEY, address=cluster.views[0].bind())
+    with ExitStack() as stack:
+        workers = [stack.enter_context(celery_worker(program, tmp_path)) for _ in range(2)]
+        results = [tmp_path / f"done-{worker.pid}" for worker in workers]
+        asyncio.run(until(lambda: all(f.exists() and f.read_text("utf-8") == "é" for f in results)))
