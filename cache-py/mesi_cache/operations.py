@@ -92,8 +92,11 @@ class CacheOperations(ABC):
         Returns:
             A new copy of the value, or `default`.
         """
-        found = self._found_or_none(key, await self._read(check_key(key)))
-        return default if found is None else self._codec.decode(key, found.value)
+        response = await self._read(check_key(key))
+        if isinstance(response, Found):
+            return self._codec.decode(key, response.value)
+        self._found_or_none(key, response)  # Raises if the key is unavailable.
+        return default
 
     async def entry(self, key: str) -> Entry | None:
         """Read a value together with its version and remaining time to live.
@@ -377,7 +380,8 @@ class CacheOperations(ABC):
         idempotency_key: str | None = None,
         once: str | None = None,
     ) -> Outcome:
-        idempotency_key = choose_idempotency_key(idempotency_key, once)
+        if idempotency_key is not None or once is not None:
+            idempotency_key = choose_idempotency_key(idempotency_key, once)
         response = await self._write(check_key(key), operation, idempotency_key)
         outcome = outcome_or_raise(response, key)
         if outcome.status == "reused":

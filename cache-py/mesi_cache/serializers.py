@@ -152,7 +152,7 @@ class ValueCodec:
 
     def decode(self, key: str, text: bytes) -> Any:
         """Return the value that `text` stores, or raise `UnreadableValue`."""
-        data = unwrap_bytes(text)
+        data = unwrap_bytes(text) if text.startswith(MARKER_START) else None
         if data is None:
             if text == UNREADABLE:
                 raise UnreadableValue(key, UNREADABLE_REASON)

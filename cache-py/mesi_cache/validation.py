@@ -9,7 +9,12 @@ from typing import Any, TypeAlias
 import msgspec
 
 from mesi_cache.core.records import compact
-from mesi_cache.core.stored_form import MAX_KEY_BYTES, MAX_PREFIX_BYTES, shorten_key
+from mesi_cache.core.stored_form import (
+    MAX_KEY_BYTES,
+    MAX_PREFIX_BYTES,
+    MAX_STORED_KEY_BYTES,
+    shorten_key,
+)
 from mesi_cache.vendor.nodekit.formats.json_codec import to_json
 
 MAX_TTL_S = 10 * 365 * 86_400
@@ -27,6 +32,13 @@ _decode_any_size = msgspec.json.Decoder(float_hook=float).decode
 
 def check_key(key: str) -> str:
     """Return the stored form of `key`, or raise TypeError or ValueError if it is invalid."""
+    if (
+        type(key) is str
+        and key.isascii()
+        and 0 < len(key) <= MAX_STORED_KEY_BYTES
+        and "\x00" not in key
+    ):
+        return key  # The usual case, which needs no encoding.
     if not isinstance(key, str):
         raise TypeError(f"key: expected a string, got {type(key).__name__}")
     if not key or len(key.encode()) > MAX_KEY_BYTES or "\x00" in key:

@@ -19,13 +19,14 @@ from mesi_cache.vendor.nodekit.client.arguments import Settings
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
 from mesi_cache.vendor.nodekit.client.failover import Limits
 from mesi_cache.vendor.nodekit.client.group import NodeGroup
-from mesi_cache.vendor.nodekit.client.messages import Request, Safety
+from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
 from mesi_cache.vendor.nodekit.client.nodes import Health
 from mesi_cache.vendor.nodekit.client.transport import Transport
 
 MAX_BATCH = 1000
 BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
 BATCH_RETRY_S = 0.1
+_NO_NODE_RESPONDS = Row(definite=True, reason="no node is responding")
 
 
 class BatchRoute(NamedTuple):
@@ -55,54 +56,67 @@ class Cluster:
         self.router = HomeRouter(self.group, is_enabled=route_to_home)
         self._now = transport.now
         self._timeout_s = timeout_s
-        # If no node has ever responded, the URLs are probably wrong and waiting would not help.
-        self._first_limits = Limits(timeout_s, retry_unreachable=False)
-        self._retrying_limits = Limits(timeout_s)
-        self._has_connected = False
+        # Until a node has responded, the URLs may be wrong, and waiting would not help.
+        self._limits = Limits(timeout_s, retry_unreachable=False)
         self._down_homes: set[str] = set()
 
     async def send(self, key: str, request: Request, fail_after_s: float | None = None) -> Row:
         """Send a request about `key`, first to the key's home."""
-        request.prefer = self.router.choose_url(key)
-        row, _ = await self._deliver(request, self._choose_limits(key, fail_after_s))
-        if row.definite is not None:
+        router = self.router
+        url = request.prefer = router.choose_url(key)
+        is_usual = fail_after_s is None and not self._down_homes
+        limits = self._limits if is_usual else self._choose_limits(key, fail_after_s)
+        if limits is None:
+            return _NO_NODE_RESPONDS
+        try:
+            response = await self.group.send(request, limits)
+        except NodeError as error:
+            row = self._interpret_failure(error)
             if fail_after_s is None:
-                self._down_homes.add(self.router.home(key))
-        elif self._down_homes:
-            self._down_homes.discard(self.router.home(key))
-        return row
+                self._down_homes.add(router.home(key))
+            return row
+        if response.url != url or response.sent_s >= router.refresh_at_s:
+            self._record_response(url, response)
+        if self._down_homes:
+            self._down_homes.discard(router.home(key))
+        return parse_response(response)
 
     async def send_to_any_node(self, request: Request) -> Row:
         """Send a request that concerns all homes."""
-        limits = self._retrying_limits if self._has_connected else self._first_limits
-        return (await self._deliver(request, limits))[0]
+        return (await self._deliver(request, self._limits))[0]
 
     def _choose_limits(self, key: str, fail_after_s: float | None) -> Limits | None:
         """Return the limits for a request, or None if it should fail without being sent."""
-        is_home_down = bool(self._down_homes) and self.router.home(key) in self._down_homes
-        if fail_after_s is None and not is_home_down:
-            return self._retrying_limits if self._has_connected else self._first_limits
+        if fail_after_s is None and self.router.home(key) not in self._down_homes:
+            return self._limits
         if self.group.monitor.first_choice().health is Health.SILENT:
-            return None  # No node responds. Probes detect when that changes.
+            return None  # Probes detect when a node responds again.
         return Limits(min(fail_after_s or self._timeout_s, self._timeout_s), retry_s=0.0)
 
     async def _deliver(self, request: Request, limits: Limits | None) -> tuple[Row, str]:
         """Return the result of a request, and the URL of the node that served it, if any."""
         if limits is None:
-            return Row(definite=True, reason="no node is responding"), ""
+            return _NO_NODE_RESPONDS, ""
         try:
             response = await self.group.send(request, limits)
-        except UnavailableError as error:
-            if error.last_response is not None:
-                self.router.refresh_if_due()
-            return Row(definite=error.definite, reason=str(error)), ""
         except NodeError as error:
+            return self._interpret_failure(error), ""
+        self._record_response(request.prefer, response)
+        return parse_response(response), response.url
+
+    def _record_response(self, chosen_url: str | None, response: Response) -> None:
+        if not self._limits.retry_unreachable:
+            self._limits = Limits(self._timeout_s)
+        self.router.record_response(chosen_url, response)
+
+    def _interpret_failure(self, error: NodeError) -> Row:
+        """Return the row for an outage. Raise the exception for a mistake in the settings."""
+        if not isinstance(error, UnavailableError):
             error_type = Untrusted if isinstance(error, UntrustedError) else WrongService
             raise error_type(str(error)) from None
-        row = parse_response(response)
-        self._has_connected = True
-        self.router.record_response(request.prefer, response)
-        return row, response.url
+        if error.last_response is not None:
+            self.router.refresh_if_due()
+        return Row(definite=error.definite, reason=str(error))
 
     async def send_batch(
         self, route: BatchRoute, items: Mapping[str, bytes], fail_after_s: float | None = None

@@ -27,16 +27,15 @@ from mesi_cache.operations import (
     outcome_or_raise,
 )
 from mesi_cache.serializers import Serializer
-from mesi_cache.validation import HEADER_SAFE_TEXT, Duration, check_key
+from mesi_cache.validation import Duration, check_key
 from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_settings, read_timeout
 from mesi_cache.vendor.nodekit.client.asyncio_transport import AsyncioTransport
-from mesi_cache.vendor.nodekit.client.messages import Request, Safety, encode_headers
+from mesi_cache.vendor.nodekit.client.messages import Request, Safety
 from mesi_cache.vendor.nodekit.client.transport import Transport
 
 DEFAULT_TIMEOUT_S = 5.0
 MISS_AFTER_S = 1.0  # With `miss_on_outage`, a read that takes this long is a miss.
 CLEAR_STEP_TIMEOUT_S = 5.0  # A node responds to one `/clear` request within this time.
-_BYPASS_PROXY_CACHES = encode_headers({"Cache-Control": "no-cache"})
 
 
 class CacheClient(CacheOperations, Memoizer):
@@ -139,7 +138,8 @@ class CacheClient(CacheOperations, Memoizer):
         return await self._cluster.send_batch(READ_MANY, items, fail_after_s)
 
     async def _read(self, key: str) -> ReadResponse:
-        return await _read(self._cluster, key, self._fail_reads_after_s)
+        row = await self._cluster.send(key, protocol.read_request(key), self._fail_reads_after_s)
+        return protocol.to_read_response(row)
 
     async def _read_many(self, keys: Sequence[str]) -> Sequence[ReadResponse]:
         rows = await self._read_rows(keys, self._fail_reads_after_s)
@@ -148,7 +148,8 @@ class CacheClient(CacheOperations, Memoizer):
     async def _write(
         self, key: str, operation: Operation, idempotency_key: str | None
     ) -> WriteResponse:
-        return await _write(self._cluster, key, operation, idempotency_key)
+        row = await self._cluster.send(key, protocol.write_request(key, operation, idempotency_key))
+        return protocol.to_write_response(operation, row)
 
     async def _write_many(
         self, changes: Sequence[tuple[str, Operation]]
@@ -201,10 +202,12 @@ class _MemoizeCache:
         return self._cluster.router.home(key)
 
     async def read(self, key: str) -> Found | None:
-        return found_or_raise(await _read(self._cluster, key, None), key)
+        row = await self._cluster.send(key, protocol.read_request(key))
+        return found_or_raise(protocol.to_read_response(row), key)
 
     async def change(self, key: str, operation: Operation) -> Outcome:
-        return outcome_or_raise(await _write(self._cluster, key, operation, None), key)
+        row = await self._cluster.send(key, protocol.write_request(key, operation, None))
+        return outcome_or_raise(protocol.to_write_response(operation, row), key)
 
     async def delete(self, key: str) -> bool:
         return (await self.change(key, Delete())).status == "done"
@@ -212,21 +215,3 @@ class _MemoizeCache:
     async def changed(self, key: str, within_s: float) -> None:
         """Wait for the whole time, because a client receives no notifications."""
         await asyncio.sleep(within_s)
-
-
-async def _read(cluster: Cluster, key: str, fail_after_s: float | None) -> ReadResponse:
-    request = Request("GET", protocol.read_target(key), Safety.READ, b"", _BYPASS_PROXY_CACHES)
-    return protocol.to_read_response(await cluster.send(key, request, fail_after_s))
-
-
-async def _write(
-    cluster: Cluster, key: str, operation: Operation, idempotency_key: str | None
-) -> WriteResponse:
-    path, body = protocol.encode_write(key, operation)
-    request = Request("POST", path, Safety.ONCE, body)
-    if idempotency_key is not None:
-        if not HEADER_SAFE_TEXT.fullmatch(idempotency_key):
-            raise ValueError("idempotency_key: expected visible ASCII characters")
-        request.safety = Safety.IDEMPOTENT
-        request.headers = encode_headers({"Idempotency-Key": idempotency_key})
-    return protocol.to_write_response(operation, await cluster.send(key, request))

@@ -12,7 +12,8 @@ from mesi_cache.core.records import KEEP_TTL, Cas, Delete, Incr, Operation, Outc
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE
 from mesi_cache.errors import CacheError, ListingUnsupportedError, ValueTooLarge, WrongService
-from mesi_cache.vendor.nodekit.client.messages import Response
+from mesi_cache.validation import HEADER_SAFE_TEXT
+from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
 
 # Values of the `error` field that describe the state of a key.
 NOT_FOUND = "Key not found"
@@ -21,6 +22,8 @@ CANNOT_READ = "Value cannot be read"
 KEY_REUSED = "Idempotency-Key was used for another request"
 
 _URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
+_BYPASS_PROXY_CACHES = encode_headers({"Cache-Control": "no-cache"})
+_READ = Safety.READ  # Looking up an enum member is slow in Python 3.11.
 _MISSING = Missing()
 
 
@@ -51,9 +54,21 @@ encode_json = msgspec.json.Encoder().encode
 _decode_row = msgspec.json.Decoder(Row).decode
 
 
-def read_target(key: str) -> str:
-    """Return the request target that reads `key`."""
-    return f"/read?key={key if _URL_SAFE_KEY.fullmatch(key) else quote(key, safe='')}"
+def read_request(key: str) -> Request:
+    """Return the request that reads `key`."""
+    target = f"/read?key={key if _URL_SAFE_KEY.fullmatch(key) else quote(key, safe='')}"
+    return Request("GET", target, _READ, b"", _BYPASS_PROXY_CACHES)
+
+
+def write_request(key: str, operation: Operation, idempotency_key: str | None) -> Request:
+    """Return the request that applies `operation`, or raise ValueError."""
+    path, body = encode_write(key, operation)
+    if idempotency_key is None:
+        return Request("POST", path, Safety.ONCE, body)
+    if not HEADER_SAFE_TEXT.fullmatch(idempotency_key):
+        raise ValueError("idempotency_key: expected visible ASCII characters")
+    headers = encode_headers({"Idempotency-Key": idempotency_key})
+    return Request("POST", path, Safety.IDEMPOTENT, body, headers)
 
 
 def encode_write(key: str, operation: Operation) -> tuple[str, bytes]:

@@ -43,7 +43,11 @@ _decode_members = msgspec.json.Decoder(_MemberList).decode
 
 
 class HomeRouter:
-    """A client's view of the members. Several threads may use it at the same time."""
+    """A client's view of the members. Several threads may use it at the same time.
+
+    Attributes:
+        refresh_at_s: When the member list should be fetched again, on the transport's clock.
+    """
 
     def __init__(self, group: NodeGroup, *, is_enabled: bool) -> None:
         self._group = group
@@ -51,7 +55,7 @@ class HomeRouter:
         self._placement: Placement | None = None
         self._urls: dict[str, str] = {}  # Member name -> URL at which this client reaches it.
         self._avoid_until_s: dict[str, float] = {}  # By URL.
-        self._refresh_at_s = -math.inf
+        self.refresh_at_s = -math.inf
         self._is_enabled = is_enabled
 
     def home(self, key: str) -> str:
@@ -61,31 +65,31 @@ class HomeRouter:
 
     def choose_url(self, key: str) -> str | None:
         """Return the URL that a request for `key` should try first, or None for any node."""
-        url = self._urls.get(self.home(key))
+        placement = self._placement
+        url = None if placement is None else self._urls.get(placement.home(key))
         if url in self._avoid_until_s and self._now() < self._avoid_until_s[url]:
             return None
         return url
 
     def record_response(self, chosen_url: str | None, response: Response) -> None:
-        """Learn from a final response, and refresh the member list if that is due."""
+        """Avoid the chosen node if another one responded, and refresh the members if that is due."""
         if chosen_url is not None and response.url != chosen_url:
             self.avoid(chosen_url)
             monitor = self._group.monitor
             monitor.preferred = monitor.find(response.url) or monitor.preferred
-        if response.sent_s >= self._refresh_at_s:
-            self.refresh_if_due()
+        self.refresh_if_due()
 
     def avoid(self, url: str) -> None:
         """Stop choosing a node for a while. It may be shutting down and about to disconnect."""
         now_s = self._now()
         self._avoid_until_s[url] = now_s + AVOID_S
-        self._refresh_at_s = min(self._refresh_at_s, now_s + UNSETTLED_REFRESH_INTERVAL_S)
+        self.refresh_at_s = min(self.refresh_at_s, now_s + UNSETTLED_REFRESH_INTERVAL_S)
 
     def refresh_if_due(self) -> None:
         """Fetch the member list in the background, unless that was done recently."""
         now_s = self._now()
-        if now_s >= self._refresh_at_s:
-            self._refresh_at_s = now_s + UNSETTLED_REFRESH_INTERVAL_S
+        if now_s >= self.refresh_at_s:
+            self.refresh_at_s = now_s + UNSETTLED_REFRESH_INTERVAL_S
             self._group.transport.spawn(self._refresh())
 
     async def _refresh(self) -> None:
@@ -101,7 +105,7 @@ class HomeRouter:
             self._placement = Placement(names)
         self._urls = urls
         if len(names) == len(members):
-            self._refresh_at_s = self._now() + REFRESH_INTERVAL_S
+            self.refresh_at_s = self._now() + REFRESH_INTERVAL_S
 
     async def _find_urls(self, members: list[_Member]) -> dict[str, str]:
         """Return the URL at which this client reaches each member, where that is known.
