@@ -54,7 +54,9 @@ class Subscriber(events.Subscriber):
         remaining_s = self.principal.expires_ms / 1000 - time.time()
         if remaining_s > 0:
             timeout_s = min(timeout_s, remaining_s)
-        return await super().take(timeout_s)
+        data = await super().take(timeout_s)
+        # A renewal may have moved the expiry time into the wait.
+        return data if self.ended or self._is_valid() else b""
 
 
 class EventHub(events.Streams[Subscriber]):

@@ -105,6 +105,7 @@ class Whoami(_StrictResponse, frozen=True):
     roles: tuple[str, ...]
     expires_ms: Count | None
     may_see: Rights
+    may_write: bool  # Whether a rule of the token's roles allows writing any key.
 
 
 class TokenInfo(_StrictResponse, frozen=True):

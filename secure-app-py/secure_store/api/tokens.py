@@ -33,7 +33,7 @@ from secure_store.api.schemas import (
 from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.core.changes import PutToken
 from secure_store.core.plan import OperationFailedError, RevokeOp
-from secure_store.core.policy import VERBS
+from secure_store.core.policy import VERBS, Effect
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
@@ -54,6 +54,7 @@ def capabilities(context: RequestContext) -> Response:
 def whoami(context: RequestContext) -> Response:
     """Describe the caller's token and the dashboard sections that it may see."""
     principal, allows = context.principal, context.service.allows
+    rules = context.service.view.policies.rules(principal.roles)
     return json_response(
         Whoami(
             context.service.node_id,
@@ -65,6 +66,7 @@ def whoami(context: RequestContext) -> Response:
                 policies=allows(principal, "admin", "policies"),
                 tokens=allows(principal, "admin", "tokens"),
             ),
+            may_write=any("write" in rule.verbs and rule.effect is Effect.ALLOW for rule in rules),
         )
     )
 

@@ -67,7 +67,7 @@ def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> 
 )
 @node_options
 @click.option("--from", "source", required=True, metavar="FILE", help="The backup to restore.")
-@click.option("--without_tokens", is_flag=True, help="Discard all tokens in the backup.")
+@click.option("--without_tokens", is_flag=True, help="Discard all tokens and secret IDs.")
 def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int:
     """Restore a data directory from a backup.
 

@@ -71,6 +71,8 @@ def _to_entry(binding: Binding) -> FileEntry:
     # The parser counts the blank lines before an assignment as part of it.
     line = binding.original.line + binding.original.string.removesuffix(source).count("\n")
     name, value = binding.key, binding.value
+    if source.startswith(("//", "/*", "```")) and value is None:
+        raise FileError(f"line {line}: remove this comment or Markdown fence")
     if name is None or value is None:
         raise FileError(f"line {line}: expected NAME=VALUE, with matching quotes around the value")
     if "\0" in source:
@@ -97,10 +99,12 @@ def _parse_json(text: str) -> Iterator[FileEntry]:
         raise FileError(
             f'line {line}: expected a JSON object such as {{"NAME": "value"}}, or NAME=VALUE lines'
         ) from None
-    except (msgspec.DecodeError, RecursionError) as e:  # NaN, a lone surrogate or deep nesting.
+    except (msgspec.DecodeError, RecursionError) as e:
         position = re.search(r"\(byte (\d+)\)", str(e))
         line = text.encode().count(b"\n", 0, int(position[1]) if position else 0) + 1
-        raise FileError(f"line {line}: invalid JSON: {e}") from None
+        raise FileError(
+            f"line {line}: unsupported JSON, such as NaN, Infinity or very deep nesting"
+        ) from None
     for name, line in _member_lines(text).items():
         yield FileEntry(name, members[name].copy(), line)
 

@@ -89,7 +89,7 @@ export class AuditLog {
           <tbody>${matches.slice(0, this.#searchResults ? MAX_ENTRIES : MAX_ROWS).map((line) => html`
             <tr key="${line.node} ${line.seq}">
               <td class="time" title=${line.ts}>${formatTime(line.ts)}</td>
-              <td>${line.who || html`<span class="soft">anonymous</span>`}</td>
+              <td>${line.who || html`<span class="soft">anonymous</span>`}${line.name && html` <span class="soft">${line.name}</span>`}</td>
               <td>${line.action.replace(/^pair\./, "").replaceAll("_", " ")}</td>
               <td class="name">${line.key ?? line.detail}</td>
               <td class=${TONES[line.outcome]}>${line.outcome}${line.status > 0 && line.outcome !== "allowed" && ` (${line.status})`}</td>
@@ -112,8 +112,8 @@ function merge(lines, more, limit = MAX_ENTRIES) {
   return [...byId.values()].sort((a, b) => (a.ts === b.ts ? b.seq - a.seq : a.ts < b.ts ? 1 : -1)).slice(0, limit);
 }
 
-function searchableText({ ts, who, action, key, addr, outcome, status, detail, request_id: request, node }) {
-  return [ts, who, action.replaceAll("_", " "), action, key, addr, outcome, status, detail, request, node].join(" ");
+function searchableText({ ts, who, name, roles, action, key, addr, outcome, status, detail, request_id: request, node }) {
+  return [ts, who, name, roles, action.replaceAll("_", " "), action, key, addr, outcome, status, detail, request, node].join(" ");
 }
 
 /** Format a timestamp in the user's time zone, with the date unless it is today. */

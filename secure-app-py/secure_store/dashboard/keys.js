@@ -1,6 +1,7 @@
 // The keys section: the keys that the token may list, and the history of the selected key.
-// A value is fetched only when the user reveals it.
+// A value is fetched only when the user reveals or edits it.
 
+import { createSecret, deleteSecret, editSecret } from "./editor.js";
 import { MAX_ROWS, formatDuration, formatTime, formatTimestamp, html, redraw } from "./kit.js";
 
 const SEARCH_DEBOUNCE_MS = 200;
@@ -13,7 +14,7 @@ export class Keys {
   #prefix = "";
   #loadId = 0;
   #debounceTimer = 0;
-  #opened = null; // {key, versions, revealed: version -> value, error}
+  #opened = null; // {key, verbs, versions, revealed: version -> value, error}
 
   constructor(live) {
     this.#live = live;
@@ -38,6 +39,7 @@ export class Keys {
     this.#names = names;
     this.#hasMore = after !== null;
     if (this.#opened && !names.includes(this.#opened.key)) this.#opened = null;
+    if (this.#opened) this.#loadHistory(this.#opened); // The token's permissions may have changed.
     redraw();
   }
 
@@ -64,15 +66,19 @@ export class Keys {
   }
 
   #toggleKey(key) {
-    this.#opened = this.#opened?.key === key ? null : { key, revealed: {} };
+    this.#opened = this.#opened?.key === key ? null : { key, verbs: [], revealed: {} };
     if (this.#opened) this.#loadHistory(this.#opened);
     redraw();
   }
 
   async #loadHistory(opened) {
     try {
-      const { versions } = await this.#live.request(`history?key=${encodeURIComponent(opened.key)}`);
-      opened.versions = versions.reverse();
+      const query = `key=${encodeURIComponent(opened.key)}`;
+      const { verbs } = await this.#live.request(`capabilities?${query}`);
+      const mayRead = verbs.includes("read");
+      opened.versions = mayRead ? (await this.#live.request(`history?${query}`)).versions.reverse() : undefined;
+      opened.error = mayRead ? "" : "This token may not read this key.";
+      opened.verbs = verbs;
     } catch (error) {
       opened.error = error.message;
     }
@@ -92,12 +98,15 @@ export class Keys {
     redraw();
   }
 
-  draw({ roles }) {
+  draw({ roles, may_write: mayWrite }) {
     return html`
       <section aria-labelledby="keys">
         <div class="head">
           <h2 id="keys">Keys</h2>
-          <div class="right"><input type="search" aria-label="Filter keys by prefix" placeholder="Key prefix…" value=${this.#prefix} onInput=${(event) => this.#search(event)} /></div>
+          <div class="right">
+            <input type="search" aria-label="Filter keys by prefix" placeholder="Key prefix…" value=${this.#prefix} onInput=${(event) => this.#search(event)} />
+            ${mayWrite && html`<button onClick=${() => createSecret(this.#live, this.#prefix)}>New secret</button>`}
+          </div>
         </div>
         ${this.#names.length === 0
           ? html`<p class="empty">${this.#prefix ? `No key that this token may list starts with “${this.#prefix}”.` : `There are no keys that this token may list (${roles.join(", ") || "no role"}).`}</p>`
@@ -121,8 +130,12 @@ export class Keys {
   }
 
   #history(opened) {
-    const { key, versions, revealed, error } = opened;
+    const { key, verbs, versions, revealed, error } = opened;
     return html`
+      <div class="actions">
+        ${verbs.includes("write") && html`<button class="small" aria-label="Edit ${key}" onClick=${() => editSecret(this.#live, key, versions?.[0])}>Edit</button>`}
+        ${verbs.includes("delete") && html`<button class="small" aria-label="Delete ${key}" onClick=${() => deleteSecret(this.#live, key, versions?.[0])}>Delete</button>`}
+      </div>
       ${error && html`<p class="bad" role="alert">${error}</p>`}
       ${versions && html`
         <table aria-label="History of ${key}">

@@ -2,8 +2,10 @@
 
 import { MAX_ROWS, formatNumber, formatTimestamp, html, redraw } from "./kit.js";
 
-const VERBS = ["read", "write", "delete", "list", "audit", "admin"];
-const PERMISSION_ACTIONS = new Set(["put_policy", "create_token", "revoke_token"]);
+const VERBS = ["read", "write", "delete", "destroy", "list", "audit", "admin"];
+const PERMISSION_ACTIONS = new Set([
+  "put_policy", "create_token", "create_child_token", "login", "renew_self", "renew_token", "revoke_self", "revoke_token", "delete_approle",
+]);
 
 export class Permissions {
   #live;
@@ -31,7 +33,7 @@ export class Permissions {
 
   /** Reload if any of these audit entries reports a change of policies or tokens. */
   onAuditEntries(lines) {
-    if (lines.some(({ action, outcome }) => PERMISSION_ACTIONS.has(action) && outcome === "allowed")) this.load().catch(() => {});
+    if (lines.some(({ action, outcome }) => PERMISSION_ACTIONS.has(action.replace(/^vault\//, "")) && outcome === "allowed")) this.load().catch(() => {});
   }
 
   draw({ name, roles, expires_ms: expires }) {
@@ -62,11 +64,20 @@ export class Permissions {
   #role(role, rules, isOwnRole) {
     const name = html`<th scope="rowgroup" rowspan=${Math.max(1, rules.length)}>${role}${isOwnRole && html` <span class="tag">you</span>`}</th>`;
     if (rules.length === 0) return html`<tr key=${role}>${name}<td colspan=${VERBS.length + 1} class="soft">no rules</td></tr>`;
-    return rules.map(({ pattern, verbs, effect = "allow" }, index) => html`
+    return withImpliedDestroy(rules).map(({ pattern, verbs, effect = "allow" }, index) => html`
       <tr key="${role} ${index}">
         ${index === 0 && name}
         <td class="name mono">${pattern}</td>
         ${VERBS.map((verb) => html`<td>${verbs.includes(verb) && html`<span class=${effect === "allow" ? "good" : "bad"} role="img" aria-label="${effect} ${verb}">${effect === "allow" ? "✓" : "✕"}</span>`}</td>`)}
       </tr>`);
   }
+}
+
+/** Add `destroy` to the rules whose `delete` implies it. See `effective_rules` in core/policy.py. */
+function withImpliedDestroy(rules) {
+  const namesDestroy = rules.some(({ verbs }) => verbs.includes("destroy"));
+  return rules.map((rule) => {
+    const isImplied = rule.verbs.includes("delete") && (rule.effect === "deny" || !namesDestroy);
+    return isImplied ? { ...rule, verbs: [...rule.verbs, "destroy"] } : rule;
+  });
 }

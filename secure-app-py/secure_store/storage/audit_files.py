@@ -336,6 +336,8 @@ def search_entries(
         fields = (
             line.ts,
             line.who,
+            line.name,
+            line.roles,
             line.action,
             line.key,
             line.addr,

@@ -31,6 +31,7 @@ import msgspec
 from secure_store.config import ConfigError, command_line
 from secure_store.core.audit import AuditWatermark
 from secure_store.core.effects import DurableState
+from secure_store.core.internal_keys import FIRST_VALID_KEY
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.messages import Role
 from secure_store.storage.audit_files import read_tail
@@ -153,7 +154,8 @@ def _copy_database(
                 f"{data_dir} is corrupt (run {command_line('doctor')}): {problems[0]}"
             )
         last, durable = database.last(), database.load_state()
-        key_count = database.db.execute("SELECT count(*) FROM keys").fetchone()[0]
+        count_sql = "SELECT count(*) FROM keys WHERE key >= ?"  # Leave out the internal keys.
+        key_count = database.db.execute(count_sql, (FIRST_VALID_KEY,)).fetchone()[0]
     if durable.role is Role.UNJOINED:
         raise BackupError(f"{data_dir} contains no data yet")
     if durable.visible_limit is not None:

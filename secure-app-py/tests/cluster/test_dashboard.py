@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import pytest
 import pytest_asyncio
@@ -136,6 +137,66 @@ async def test_dashboard_respects_token_permissions(visitor: Visitor, cluster: P
     )
     await expect(key_button(page, "wifi/guests")).to_be_visible()
     await expect(page.locator("pre")).to_have_count(0)
+
+
+async def test_secret_is_created_edited_and_deleted_at_the_replica(
+    visitor: Visitor, cluster: Pair
+) -> None:
+    visitor.expect_error("status of 409")
+    page = await open_dashboard(visitor, cluster, 1, ADMIN_TOKEN)
+    editor, key = page.get_by_role("dialog"), f"edited/{XSS_PAYLOAD}"
+
+    async def stored_value() -> Any:
+        return (await request_json(cluster, "GET", f"/get?key={quote(key)}"))["value"]
+
+    await page.get_by_role("button", name="New secret").click()
+    await editor.get_by_label("Key").fill("edited/")
+    await editor.get_by_label("Value").fill("{")
+    await editor.get_by_role("button", name="Save").click()
+    await expect(editor.get_by_role("alert")).to_contain_text("slashes")
+    await editor.get_by_label("Key").fill(key)
+    await editor.get_by_label("Format").select_option("json")
+    await editor.get_by_role("button", name="Save").click()
+    await expect(editor.get_by_role("alert")).to_contain_text("not valid JSON")
+    await editor.get_by_label("Value").fill(f'{{"pin": {2**64 - 1}}}')
+    await editor.get_by_role("button", name="Save").click()
+    await key_button(page, key).click()
+    assert await stored_value() == {"pin": 2**64 - 1}
+
+    await key_button(page, f"Edit {key}").click()
+    await expect(editor.get_by_label("Value")).to_have_value(f'{{\n  "pin": {2**64 - 1}\n}}')
+    await expect(editor.get_by_label("Format")).to_have_value("json")
+    await request_json(cluster, "POST", "/set", {"key": key, "value": "a colleague's change"})
+    await editor.get_by_label("Format").select_option("text")
+    await editor.get_by_label("Value").fill("123\nmine\n")
+    await editor.get_by_role("button", name="Save").click()
+    await expect(editor.get_by_role("alert")).to_contain_text("has changed")
+    assert await stored_value() == "a colleague's change"
+    await editor.get_by_role("button", name="Overwrite").click()
+    await expect(key_button(page, "Show version 3")).to_be_visible()
+    assert await stored_value() == "123\nmine\n"
+
+    await key_button(page, f"Delete {key}").click()
+    await editor.get_by_role("button", name="Delete").click()
+    await expect(key_button(page, key)).to_have_count(0)
+    assert (await request_json(cluster, "GET", "/list?prefix=edited/"))["keys"] == []
+
+
+async def test_only_permitted_actions_are_offered(visitor: Visitor, cluster: Pair) -> None:
+    rules = [{"pattern": "shop/*", "verbs": ["list"]}]
+    await request_json(cluster, "PUT", "/policies/clerk", {"rules": rules})
+    token = (await request_json(cluster, "POST", "/tokens", {"roles": ["clerk"]}))["token"]
+    page = await open_dashboard(visitor, cluster, 0, token)
+    await key_button(page, "shop/password").click()
+    await expect(page.get_by_text("may not read this key")).to_be_visible()
+    for name in ("New secret", "Edit shop/password"):
+        await expect(key_button(page, name)).to_have_count(0)
+    rules = [{"pattern": "shop/*", "verbs": ["list", "write"]}]
+    await request_json(cluster, "PUT", "/policies/clerk", {"rules": rules})
+    await expect(key_button(page, "New secret")).to_be_visible()
+    await key_button(page, "Edit shop/password").click()
+    await expect(page.get_by_role("dialog").get_by_label("Value")).to_have_value("")
+    await expect(key_button(page, "Delete shop/password")).to_have_count(0)
 
 
 async def test_permissions_table_shows_rules(visitor: Visitor, cluster: Pair) -> None:

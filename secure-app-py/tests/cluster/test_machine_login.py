@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ import pytest
 
 from secure_store.blocking import Forbidden, NotFound, Refused, Unauthenticated
 from secure_store.core.limiter import MAX_INVALID
-from store_support.cluster import DEADLINE_S, files_under
+from store_support.cluster import DEADLINE_S, files_under, run_command
 from store_support.shared_pair import USER_TOKEN, Store, running_store
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -258,3 +259,23 @@ def test_failed_logins_lock_out_only_that_role_id(tmp_path: Path) -> None:
             for _ in range(MAX_INVALID):
                 assert store.send("POST", "/login", wrong, token="").status in (401, 429)
         assert store.send("POST", "/login", other, token="").status == 200
+
+
+def test_restore_without_tokens_keeps_approles_but_drops_secret_ids(
+    store: Store, tmp_path: Path
+) -> None:
+    body, source = credentials(store, "restored"), store.cluster.root / "data" / "nodeA"
+    backup, master_key = (
+        str(tmp_path / "store.backup"),
+        f"--master_key_file={source / 'master.key'}",
+    )
+    assert run_command(tmp_path, "backup", "--out", backup, f"--data_dir={source}").returncode == 0
+    result = run_command(
+        tmp_path, "restore", "--from", backup, "--id=nodeA", "--without_tokens", master_key
+    )
+    assert result.returncode == 0, result.stderr
+    shutil.copy(source / "master.key", tmp_path / "data" / "nodeA")
+    with running_store(tmp_path) as restored:
+        assert restored.send("POST", "/login", body, token="").status == 401
+        secret_id = restored.client().create_secret_id("restored").secret_id
+        assert restored.client(None).login(body["role_id"], secret_id).token

@@ -33,7 +33,11 @@ DUPLICATE_SCHEMA_PATHS = (
     "/history",
 )
 METHODS = ["get", "put", "post", "delete", "options", "patch", "trace"]
-UNREPLICATED_PATHS = ("/admin/promote", "/admin/rotate")  # These change only the node's own state.
+UNREPLICATED_PATHS = (
+    "/admin/promote",  # These two change only the node's own state.
+    "/admin/rotate",
+    "/tokens/self/renew",  # The test's token never expires, so there is nothing to renew.
+)
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",
@@ -139,8 +143,8 @@ def test_operations_require_token_unless_public(pair: Cluster) -> None:
                     reply = await client.request(method.upper(), url_path)
                     assert isinstance(reply, Reply)
                     public = operation.get("security") == []
-                    assert (reply.status == 200) is public, (method, path, reply)
-                    assert public or reply.status == 401, (method, path, reply)
+                    public_status = 400 if "requestBody" in operation else 200  # No body is sent.
+                    assert reply.status == (public_status if public else 401), (method, path, reply)
                     assert str(reply.status) in operation["responses"]
 
     asyncio.run(check_without_token())

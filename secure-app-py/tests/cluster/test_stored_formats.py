@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from contextlib import closing
 from pathlib import Path
@@ -102,3 +103,23 @@ def test_key_settings_are_readable(tmp_path: Path) -> None:
         for state in (written_state, empty_state):
             assert state.settings == KeySettings(2, must_expect=True, notes={"owner": "ops"})
         assert database.agreed_ms(0) > 0
+
+
+@pytest.mark.full
+async def test_approles_and_large_values_are_readable_and_reach_a_new_replica(
+    tmp_path: Path,
+) -> None:
+    unpack("fourth.tar.xz", tmp_path)
+    assert run_command(tmp_path, "audit", "verify", "--id=nodeA").returncode == 0
+    login = json.loads((tmp_path / "login.json").read_text())
+    headers = {"Authorization": "Bearer " + (tmp_path / "token.txt").read_text()}
+    async with make_pair(tmp_path) as cluster:
+        async with cluster.client(1, headers=headers) as replica:
+            state = (await http_get(replica, "/get?key=terraform/big")).json["value"]
+            assert (len(state["data"]), set(state["data"])) == (2 << 20, {"x"})
+            capabilities = await http_get(replica, "/capabilities?key=terraform/big")
+            assert capabilities.json["verbs"] == ["read", "delete"]
+        async with cluster.client(0, headers=headers) as primary:
+            assert (await http_request(primary, "POST", "/tokens/self/renew")).status == 200
+            for status in (200, 401):  # The secret ID had one use left.
+                assert (await http_request(primary, "POST", "/login", login)).status == status

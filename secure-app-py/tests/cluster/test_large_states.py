@@ -1,0 +1,147 @@
+"""Tests of Terraform states that exceed the size of an ordinary value."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import random
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from secure_store.cli.common import NodeOptions
+from secure_store.core.internal_keys import INTERNAL_PREFIX
+from secure_store.storage.database import Database
+from secure_store.vault.terraform import MAX_STATE_BYTES
+from store_support.cluster import DEADLINE_S
+from store_support.hashicorp import TERRAFORM, isolated_environment, needs_terraform
+from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+MIB = 1 << 20
+TERRAFORM_CONFIG = """
+terraform {
+  backend "http" {}
+}
+output "data" {
+  value     = file("data")
+  sensitive = true
+}
+"""
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    (tmp_path / "pair").mkdir()
+    with running_store(tmp_path / "pair") as running:
+        yield running
+
+
+def random_text(size: int) -> str:
+    """Return text that hardly compresses."""
+    return base64.b64encode(random.Random(size).randbytes(size)).decode()[:size]
+
+
+def make_state(size: int, serial: int = 1) -> dict[str, Any]:
+    """Return a state whose JSON text has exactly `size` bytes."""
+    state = {"version": 4, "serial": serial, "data": ""}
+    return {**state, "data": random_text(size - len(json.dumps(state)))}
+
+
+def count_internal_keys(store: Store, node_id: str) -> int:
+    data_dir, keyring = NodeOptions(None, str(store.cluster.root / "data" / node_id), None).open()
+    with closing(Database(data_dir / "store.db", keyring)) as database:
+        return sum(key.startswith(INTERNAL_PREFIX) for key, _ in database.keys_from("", 10_000))
+
+
+def test_largest_state_survives_the_loss_of_the_primary(store: Store) -> None:
+    state = make_state(MAX_STATE_BYTES)
+    assert store.send("POST", "/terraform/big", state, node=1).status == 200
+    store.cluster.kill(0)
+    assert store.send("POST", "/admin/promote", {"force": True}, node=1).status == 200
+    is_intact = store.send("GET", "/terraform/big", node=1) == (200, state)
+    assert is_intact  # A comparison inside the assertion would print 32 MiB.
+
+
+def test_rejected_state_leaves_the_stored_one_unchanged(store: Store) -> None:
+    small, large = make_state(100), make_state(2 * MIB)
+    assert store.send("POST", "/terraform/guarded", small).status == 200
+    for body, token, status in (
+        (large, USER_TOKEN, 403),
+        ({"data": large["data"]}, ADMIN_TOKEN, 400),
+        (json.dumps(large).encode()[:-1], ADMIN_TOKEN, 400),
+        (json.dumps(large).encode()[:-2] + b'\xff"}', ADMIN_TOKEN, 400),
+        (make_state(MAX_STATE_BYTES + 1), ADMIN_TOKEN, 413),
+    ):
+        assert store.send("POST", "/terraform/guarded", body, token).status == status
+    assert store.send("LOCK", "/terraform/guarded", {"ID": "holder"}).status == 200
+    assert store.send("POST", "/terraform/guarded?ID=other", large).status == 423
+    assert store.send("GET", "/terraform/guarded") == (200, small)
+
+
+def test_large_versions_behave_like_others_and_free_their_space(store: Store) -> None:
+    client, states = store.client(), [make_state(2 * MIB, serial) for serial in (1, 2)]
+    for state in states:
+        assert store.send("POST", "/terraform/prod", state).status == 200
+    assert list(client.list()) == ["terraform/prod"]
+    assert [client.get("terraform/prod", version=n).value for n in (1, 2)] == states
+    assert store.send("GET", "/v1/secret/data/terraform/prod").json["data"]["data"] == states[1]
+
+    def wait_for_internal_keys(is_expected: Any) -> None:
+        deadline = time.monotonic() + 3 * DEADLINE_S
+        while not all(is_expected(count_internal_keys(store, n)) for n in ("nodeA", "nodeB")):
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+
+    keys_per_state = 14  # Thirteen chunks, and the key that tracks them.
+    wait_for_internal_keys(lambda count: count == 2 * keys_per_state)
+    client.destroy("terraform/prod", version=1)
+    client.delete("terraform/prod")
+    wait_for_internal_keys(lambda count: count == keys_per_state)
+    client.undelete("terraform/prod")
+    assert store.send("GET", "/terraform/prod") == (200, states[1])
+
+
+@needs_terraform
+def test_terraform_keeps_working_after_a_promotion(store: Store, tmp_path: Path) -> None:
+    address = f"{store.cluster.url(0)}/terraform/real"
+    environment = isolated_environment(
+        tmp_path,
+        **dict.fromkeys(
+            ("TF_HTTP_ADDRESS", "TF_HTTP_LOCK_ADDRESS", "TF_HTTP_UNLOCK_ADDRESS"), address
+        ),
+        TF_HTTP_USERNAME="terraform",
+        TF_HTTP_PASSWORD=ADMIN_TOKEN,
+        TF_HTTP_CLIENT_CA_CERTIFICATE_PEM=store.certificate.read_text(),
+    )
+
+    def terraform(*args: str) -> None:
+        result = subprocess.run(
+            [str(TERRAFORM), *args],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=6 * DEADLINE_S,
+            check=False,
+        )
+        assert result.returncode == 0, result.stderr
+
+    (tmp_path / "main.tf").write_text(TERRAFORM_CONFIG)
+    (tmp_path / "data").write_text(random_text(3 * MIB))
+    terraform("init")
+    terraform("apply", "-auto-approve")
+    assert store.send("POST", "/admin/promote", node=1).status == 200
+    asyncio.run(store.cluster.wait_linked())
+    terraform("plan", "-detailed-exitcode")  # It exits with 2 if the state is lost.
+    (tmp_path / "data").write_text(text := random_text(4 * MIB))
+    terraform("apply", "-auto-approve")
+    is_stored = store.client().get("terraform/real").value["outputs"]["data"]["value"] == text
+    assert is_stored

@@ -1,0 +1,253 @@
+"""Tests of the Vault API with hvac, `vault agent` and Terraform's Vault provider.
+
+The provider test needs `TF_PLUGIN_DIR`, a directory for `terraform init -plugin-dir`. conda-forge's
+package `terraform-provider-vault` installs one as `plugins/`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import hvac
+import pytest
+
+from store_support.cluster import DEADLINE_S
+from store_support.hashicorp import (
+    TERRAFORM,
+    VAULT,
+    isolated_environment,
+    needs_terraform,
+    needs_vault,
+    running_program,
+)
+from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+PLUGIN_DIR = os.environ.get("TF_PLUGIN_DIR")
+AGENT_CONFIG = """
+auto_auth {
+  method "%s" {
+    config = { %s }
+  }
+}
+template {
+  contents    = "{{ with secret \\"secret/app/db\\" }}{{ .Data.data.password }}{{ end }}"
+  destination = "password"
+}
+"""
+PROVIDER_SOURCE = """
+terraform {
+  required_providers {
+    vault = { source = "registry.terraform.io/hashicorp/vault" }
+  }
+}
+"""
+PROVIDER_CONFIG = """
+provider "vault" {
+  %s
+}
+data "vault_kv_secret_v2" "db" {
+  mount = "secret"
+  name  = "app/db"
+}
+output "password" {
+  value = nonsensitive(data.vault_kv_secret_v2.db.data.password)
+}
+"""
+PROVIDER_LOGIN = """
+  auth_login {
+    path       = "auth/approle/login"
+    parameters = { role_id = "%s", secret_id = "%s" }
+  }
+"""
+PROVIDER_RESOURCES = """
+resource "vault_kv_secret_v2" "managed" {
+  mount     = "secret"
+  name      = "managed"
+  data_json = jsonencode({ a = "b" })
+}
+resource "vault_approle_auth_backend_role" "managed" {
+  role_name      = "managed"
+  token_policies = ["user"]
+  token_ttl      = 600
+}
+resource "vault_approle_auth_backend_role_secret_id" "managed" {
+  role_name = vault_approle_auth_backend_role.managed.role_name
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running_store(tmp_path_factory.mktemp("clients")) as running:
+        running.client().set("app/db", {"password": "hunter2"})
+        yield running
+
+
+def vault_client(store: Store, token: str = ADMIN_TOKEN, node: int = 0) -> Any:
+    return hvac.Client(store.cluster.url(node), token, verify=str(store.certificate))
+
+
+def vault_variables(store: Store) -> dict[str, str]:
+    return {"VAULT_ADDR": store.cluster.url(0), "VAULT_CACERT": str(store.certificate)}
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 3 * DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
+        time.sleep(0.1)
+
+
+def test_hvac_logs_in_renews_and_revokes_through_the_replica(store: Store) -> None:
+    admin = vault_client(store)
+    admin.sys.enable_auth_method("approle")
+    admin.auth.approle.create_or_update_approle(
+        "web", token_policies=["default", "user"], token_ttl="1h"
+    )
+    role_id = admin.auth.approle.read_role_id("web")["data"]["role_id"]
+    secret_id = admin.auth.approle.generate_secret_id("web", {"host": "a"})["data"]["secret_id"]
+
+    machine = vault_client(store, "", node=1)
+    with pytest.raises(hvac.exceptions.InvalidRequest, match="invalid role or secret ID"):
+        machine.auth.approle.login(role_id, "wrong")
+    auth = machine.auth.approle.login(role_id, secret_id)["auth"]
+    assert (auth["policies"], auth["lease_duration"]) == (["user"], 3600)
+    assert auth["metadata"] == {"host": "a", "role_name": "web"}
+    assert machine.auth.token.renew_self("2h")["auth"]["lease_duration"] > 3600
+    with pytest.raises(hvac.exceptions.InvalidRequest, match="subset"):
+        machine.auth.token.create(policies=["admin"])
+    child = vault_client(store, machine.auth.token.create()["auth"]["client_token"])
+    assert child.sys.get_capabilities(["secret/data/app/db"])["capabilities"] == ["read"]
+    machine.auth.token.revoke_self()
+    assert (machine.is_authenticated(), child.is_authenticated()) == (False, False)
+
+
+def test_credentials_from_vault_can_be_kept(store: Store) -> None:
+    approle, secret_id = vault_client(store).auth.approle, "0bd5b3e2-9c1a-4f6e-8d27-5a4c1e7f9b30"
+    approle.create_or_update_approle("moved", token_policies=["user"])
+    first_role_id = approle.read_role_id("moved")["data"]["role_id"]
+    approle.update_role_id("moved", "role-id-from-vault")
+    approle.create_custom_secret_id("moved", secret_id)
+    assert vault_client(store, "").auth.approle.login("role-id-from-vault", secret_id)["auth"]
+    with pytest.raises(hvac.exceptions.InvalidRequest):
+        vault_client(store, "").auth.approle.login(first_role_id, secret_id)
+    with pytest.raises(hvac.exceptions.InvalidRequest):
+        approle.create_custom_secret_id("moved", "guessable")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "name"),
+    [
+        ("auth/kubernetes/login", {"role": "web", "jwt": "a.b.c"}, "Kubernetes"),
+        ("auth/jwt/login", {"role": "web", "jwt": "a.b.c"}, "JWT"),
+        ("auth/clusters/prod/login", {"role": "web", "jwt": "a.b.c"}, "Kubernetes and JWT"),
+        ("auth/userpass/login/ana", {"password": "x"}, "userpass"),
+        ("sys/auth/k8s", {"type": "kubernetes"}, "Kubernetes"),
+        ("auth/approle/role/open", {"bind_secret_id": False}, "bind_secret_id"),
+        ("auth/approle/role/open", {"token_bound_cidrs": "10.0.0.0/8"}, "token_bound_cidrs"),
+        ("auth/token/create", {"no_parent": True}, "no_parent"),
+    ],
+)
+def test_unsupported_feature_is_refused_by_name(
+    store: Store, path: str, body: Any, name: str
+) -> None:
+    result = store.send("POST", f"/v1/{path}", body, "" if "/login" in path else ADMIN_TOKEN)
+    assert result.status == 400
+    assert name in result.json["errors"][0]
+
+
+def test_value_keeps_its_type_when_written_back(store: Store) -> None:
+    native, kv = store.client(), vault_client(store).secrets.kv.v2
+    for value in ("text", {"user": "ana"}, 7, {"value": "an object"}):
+        native.set("typed", value)
+    for version in (1, 2, 3, 4, 1):  # This is what `vault kv rollback` does.
+        secret = kv.read_secret_version("typed", version, raise_on_deleted_version=True)
+        kv.create_or_update_secret("typed", secret["data"]["data"])
+        assert native.get("typed").value == native.get("typed", version=version).value
+    store.send("PATCH", "/v1/secret/data/typed", {"data": {"value": "patched"}})
+    assert native.get("typed").value == "patched"
+    store.send("PATCH", "/v1/secret/data/typed", {"data": {"user": "ana"}})
+    assert native.get("typed").value == {"value": "patched", "user": "ana"}
+    kv.create_or_update_secret("new", {"value": "x"})
+    assert native.get("new").value == {"value": "x"}
+
+
+def test_keys_with_stray_slashes_do_not_break_a_walk(store: Store) -> None:
+    for key in ("/walk/a", "walk//b", "walk/c/", "walk/./d", "walk/e/f"):
+        store.client().set(key, "x")
+    kv = vault_client(store).secrets.kv.v2
+    assert "/" not in kv.list_secrets("")["data"]["keys"]
+    listing = kv.list_secrets("walk")
+    assert (listing["data"]["keys"], bool(listing["warnings"])) == (["e/"], True)
+    for path in ("d/y/", "d//y", "d/./y"):
+        assert store.send("POST", f"/v1/secret/data/{path}", {"data": {}}).status == 400
+
+
+def test_responses_have_vaults_meaning(store: Store) -> None:
+    assert store.send("GET", "/v1/sys/health?standbycode=299", node=1).status == 299
+    assert store.send("GET", "/v1/sys/health?activecode=99").status == 400
+    assert vault_client(store).auth.token.lookup_self()["data"]["ttl"] > 365 * 86_400
+
+
+@needs_vault
+def test_agent_logs_in_once_and_renews(store: Store, tmp_path: Path) -> None:
+    store.client().put_approle("agent", "user", token_ttl=6)
+    credentials = store.client().create_secret_id("agent", uses=1)
+    (tmp_path / "role_id").write_text(credentials.role_id)
+    (tmp_path / "secret_id").write_text(credentials.secret_id + "\n")
+    files = 'role_id_file_path = "role_id", secret_id_file_path = "secret_id"'
+    (tmp_path / "agent.hcl").write_text(AGENT_CONFIG % ("approle", files))
+
+    def actions() -> list[str]:
+        return [entry["action"] for entry in store.audit_entries("approle-agent")]
+
+    with running_program(tmp_path, VAULT, "agent", "-config=agent.hcl", **vault_variables(store)):
+        wait_until(lambda: actions().count("vault/renew_self") >= 2)
+        wait_until((tmp_path / "password").exists)
+    assert (tmp_path / "password").read_text() == "hunter2"
+    assert actions().count("vault/login") == 1
+
+
+@needs_terraform
+@pytest.mark.skipif(PLUGIN_DIR is None, reason="TF_PLUGIN_DIR is not set")
+def test_terraform_provider_works_with_default_settings(store: Store, tmp_path: Path) -> None:
+    def terraform(*args: str, token: str = "") -> str:
+        environment = isolated_environment(tmp_path, VAULT_TOKEN=token, **vault_variables(store))
+        result = subprocess.run(
+            [str(TERRAFORM), *args],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=6 * DEADLINE_S,
+            check=False,
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
+    store.client().put_approle("terraform", "user")
+    credentials = store.client().create_secret_id("terraform")
+    login = PROVIDER_LOGIN % (credentials.role_id, credentials.secret_id)
+    (tmp_path / "versions.tf").write_text(PROVIDER_SOURCE)
+    terraform("init", f"-plugin-dir={PLUGIN_DIR}")
+    for config, token in (
+        (PROVIDER_CONFIG % "", USER_TOKEN),
+        (PROVIDER_CONFIG % login, ""),
+        (PROVIDER_CONFIG % "" + PROVIDER_RESOURCES, ADMIN_TOKEN),
+    ):
+        (tmp_path / "main.tf").write_text(config)
+        terraform("apply", "-auto-approve", token=token)
+        state = json.loads((tmp_path / "terraform.tfstate").read_text())
+        assert state["outputs"]["password"]["value"] == "hunter2"
+    terraform("plan", "-detailed-exitcode", token=ADMIN_TOKEN)  # It exits with 2 on any drift.
+    assert store.client().get("managed").value == {"a": "b"}
+    terraform("destroy", "-auto-approve", token=ADMIN_TOKEN)
+    assert "managed" not in store.client().approles()
