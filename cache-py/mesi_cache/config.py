@@ -40,6 +40,7 @@ __all__ = ["Address", "Config", "ConfigError", "TlsFiles", "parse"]
 
 log = logging.getLogger(__name__)
 
+_ORIGIN_SCHEMES = ("redis://", "rediss://", "http://", "https://")
 _INVALID_STORE = "expected memory, sqlite:PATH, redis://… or http(s)://…, got {!r}"
 
 
@@ -54,7 +55,7 @@ def _parse_store(text: str) -> str:
     text = strip_markdown_links(text)
     if text in ("", "memory"):
         return text
-    if text.startswith(("redis://", "rediss://", "http://", "https://")):
+    if text.startswith(_ORIGIN_SCHEMES):
         _check_store_url(text)
         return text
     path = os.path.expanduser(text.removeprefix("sqlite:"))
@@ -117,6 +118,21 @@ class Config(settings.NodeConfig):
         "Maximum total size of cached values. A larger value is cached on its own.",
         default=256 << 20,
     )
+    copies: int | None = setting(
+        bounded_int(1, 2),
+        "Number of members that store each key. With 2, a backup takes over when a key's home "
+        "fails. The cluster switches once all members agree, and each node remembers the value.",
+        default=None,
+        classroom_default=1,
+        default_text="2 for a new cluster of three or more members, otherwise 1",
+    )
+    store_bytes: int | None = setting(
+        positive_int,
+        "Maximum total size of the keys and values that this node stores, including backups. "
+        "Beyond it, the least recently used values are deleted.",
+        default=None,
+        default_text="no limit",
+    )
     store: str = setting(
         _parse_store,
         "Backing store: sqlite:PATH, memory (lost on restart), redis://HOST:PORT/DB, or the "
@@ -133,7 +149,7 @@ class Config(settings.NodeConfig):
     lease_ms: int = setting(
         bounded_int(100, 600_000),
         "How long a copy stays valid without renewal. This is also the longest time that a "
-        "write waits for an unreachable sharer.",
+        "write waits for an unreachable sharer, and the time until a backup takes over.",
         default=2000,
         classroom_default=9000,
     )
@@ -189,6 +205,20 @@ class Config(settings.NodeConfig):
             raise ConfigError(
                 "--fsync: always needs a write log, which --write_policy=back_unsafe disables"
             )
+        if self.has_origin and self.copies == 2:
+            raise ConfigError(
+                "--copies: 2 needs SQLite or memory as --store, because a failed home could "
+                "still overwrite newer values in Redis or at an HTTP origin"
+            )
+        if self.has_origin and self.store_bytes is not None:
+            raise ConfigError(
+                "--store_bytes: cannot limit Redis or an HTTP origin: set a limit in that store"
+            )
+
+    @property
+    def has_origin(self) -> bool:
+        """Whether the values are stored in Redis or at an HTTP origin."""
+        return self.store.startswith(_ORIGIN_SCHEMES)
 
     @property
     def url(self) -> str:

@@ -8,7 +8,18 @@ from mesi_cache.core.counters import Counters
 from mesi_cache.vendor.nodekit.observability.metrics import Latency, format_prometheus
 
 _GAUGES = frozenset(
-    {"hit_ratio", "lines", "bytes", "capacity", "peers_connected", "states", "latency_ms"}
+    {
+        "hit_ratio",
+        "lines",
+        "bytes",
+        "capacity",
+        "peers_connected",
+        "states",
+        "latency_ms",
+        "stored_bytes",
+        "view",
+        "backups_in_sync",
+    }
 )
 _LABELS = {"states": ("state",), "latency_ms": ("of", "quantile")}
 
@@ -24,7 +35,9 @@ class Metrics:
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
     peers_connected: int = 0
+    peer_replication_messages: int = 0  # The part of `peer_messages_sent` that serves backups.
     store_failures: int = 0
+    store_evictions: int = 0
     hit_ms: Latency = field(default_factory=Latency)
     miss_ms: Latency = field(default_factory=Latency)
     write_ms: Latency = field(default_factory=Latency)
@@ -51,7 +64,8 @@ def as_json(
         "writebacks": counts.writebacks,
         "evictions": counts.evictions,
         "upgrades": counts.upgrades,
-        "coherence_messages": metrics.peer_messages_sent,
+        "coherence_messages": metrics.peer_messages_sent - metrics.peer_replication_messages,
+        "replication_messages": metrics.peer_replication_messages,
         "lines": lines,
         "capacity": capacity,
         "states": states,
@@ -65,6 +79,7 @@ def as_json(
         "peer_messages_dropped": metrics.peer_messages_dropped,
         "peers_connected": metrics.peers_connected,
         "store_failures": metrics.store_failures,
+        "store_evictions": metrics.store_evictions,
         "requests": metrics.requests,
         "errors": metrics.errors,
     }

@@ -18,6 +18,8 @@ from mesi_cache.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 
+LINGER_S = 0.3  # Long enough for busy clients to notice that the node is stopping.
+
 
 def main(argv: Sequence[str]) -> int:
     """Run a node. Return 0 after a shutdown, 1 after a fatal error, or 2 if startup failed."""
@@ -56,6 +58,6 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
         log.error("halted after a fatal storage error")
         return 1
     log.info("stopping")
-    await member.stop()
+    await member.stop(LINGER_S)
     log.info("stopped")
     return 0

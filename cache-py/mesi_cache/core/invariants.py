@@ -104,6 +104,7 @@ def _check_entry(entry: DirectoryEntry) -> None:
 def check_cluster(views: Sequence[View]) -> None:
     """Assert the invariants that involve several nodes at the same instant."""
     machines = {machine.settings.me: (machine, now_ms) for machine, now_ms in views}
+    _check_replication(views)
     valid_copies: dict[str, list[tuple[Machine, Line]]] = {}
     for machine, now_ms in views:
         for line in machine.cache.lines.values():
@@ -125,12 +126,30 @@ def check_cluster(views: Sequence[View]) -> None:
                 _check_tracked_by_home(*home, machine, line)
 
 
+def _check_replication(views: Sequence[View]) -> None:
+    """Assert that members agree on each view, and that only one term is being served."""
+    chosen: dict[tuple[int, int], object] = {}
+    serving_terms: dict[int, int] = {}
+    for machine, now_ms in views:
+        replication, version = machine.replication, machine.membership.members.version
+        view = replication.view
+        if not view.number:
+            continue
+        assert chosen.setdefault((version, view.number), view) == view, (
+            f"there are two views with number {view.number}"
+        )
+        if now_ms < replication.leases.until_ms:
+            other_term = serving_terms.setdefault(version, view.term)
+            assert other_term == view.term, f"leases for terms {other_term} and {view.term}"
+
+
 def _check_tracked_by_home(home: Machine, home_ms: float, machine: Machine, line: Line) -> None:
     """Assert that the directory of `home` tracks the valid `line` that `machine` holds."""
     label = f"{line.key} on {machine.settings.me} ({line.state}, {line.sequence})"
     if epoch_of(line.sequence) != home.epoch:
         # A copy from an earlier epoch is valid only while the home is not granting yet.
-        assert home_ms < home.directory.grants_from_ms, f"{label}: outlived its home's epoch"
+        is_waiting = home_ms < home.directory.grants_from_ms or not home.can_serve_as_home(home_ms)
+        assert is_waiting, f"{label}: outlived its home's epoch"
         return
     # The directory tracks every valid copy.
     entry = home.directory.entries.get(line.key)

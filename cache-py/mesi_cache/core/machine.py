@@ -7,6 +7,7 @@ Both `node/node.py` and the simulation drive the machine like this:
 
     step = Step(now_ms, wall_ms)
     machine.receive(step, source, incarnation, message)  # Any number of inputs.
+    machine.finish(step)
     # Execute the effects in `step`, in the order given in its docstring.
 
 A message that the machine sends to its own member must be passed back to `receive` after the log
@@ -16,16 +17,20 @@ To the other members, a membership change looks like a restart of this node (see
 starts a new durable epoch, drops all copies, and grants nothing until the copies that it granted
 earlier are invalid. The correctness argument for restarts therefore applies, and a key moves to its
 new home while neither home is serving it.
+
+A failover works in the same way (see `view_saved`), except that member leases take the place of the
+wait. `replication/controller.py` describes backups and failover.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import assert_never
 
-from mesi_cache.core.cache.controller import CacheController
+from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE, CacheController
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.applied import AppliedOperations
 from mesi_cache.core.directory.controller import Directory
-from mesi_cache.core.directory.idempotency import IdempotencyRow, IdempotencyTable
+from mesi_cache.core.directory.idempotency import MAX_ENTRIES, IdempotencyRow, IdempotencyTable
+from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
@@ -54,13 +59,27 @@ from mesi_cache.core.messages import (
     Recalled,
     RecordRequest,
     RecordResponse,
+    Relay,
     Renew,
     RenewAck,
+    ToCache,
+    ToHome,
 )
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import IdempotencyKey, Outcome, Record
+from mesi_cache.core.records import Outcome, Record
+from mesi_cache.core.replication.controller import Replication
+from mesi_cache.core.replication.messages import (
+    AnyReplicationMessage,
+    Heartbeat,
+    Replicate,
+    Replicated,
+    ReplicationMessage,
+)
+from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import LogEntry, Step
+from mesi_cache.core.step import Step
+
+_COHERENCE_MESSAGES = ToHome | ToCache
 
 
 class Machine:
@@ -76,6 +95,7 @@ class Machine:
         idempotency_rows: Iterable[IdempotencyRow] = (),
         grants_from_ms: float = 0.0,
         received_from: Iterable[str] = (),
+        view_state: ViewState | None = None,
     ) -> None:
         """Initialize the machine.
 
@@ -87,6 +107,7 @@ class Machine:
             idempotency_rows: Restored outcomes by idempotency key.
             grants_from_ms: When the last lease of an earlier epoch expires, or 0 if there was none.
             received_from: Members that completed their handover to this node before a restart.
+            view_state: The state from the latest `Step.save_view`.
         """
         self.settings, self._me = settings, settings.me
         self.epoch = epoch
@@ -117,12 +138,41 @@ class Machine:
             grants_from_ms,
             self._other_members(member_list),
         )
+        # Requests that arrived while this member could not act as a home, by sender and key.
+        self._waiting_requests: dict[tuple[str, str], tuple[int, GetS | GetM]] = {}
+        self._link_errors: dict[str, str] = {}  # Member -> why there is no connection to it.
+        self._refusals: dict[str, str] = {}  # Home -> why calls that need it fail immediately.
+        self._start_epoch = epoch  # Identifies this process in a view.
+        self._earlier_leases_ms: float | None = None  # Set by `start`.
+        self._suspensions = 0
+        self._reset_replication(view_state or ViewState())
+
+    def _reset_replication(self, state: ViewState) -> None:
+        self.replication = Replication(
+            self.settings, self.membership.members, self._start_epoch, state, self.directory
+        )
+        self._apply_view()
+
+    def _apply_view(self) -> None:
+        """Pass the settings that follow from the view on to the cache and the directory."""
+        replication, directory = self.replication, self.directory
+        is_replicating = bool(replication.view.number)
+        if is_replicating:
+            self.placement = self.cache.placement = replication.placement
+        self.cache.lease_limit_ms = replication.lease_until_ms
+        directory.backup_block_reason = (
+            replication.follower_block_reason if is_replicating else None
+        )
+        # A backup records the idempotency keys of other homes in addition to its own.
+        directory.idempotency.max_entries = MAX_ENTRIES * (2 if is_replicating else 1)
 
     def _other_members(self, members: Members) -> list[str]:
         """Return the members that may hold copies granted by this home or by a lost one."""
         return sorted({*members.names, *members.previous} - {self.settings.me})
 
-    def receive(self, step: Step, source: str, incarnation: int, message: Message) -> None:
+    def receive(
+        self, step: Step, source: str, incarnation: int, message: Message, *, is_direct: bool = True
+    ) -> None:
         """Handle a message that member `source` sent in the given incarnation."""
         known_incarnation = self.incarnations.get(source, 0)
         if incarnation < known_incarnation:
@@ -131,10 +181,43 @@ class Machine:
             self.incarnations[source] = incarnation
             self.directory.member_restarted(step, source)
             self.cache.home_restarted(step, source, incarnation)
+        if isinstance(message, _COHERENCE_MESSAGES):
+            if self.replication.shares_term_with(source, incarnation):
+                self._on_coherence_message(step, source, incarnation, message)
+            return
+        match message:
+            case Replicate() | Replicated():
+                self.replication.receive_write(step, source, message)
+            case ReplicationMessage():
+                self._on_replication_message(step, source, incarnation, message, is_direct)
+            case Relay(origin, origin_incarnation, target, content):
+                if target != self._me:
+                    step.send.append((target, message))
+                else:
+                    self.receive(step, origin, origin_incarnation, content, is_direct=False)
+            case (
+                MemberList()
+                | HandoverComplete()
+                | OutcomesRequest()
+                | RecordRequest()
+                | PageRequest()
+            ):
+                self._on_membership_message(step, source, message)
+            case OutcomesResponse() | RecordResponse() | PageResponse():
+                self._on_handover_response(step, source, message)
+            case Hello():
+                pass
+            case _:
+                assert_never(message)
+
+    def _on_coherence_message(
+        self, step: Step, source: str, incarnation: int, message: ToHome | ToCache
+    ) -> None:
         # The cases are tested in order, so the most frequent messages come first.
         match message:
             case Backup():
-                self.directory.on_backup(step, source, message)
+                if self.can_serve_as_home(step.now_ms):  # The owner resends it.
+                    self.directory.on_backup(step, source, message)
             case BackupAck():
                 self.cache.on_backup_ack(step, source, message)
             case GetS() | GetM():
@@ -165,18 +248,6 @@ class Machine:
                 step.send.append((source, Recalled(incarnation)))
             case Recalled():
                 self.directory.on_recalled(step, source, message)
-            case (
-                MemberList()
-                | HandoverComplete()
-                | OutcomesRequest()
-                | RecordRequest()
-                | PageRequest()
-            ):
-                self._on_membership_message(step, source, message)
-            case OutcomesResponse() | RecordResponse() | PageResponse():
-                self._on_handover_response(step, source, message)
-            case Hello():
-                pass
             case _:
                 assert_never(message)
 
@@ -213,6 +284,7 @@ class Machine:
         """
         return (
             version == self.membership.members.version
+            and not self._suspensions
             and step.now_ms >= self.directory.grants_from_ms
         )
 
@@ -221,23 +293,9 @@ class Machine:
     ) -> None:
         match message:
             case OutcomesResponse() if self.membership.on_outcomes(step, source, message):
-                # Log the outcomes, so that they are as durable as the records that they belong to.
-                # These log entries change no record, so their key is empty.
-                for member, floor, operation_id, outcome in message.applied:
-                    self.directory.applied.restore(member, floor, operation_id, outcome)
-                    step.log.append(LogEntry("", None, member, operation_id, floor, outcome))
-                for name, fingerprint, until_ms, outcome in message.idempotency_rows:
-                    self.directory.idempotency.restore(name, fingerprint, until_ms, outcome)
-                    idempotency_key = IdempotencyKey(name, fingerprint)
-                    step.log.append(
-                        LogEntry(
-                            "",
-                            None,
-                            outcome=outcome,
-                            idempotency_key=idempotency_key,
-                            idempotency_expires_ms=until_ms,
-                        )
-                    )
+                step.log += self.directory.outcomes.restore(
+                    message.applied, message.idempotency_rows
+                )
             case RecordResponse(_, key, record) if self.membership.complete_fetch(message):
                 self.directory.loaded(step, key, record)
             case PageResponse():
@@ -248,10 +306,14 @@ class Machine:
     def _on_request(self, step: Step, source: str, incarnation: int, message: GetS | GetM) -> None:
         if isinstance(message, GetM) and message.epoch != self.epoch:
             step.send.append((source, Hello()))  # The sender will retry with the current epoch.
-        elif source in self.placement.member_set and self.placement.home(message.key) == self._me:
+        elif (
+            source not in self.placement.member_set or self.placement.home(message.key) != self._me
+        ):
+            self.membership.send_member_list(step, source)  # One side has an outdated list.
+        elif self.can_serve_as_home(step.now_ms):
             self.directory.on_request(step, source, incarnation, message)
-        else:  # One side has an outdated member list.
-            self.membership.send_member_list(step, source)
+        elif len(self._waiting_requests) < self.settings.max_deferred:
+            self._waiting_requests[source, message.key] = (incarnation, message)
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
         """Deliver the record that `Step.load` requested from main memory."""
@@ -273,7 +335,27 @@ class Machine:
 
     def needs_new_epoch(self, members: Members) -> bool:
         """Return whether `members` moves keys, as opposed to only completing a change."""
-        return bool(members.previous) or members.names != self.membership.members.names
+        moves_keys = bool(members.previous) or members.names != self.membership.members.names
+        return moves_keys or bool(self.replication.view.number)
+
+    def prepare_adoption(self, members: Members) -> KeyFilter:
+        """Stop replicating, before a member list for which `needs_new_epoch` is true is stored.
+
+        Returns:
+            A filter for the keys that main memory must keep. A handover starts from one record of
+            each key, so backups and leftovers from earlier lists must be deleted. They would be
+            stale if their keys moved here.
+        """
+        replication = self.replication
+        replication.retire()
+        self.cache.lease_limit_ms = replication.lease_until_ms
+        survivors = Placement([*{*self.membership.members.names} - {*members.lost}, self._me])
+
+        def should_keep(key: str) -> bool:
+            return replication.holds(key) and survivors.home(key) == self._me
+
+        self.directory.outcomes.retain(should_keep)
+        return should_keep
 
     def adopt(self, step: Step, members: Members, epoch: int) -> None:
         """Switch to the member list from `Step.adopt`.
@@ -283,22 +365,165 @@ class Machine:
         """
         old_members, needs_reset = self.membership.members, self.needs_new_epoch(members)
         self.membership.adopt(step, members)
-        if not needs_reset:
-            return
-        self.placement = Placement(list(members.names))
-        self.epoch = self.incarnations[self.settings.me] = epoch
-        was_home = self.settings.me in old_members.names
-        # Copies that this node or a lost member granted may stay valid for one more lease.
-        until_ms = max(
-            self.directory.grants_from_ms,
-            step.now_ms + self.settings.lease_ms if was_home or members.lost else 0.0,
-        )
-        possible_holders = {*self._other_members(old_members), *self._other_members(members)}
-        self.directory.reset(epoch, until_ms, sorted(possible_holders))
+        old_replication = self.replication
+        if needs_reset:
+            self.placement = Placement(list(members.names))
+            self._start_epoch = epoch
+        self._reset_replication(old_replication.agreement.state)
+        if not old_replication.may_have_missed_views:
+            self.replication.may_have_missed_views = False
+        if needs_reset:
+            was_home = self.settings.me in old_members.names
+            # Copies that this node or a lost member granted may stay valid for one more lease.
+            lease_ms = self.settings.lease_ms
+            if old_replication.view.number:
+                lease_ms = max(lease_ms, self.settings.member_lease_ms)
+            until_ms = max(
+                self.directory.grants_from_ms,
+                step.now_ms + lease_ms if was_home or members.lost else 0.0,
+            )
+            holders = {*self._other_members(old_members), *self._other_members(members)}
+            self._begin_epoch(step, epoch, until_ms, holders)
+        self._start_replication(step, ())
+
+    def _begin_epoch(
+        self, step: Step, epoch: int, grants_from_ms: float, possible_holders: Collection[str]
+    ) -> None:
+        """Drop all copies and directory entries, as a restart would."""
+        self.epoch = self.incarnations[self._me] = epoch
+        self._waiting_requests.clear()
+        self.directory.reset(epoch, grants_from_ms, sorted(possible_holders))
         self.cache.reset(step, self.placement)
+
+    # --- Backups and failover ---
+
+    def start(self, step: Step, connected: Collection[str] = (), lease_ms: float = 0.0) -> None:
+        """Start to exchange heartbeats. A cluster without backups works without this call.
+
+        Args:
+            step: The current step.
+            connected: The members that are known to be running.
+            lease_ms: The longest lease that this member may have granted before a restart.
+        """
+        self._earlier_leases_ms = max(lease_ms, self.settings.member_lease_ms)
+        self._start_replication(step, connected)
+
+    def _start_replication(self, step: Step, connected: Collection[str]) -> None:
+        if self._earlier_leases_ms is not None and not self._suspensions:
+            self.replication.start(step, connected, self._earlier_leases_ms)
+        self.sync_with_replication(step)
+
+    def suspend(self) -> None:
+        """Stop acting as a home, backup or voter, because main memory may be outdated."""
+        self._suspensions += 1
+        self.replication.stop()
+
+    def resume(self, step: Step, connected: Collection[str] = ()) -> None:
+        """Undo one call of `suspend`."""
+        self._suspensions -= 1
+        self._start_replication(step, connected)
+
+    def can_serve_as_home(self, now_ms: float) -> bool:
+        """Return whether the directory may start requests now."""
+        return not self._suspensions and self.replication.can_serve_as_home(now_ms)
+
+    def _on_replication_message(
+        self,
+        step: Step,
+        source: str,
+        incarnation: int,
+        message: AnyReplicationMessage,
+        is_direct: bool,
+    ) -> None:
+        replication = self.replication
+        if (
+            isinstance(message, Heartbeat)
+            and message.members_version < self.membership.members.version
+        ):
+            self.membership.send_member_list(step, source)
+        shared_term = replication.shares_term_with(source, incarnation)
+        replication.receive(step, source, incarnation, message, is_direct=is_direct)
+        if not shared_term and replication.shares_term_with(source, incarnation):
+            self.cache.resend_requests(step, source)
+        self.sync_with_replication(step)
+
+    def starts_new_term(self, state: ViewState) -> bool:
+        """Return whether `view_saved` needs a new epoch for this state."""
+        return state.view is not None and state.view.term > self.replication.view.term
+
+    def view_saved(self, step: Step, state: ViewState, epoch: int) -> None:
+        """Report that `Step.save_view` is durable, and switch to its view if that is new.
+
+        `epoch` must be durable too, and it must be new if `starts_new_term` is true.
+        """
+        replication, is_new_term = self.replication, self.starts_new_term(state)
+        if not replication.is_running or state.members_version != self.membership.members.version:
+            return
+        if state.view is not None and state.view.number > replication.view.number:
+            had_view = bool(replication.view.number)
+            replication.install(step, state.view)
+            self._apply_view()
+            if is_new_term:
+                # Peers ignore the requests that are resubmitted below until they have a heartbeat.
+                replication.advance(step)
+                self._begin_epoch(step, epoch, 0.0, ())
+            elif not had_view:
+                self.cache.limit_existing_leases()
+        replication.agreement.on_saved(step, state)
+        replication.advance(step)
+        self.sync_with_replication(step)
+
+    def restart_blank(self, step: Step, epoch: int) -> None:
+        """Continue as a new process whose main memory is about to be emptied.
+
+        The machine must be suspended, and `epoch` must be new and durable.
+        """
+        self._start_epoch = epoch
+        self.directory.outcomes.clear()
+        self.placement = Placement(list(self.membership.members.names))
+        self._reset_replication(ViewState(is_blank=True))
+        until_ms = max(self.directory.grants_from_ms, step.now_ms + self.settings.lease_ms)
+        self._begin_epoch(step, epoch, until_ms, self._other_members(self.membership.members))
+
+    def set_link_error(self, step: Step, name: str, reason: str) -> None:
+        """Report why there is no connection to member `name`, or "" if there is one again."""
+        if reason:
+            self._link_errors[name] = f"{HOME_UNRESPONSIVE}: {reason}"
+        else:
+            self._link_errors.pop(name, None)
+        self.sync_with_replication(step)
+
+    def sync_with_replication(self, step: Step) -> None:
+        """Apply a change of the member lease or of the members' health to waiting calls."""
+        replication = self.replication
+        self.cache.lease_limit_ms = replication.lease_until_ms
+        # With backups, calls wait for the failover instead of failing with the connection.
+        refusals = {} if replication.view.has_backups else dict(self._link_errors)
+        refusals |= replication.refusals(step.now_ms)
+        if refusals != self._refusals:
+            previous, self._refusals = self._refusals, refusals
+            for home in previous.keys() - refusals.keys():
+                self.cache.mark_home_reachable(home)
+            for home, reason in refusals.items():
+                if previous.get(home) != reason:
+                    self.cache.refuse_calls(step, home, reason)
+        if self._waiting_requests and self.can_serve_as_home(step.now_ms):
+            requests, self._waiting_requests = self._waiting_requests, {}
+            for (source, _), (incarnation, message) in requests.items():
+                self._on_request(step, source, incarnation, message)
+
+    def finish(self, step: Step) -> None:
+        """Complete `step` after its last input. Its effects must not be executed before this."""
+        if self.replication.view.number:
+            self.replication.finish(step, self.epoch)
+
+    # --- Timers and shutdown ---
 
     def tick(self, step: Step) -> None:
         """Run the timers that are due at `step.now_ms`."""
+        if step.now_ms >= self.replication.next_tick_ms:
+            self.replication.advance(step)
+            self.sync_with_replication(step)
         self.cache.tick(step)
         self.directory.tick(step)
         for key in self.membership.tick(step, self.settings.store_timeout_ms):
@@ -312,5 +537,8 @@ class Machine:
     def next_tick_ms(self) -> float:
         """Return the latest time for the next `tick`, or infinity if no timer is running."""
         return min(
-            self.cache.next_tick_ms(), self.directory.next_tick_ms(), self.membership.next_tick_ms()
+            self.cache.next_tick_ms(),
+            self.directory.next_tick_ms(),
+            self.membership.next_tick_ms(),
+            self.replication.next_tick_ms,
         )

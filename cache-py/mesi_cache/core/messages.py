@@ -22,6 +22,7 @@ import msgspec
 
 from mesi_cache.core.membership.members import Members
 from mesi_cache.core.records import IdempotencyKey, Operation, Outcome, Record
+from mesi_cache.core.replication.messages import AnyReplicationMessage
 
 
 class GetS(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -252,6 +253,15 @@ class PageResponse(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     next_cursor: str | None  # None after the last page.
 
 
+class Relay(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A message that travels through a third member, because the direct link is broken."""
+
+    source: str
+    incarnation: int  # Of `source`.
+    target: str
+    message: "Message"
+
+
 ToHome = GetS | GetM | InvAck | FetchAck | Put | Backup | Renew | Recalled
 ToCache = Grant | NoData | Inv | Fetch | PutAck | BackupAck | BackupRefused | RenewAck | Recall
 MembershipMessage = (
@@ -264,4 +274,4 @@ MembershipMessage = (
     | PageRequest
     | PageResponse
 )
-Message = ToHome | ToCache | MembershipMessage | Hello
+Message = ToHome | ToCache | MembershipMessage | AnyReplicationMessage | Relay | Hello

@@ -6,7 +6,7 @@ list, without communication. Adding or removing a member moves only that member'
 
 from hashlib import blake2b
 
-_MAX_CACHED_KEYS = 4096
+MAX_CACHED_KEYS = 4096
 _MASK = (1 << 64) - 1
 
 
@@ -36,7 +36,13 @@ class Placement:
         if home is None:
             digest = _digest(key)
             home = max((_mix(seed ^ digest), member) for seed, member in self._seeds)[1]
-            if len(self._recent) >= _MAX_CACHED_KEYS:
+            if len(self._recent) >= MAX_CACHED_KEYS:
                 self._recent.clear()
             self._recent[key] = home
         return home
+
+    def ranking(self, key: str) -> list[str]:
+        """Return all members in the rendezvous order of `key`."""
+        digest = _digest(key)
+        scores = sorted([(_mix(seed ^ digest), member) for seed, member in self._seeds])
+        return [member for _, member in reversed(scores)]

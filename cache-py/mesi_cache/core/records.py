@@ -117,6 +117,26 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     status: Status
     version: int  # The version after the operation, or 0 if the key is absent.
     value: bytes | None = None  # The result of an Incr or Claim, or the reason for "full".
+    # The key of the operation. It is set only where a home with backups records the outcome, so
+    # that the outcome can be copied and discarded together with the key's record.
+    key: str = ""
+
+
+class LogEntry(msgspec.Struct, frozen=True, array_like=True):
+    """One entry of the home's write log: a new record and the operation that produced it.
+
+    `record` is None if the operation had no effect but its outcome must survive a restart, because
+    the client may retry it with the same idempotency key.
+    """
+
+    key: str
+    record: Record | None
+    source: str = ""  # The member that sent the operation. Empty for an expiry.
+    operation_id: int = 0
+    floor: int = 0  # `source` is no longer waiting for any operation below this ID.
+    outcome: Outcome | None = None
+    idempotency_key: IdempotencyKey | None = None
+    idempotency_expires_ms: int = 0  # On the wall clock.
 
 
 # Larger sums are rejected, because many JSON parsers would silently round them.

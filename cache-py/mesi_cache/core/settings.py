@@ -20,3 +20,7 @@ class Settings(msgspec.Struct, frozen=True):
     capacity_bytes: int = 1 << 62
     max_pending: int = 1_000  # Maximum number of revocations in one lease renewal response.
     max_deferred: int = 100_000  # Maximum number of requests that a restarted home defers.
+    copies: int = 1  # How many members should store each key. Backups need 2 on every member.
+    member_lease_ms: int = 2_000  # How long a member may be silent before its backups take over.
+    isolation_ms: int = 1_200  # How long calls wait while no majority of the members responds.
+    is_durable: bool = True  # Whether acknowledged writes survive a crash of this process.

@@ -7,24 +7,9 @@ import msgspec
 
 from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import Message, PageRequest, PageResponse, RecordRequest
-from mesi_cache.core.records import IdempotencyKey, Outcome, Record
-
-
-class LogEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One entry of the home's write log: a new record and the operation that produced it.
-
-    `record` is None if the operation had no effect but its outcome must survive a restart, because
-    the client may retry it with the same idempotency key.
-    """
-
-    key: str
-    record: Record | None
-    source: str = ""  # The member that sent the operation. Empty for an expiry.
-    operation_id: int = 0
-    floor: int = 0  # `source` is no longer waiting for any operation below this ID.
-    outcome: Outcome | None = None
-    idempotency_key: IdempotencyKey | None = None
-    idempotency_expires_ms: int = 0  # On the wall clock.
+from mesi_cache.core.records import LogEntry, Outcome
+from mesi_cache.core.replication.messages import CopyPage, CopyRequest
+from mesi_cache.core.replication.state import ViewState
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -74,7 +59,9 @@ class Transition(msgspec.Struct, frozen=True):
 
 
 class Step:
-    """The effects of one or more inputs. The caller must execute them in this order.
+    """The effects of one or more inputs.
+
+    The caller must pass the step to `Machine.finish`, and then execute the effects in this order.
 
     1. `log`: Append these entries to the write log. None of the effects below may leave the node
        until the entries are as durable as the flags require, because a grant or a response reveals
@@ -85,16 +72,27 @@ class Step:
     5. `hand_over`: Read the requested records from main memory and send them to their new home.
     6. `take_over`: Store these pages, and call `Machine.page_stored` for each.
     7. `adopt`: Store this member list and a new epoch durably, and call `Machine.adopt`.
-    8. `transitions`: Log these state changes.
+    8. `save_view`: Store this state durably, and call `Machine.view_saved`.
+    9. `prune`: If this view is still current, delete the keys that this member does not hold from
+       main memory, and call `Replication.pruned`.
+    10. `copy_out`: Read the requested pages from main memory and send them to their learners.
+    11. `copy_in`: Store these pages, and call `Replication.page_stored` for each.
+    12. `transitions`: Log these state changes.
     """
 
     __slots__ = (
         "adopt",
+        "confirmed",
+        "copy_in",
+        "copy_out",
         "hand_over",
         "load",
         "log",
         "now_ms",
+        "prune",
+        "replicated",
         "responses",
+        "save_view",
         "send",
         "take_over",
         "transitions",
@@ -112,3 +110,23 @@ class Step:
         self.take_over: list[tuple[str, PageResponse]] = []
         self.adopt: Members | None = None
         self.transitions: list[Transition] = []
+        self.save_view: ViewState | None = None
+        self.prune = 0  # A view number, or 0 for none.
+        self.copy_out: list[tuple[str, CopyRequest]] = []
+        self.copy_in: list[tuple[str, CopyPage]] = []
+        # `Machine.finish` adds these to `log` and `send`, after it has shipped the other entries.
+        self.replicated: list[LogEntry] = []  # Entries that this member logs for another home.
+        self.confirmed: list[tuple[str, Message]] = []  # Messages that waited for a backup.
+
+    @property
+    def has_background_work(self) -> bool:
+        """Whether the step has any of the effects 5 to 11."""
+        return bool(
+            self.adopt
+            or self.hand_over
+            or self.take_over
+            or self.save_view
+            or self.prune
+            or self.copy_out
+            or self.copy_in
+        )

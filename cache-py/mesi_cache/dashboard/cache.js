@@ -1,5 +1,6 @@
 // Entry point of the cache dashboard, which shows each node's metrics and cached copies.
 
+import { drawBackups } from "./backups.js";
 import { Copies } from "./copies.js";
 import { NodeMetrics } from "./metrics.js";
 import { Frame, Live, draw, html, redraw } from "./kit.js";
@@ -23,5 +24,6 @@ const metrics = new NodeMetrics();
 draw(() => html`
   <${Frame} name="Coherent cache" node=${metrics.me} live=${live}>
     ${metrics.draw()}
+    ${drawBackups(metrics.backups, metrics.nodes)}
     ${copies.draw(metrics.nodes)}
   <//>`);

@@ -7,12 +7,14 @@ const RATIO_WINDOW_S = 10; // Window of the hit ratio. A single second may conta
 
 export class NodeMetrics {
   me = "";
-  nodes = []; // {id, url, connected}
+  nodes = []; // {id, url, connected, state}
+  backups = null; // {state, view, copies}
   #history = new Map(); // node ID -> one sample of its counters per second
 
   /** Handle a `nodes` event, which lists the members and their current counters. */
-  update({ me, members, figures }) {
+  update({ me, members, backups, figures }) {
     this.me = me;
+    this.backups = backups;
     this.nodes = members
       .map((member) => ({ ...member, id: member.id ?? member.url }))
       .sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true }));
@@ -23,7 +25,7 @@ export class NodeMetrics {
         this.#history.delete(id);
         continue;
       }
-      if (history?.at(-1).epoch !== now.epoch) history = undefined; // The node restarted and reset its counters.
+      if (history && requestCount(now) < requestCount(history.at(-1))) history = undefined; // The node restarted and reset its counters.
       this.#history.set(id, [...(history ?? []), now].slice(-HISTORY_S - RATIO_WINDOW_S));
     }
   }

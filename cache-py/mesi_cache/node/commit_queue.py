@@ -8,12 +8,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from mesi_cache.core.messages import BackupAck, Grant, MembershipMessage, Message
+from mesi_cache.core.messages import BackupAck, Grant, MembershipMessage, Message, Relay
+from mesi_cache.core.replication.messages import (
+    CopyOutcomes,
+    Heartbeat,
+    LeaseGrant,
+    Replicate,
+    Replicated,
+)
 from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable
 
 MAX_QUEUED_STEPS = 20_000
 COMMIT_TIMEOUT_MS = 800  # Added to the core's 4 s timeout, this stays below the 5 s guarantee.
 TIMEOUT_REASON = "Main memory is not responding"
+_EARLY_MESSAGES = (Replicate, Heartbeat, LeaseGrant)
 
 
 class CommitQueue:
@@ -38,7 +46,7 @@ class CommitQueue:
             False if the queue is full and the step has no log entries. Its messages are then
             dropped, as the network might drop them, and the caller must respond to its clients.
         """
-        if len(self._steps) >= MAX_QUEUED_STEPS and not step.log:
+        if len(self._steps) >= MAX_QUEUED_STEPS and not (step.log or step.has_background_work):
             return False
         self._steps.append((position, step.now_ms, step))
         for entry in step.log:
@@ -64,15 +72,18 @@ class CommitQueue:
         logged_keys = {entry.key for entry in step.log}
 
         def must_wait(message: Message) -> bool:
+            if isinstance(message, Relay):
+                return must_wait(message.message)
             if isinstance(message, Grant | BackupAck):
                 return message.key in self._keys or message.key in logged_keys
-            return isinstance(message, MembershipMessage)
+            return isinstance(message, MembershipMessage | Replicated | CopyOutcomes)
 
         independent = Step(step.now_ms, step.wall_ms)
         independent.send = [item for item in step.send if not must_wait(item[1])]
         step.send = [item for item in step.send if must_wait(item[1])]
         independent.responses, step.responses = step.responses, []
         independent.load, step.load = step.load, []
+        independent.save_view, step.save_view = step.save_view, None
         independent.transitions, step.transitions = step.transitions, []
         return independent
 
@@ -90,6 +101,18 @@ class CommitQueue:
                 break
             failures.extend(fail_responses(step))
         return failures
+
+
+def take_early_messages(step: Step) -> list[tuple[str, Message]]:
+    """Remove and return the messages that need not wait for the log.
+
+    A home and its backup can sync a write at the same time, because it is revealed only after both
+    have. A heartbeat reveals no write, and a slow disk should not look like a failed node.
+    """
+    early = [item for item in step.send if isinstance(item[1], _EARLY_MESSAGES)]
+    if early:
+        step.send = [item for item in step.send if not isinstance(item[1], _EARLY_MESSAGES)]
+    return early
 
 
 def take_failures(step: Step) -> list[tuple[int, Response]]:

@@ -23,6 +23,7 @@ from mesi_cache.core.records import Record
 from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
@@ -49,6 +50,7 @@ class Inspection:
         self._memory = memory
         self._metrics = node_metrics
         self._send = send
+        self._backup_status = BackupStatus(machine)
         self._replies = PendingReplies[bytes]()
         self._reply_tasks: set[asyncio.Task[None]] = set()
 
@@ -87,10 +89,16 @@ class Inspection:
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
         lines, owned = self._machine.cache.lines, self._machine.cache.owned
+        usage = self._memory.usage
         states = {**owned, "S": len(lines) - sum(owned.values())}
         return metrics.as_json(
             self._metrics, self._machine.counts, len(lines), self._config.capacity, states
-        ) | {"bytes": self._machine.cache.bytes}
+        ) | {
+            "bytes": self._machine.cache.bytes,
+            "view": self._machine.replication.view.number,
+            "backups_in_sync": int(self._backup_status.state(now_ms()) == "in_sync"),
+            **({} if usage is None else {"stored_bytes": usage.total_bytes}),
+        }
 
     def status(self, connected: frozenset[str], *, ready: bool) -> dict[str, object]:
         """Return the body of `GET /status`."""
@@ -110,6 +118,8 @@ class Inspection:
             "capacity": self._config.capacity,
             "capacity_bytes": self._config.capacity_bytes,
             "keys_in_directory": len(self._machine.directory.entries),
+            "backups": self._backup_status.describe(now_ms()),
+            "store_bytes": self._config.store_bytes,
             "lease_ms": self._config.lease_ms,
             "policy": self._config.policy,
             "write_policy": self._config.write_policy,
@@ -162,6 +172,8 @@ class Inspection:
 
         A deleted or absent key has version 0, as it does for clients.
         """
+        if not self._machine.can_serve_as_home(now_ms()):
+            return Unavailable(True, "The key's home is not serving at the moment")
         entry = self._machine.directory.entries.get(key)
         if entry is None or entry.state in ("N", "BUSY_LOAD"):  # The record is not loaded.
             record = await self._memory.peek(key)

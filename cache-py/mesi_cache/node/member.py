@@ -122,7 +122,13 @@ class Member:
         metrics, hub = Metrics(), EventHub()
         tls = TlsContexts(config.tls) if config.tls else None
         node = NodeDriver(
-            config, memory, metrics, hub, on_halt, transition_log_level=transition_log_level
+            config,
+            memory,
+            metrics,
+            hub,
+            on_halt,
+            transition_log_level=transition_log_level,
+            replacement_ms=int(REPLACEMENT_TIMEOUT_S * 1000) if expect_replacement else 0,
         )
         state = memory.members_file.state
         hello = PeerHello(state.me, config.node_id, state.cluster, memory.epoch, config.url)
@@ -170,14 +176,21 @@ class Member:
         """The names of the members that this member is connected to."""
         return self._peers.connected
 
-    async def stop(self) -> None:
-        """Evict all cached values, save logged writes and close all connections, within 4.5 s."""
+    async def stop(self, linger_s: float = 0.0) -> None:
+        """Hand over the keys, save logged writes and close all connections, within 4.5 s.
+
+        If other members have taken over, requests get a definite 503 for `linger_s` before the
+        connections close. A write that hits a closing connection would have an unknown outcome.
+        """
+        deadline = asyncio.get_running_loop().time() + STOP_TIMEOUT_S
         try:
-            async with asyncio.timeout(STOP_TIMEOUT_S):
+            async with asyncio.timeout_at(deadline):
                 await self.node.stop()
         except TimeoutError:
             log.warning("stopped before all writes reached the store: they remain in the log")
             await self.node.abandon()
+        if linger_s and self.node.has_handed_over:
+            await asyncio.sleep(min(linger_s, deadline - asyncio.get_running_loop().time()))
         self._hub.close()
         await self._peers.links.stop()  # The server would otherwise wait for the link handlers.
         await self._server.stop(CLOSE_TIMEOUT_S)

@@ -16,14 +16,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Literal, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import Literal
 
 import aiohttp
 import msgspec
 from msgspec.structs import replace
 
 from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, PEER_JOIN, PEER_NAME
+from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members
@@ -34,9 +35,11 @@ from mesi_cache.core.messages import (
     RecordRequest,
     RecordResponse,
 )
-from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
+from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
+from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import StoredMembership, is_initial_member
 from mesi_cache.storage.store import StoreUnavailableError
@@ -46,34 +49,13 @@ from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, Wir
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 4.0
+AGREEMENT_TIMEOUT_S = 3.0  # Long enough for a failover, and shorter than the request.
 JOIN_RETRY_S = 0.5
 POLL_INTERVAL_S = 0.05  # While waiting for a connection.
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
 
 HttpResult = tuple[int, dict[str, object]]
-
-
-class Driver(Protocol):
-    """The part of the node that `MembershipChanges` depends on."""
-
-    def step(self) -> Step:
-        """Create an empty step at the current time."""
-
-    def execute(self, step: Step) -> None:
-        """Execute the effects of `step`."""
-
-    def discard_unsent(self) -> None:
-        """Discard all messages that were decided earlier and have not been sent yet."""
-
-    def load_locally(self, keys: Sequence[str]) -> None:
-        """Load `keys` from this node's own main memory."""
-
-    def on_conflict(self, reason: str) -> None:
-        """Stop serving clients because of a configuration conflict."""
-
-    def halt(self) -> None:
-        """Stop the node after a fatal error."""
 
 
 class MembershipChanges:
@@ -90,7 +72,8 @@ class MembershipChanges:
         self._cluster = memory.members_file.state.cluster
         self._adopting: Members | None = None  # The member list that is being stored.
         self._adoption: asyncio.Task[None] | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._adoption_lock = asyncio.Lock()
+        self._tasks = BackgroundTasks("a membership change", driver.halt)
         self._loads: set[asyncio.Task[None]] = set()
         self._replies = PendingReplies[MembershipResponse]()
         self._joining_cluster = ""  # ID of the cluster that this node is joining.
@@ -108,15 +91,13 @@ class MembershipChanges:
         peers.known_peers = {**self._memory.members_file.state.known_peers}
         self._connect_members(self._machine.membership.members)
         if self._config.join and not self._cluster:
-            self._spawn(self._join_loop())
+            self._tasks.spawn(self._join_loop())
         if self.is_discovering:
-            self._spawn(self._discover_peers())
+            self._tasks.spawn(self._discover_peers())
 
     async def stop(self) -> None:
         """Cancel all background tasks."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     # --- Peers and identity ---
 
@@ -145,10 +126,10 @@ class MembershipChanges:
         """Send the member list to a newly connected peer, and check for a lost disk."""
         self._require_peers().send(hello.name, MemberList(self._machine.membership.members))
         if hello.knows_receiver and self.may_reveal_disk_loss(hello.name):
-            self._disk_loss_task = self._disk_loss_task or self._spawn(
+            self._disk_loss_task = self._disk_loss_task or self._tasks.spawn(
                 self._recover_from_disk_loss(hello)
             )
-            self._spawn(self._record_peer_after(self._disk_loss_task, hello))
+            self._tasks.spawn(self._record_peer_after(self._disk_loss_task, hello))
         elif hello.name not in self._require_peers().known_peers:
             self._record_peer(hello)
 
@@ -175,7 +156,7 @@ class MembershipChanges:
         )
 
     def _store_later(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
-        self._spawn(self._try_store(update))
+        self._tasks.spawn(self._try_store(update))
 
     async def _try_store(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
         try:
@@ -216,11 +197,11 @@ class MembershipChanges:
         """Start background tasks for the membership effects of `step`."""
         if step.adopt is not None and self._is_newer(step.adopt):
             self._adopting = step.adopt
-            self._adoption = self._spawn(self._adopt(step.adopt))
+            self._adoption = self._tasks.spawn(self._adopt(step.adopt))
         for target, request in step.hand_over:
-            self._spawn(self._hand_over(target, request))
+            self._tasks.spawn(self._hand_over(target, request))
         for source, page in step.take_over:
-            self._spawn(self._take_over(source, page))
+            self._tasks.spawn(self._take_over(source, page))
 
     def _is_newer(self, members: Members) -> bool:
         known = self._adopting or self._machine.membership.members
@@ -228,33 +209,36 @@ class MembershipChanges:
 
     async def _adopt(self, members: Members) -> None:
         """Store the member list durably, and then switch to it."""
+        async with self._adoption_lock:
+            await self._adopt_locked(members)
+
+    async def _adopt_locked(self, members: Members) -> None:
         memory, machine = self._memory, self._machine
         old_members = machine.membership.members
         needs_reset = machine.needs_new_epoch(members)
-        if needs_reset and self._me in old_members.names:
-            # Delete leftovers from earlier lists. They are stale, and those keys may now return.
-            old_placement = Placement(list(old_members.names))
-            await memory.keep_only(lambda key: old_placement.home(key) == self._me)
+        if needs_reset:
+            should_keep = machine.prepare_adoption(members)
+            memory.is_copying = False
+            if self._me in old_members.names:
+                await memory.keep_only(should_keep)
         if members.lost:
             await memory.set_version_floor(int(time.time() * 1000))
         cluster = self._cluster or self._joining_cluster
         await memory.update_membership(lambda state: state.with_members(members, cluster))
         epoch = await memory.next_epoch() if needs_reset else memory.epoch
         # There is no await below, so the switch is atomic.
-        self._adopting, self._cluster = None, cluster
+        self._cluster = cluster
+        if self._adopting is members:
+            self._adopting = None
         step = self._driver.step()
         if needs_reset:
-            for task in self._loads:
-                task.cancel()
-            memory.cancel_loads()
-            self._driver.discard_unsent()
-            self._require_peers().set_incarnation(epoch)
+            self._driver.begin_epoch(epoch)
         machine.adopt(step, members, epoch)
         self._connect_members(members, old_members.participants)  # Notify departed members too.
         self._driver.execute(step)
         self._log_change(old_members, members)
         if not members.previous:
-            self._spawn(self._clean_up(members))
+            self._tasks.spawn(self._clean_up(members))
 
     def on_member_list(self, hello: PeerHello, members: Members) -> None:
         """Note the sender's cluster while joining, and detect conflicting member lists."""
@@ -281,7 +265,9 @@ class MembershipChanges:
         await asyncio.sleep(LEAVE_GRACE_S)
         if self._machine.membership.members == members and self._adopting is None:
             self._connect_members(members)
-            await self._memory.keep_only(lambda key: self._machine.placement.home(key) == self._me)
+            if not self._machine.replication.view.number:  # A view deletes them by itself.
+                home = self._machine.placement.home
+                await self._memory.keep_only(lambda key: home(key) == self._me)
 
     async def _hand_over(self, target: str, request: RecordRequest | PageRequest) -> None:
         if isinstance(request, RecordRequest):
@@ -318,8 +304,15 @@ class MembershipChanges:
             return list(keys)
         moving = [key for key in keys if membership.old_home_of(key) is not None]
         for key in moving:
-            self._loads.add(self._spawn(self._load_moving_key(key)))
+            task = self._tasks.spawn(self._load_moving_key(key))
+            self._loads.add(task)
+            task.add_done_callback(self._loads.discard)
         return [key for key in keys if key not in moving]
+
+    def cancel_loads(self) -> None:
+        """Cancel the loads that `route_loads` has started."""
+        for task in self._loads:
+            task.cancel()
 
     async def _load_moving_key(self, key: str) -> None:
         if await self._memory.has(key):
@@ -336,7 +329,7 @@ class MembershipChanges:
         membership, connected = self._machine.membership, self._require_peers().connected
         members, names = membership.members, self._machine.names
         addresses = {**self._memory.members_file.state.addresses, self._me: self._config.url}
-        change = None
+        backups, change = BackupStatus(self._machine), None
         if members.previous:
             change = {
                 "joining": [
@@ -358,10 +351,12 @@ class MembershipChanges:
                     "id": names.get(name),
                     "url": addresses.get(name, name),
                     "connected": name == self._me or name in connected,
+                    **backups.describe_member(name),
                 }
                 for name in members.names
             ],
             "change": change,
+            "backups": backups.describe(now_ms()),
         }
 
     async def request_change(
@@ -389,7 +384,7 @@ class MembershipChanges:
 
     def on_request(self, source: str, request: MembershipRequest) -> None:
         """Handle a join or leave request that a peer has forwarded."""
-        self._spawn(self._reply(source, request))
+        self._tasks.spawn(self._reply(source, request))
 
     def on_response(self, response: MembershipResponse) -> None:
         """Deliver the coordinator's reply to the waiting `request_change` call."""
@@ -467,14 +462,23 @@ class MembershipChanges:
                 "absent": absent,
             }
         step = self._driver.step()
-        if self._adopting is not None:
+        if self._adopting is not None or self._machine.replication.successor is not None:
             result = "busy"
         elif kind == "join":
             result = membership.join(step, names[0], url)
         else:
             result = membership.leave(step, *names, lost=lost)
         version = step.adopt.version if step.adopt else membership.members.version
-        self._driver.execute(step)
+        if step.adopt is not None and self._machine.replication.must_agree_on(step.adopt):
+            if not await self._agree_on(step.adopt):
+                return HTTP_CONFLICT, {
+                    "error": "Another change is in progress",
+                    "detail": "A member is down or still catching up. Retry once GET /members "
+                    "shows every remaining member as in_sync",
+                    **addr_field,
+                }
+        else:
+            self._driver.execute(step)
         if result == "begun" and self._adoption is not None:
             await asyncio.wait((self._adoption,))  # Respond only once the change is durable.
         match result:
@@ -489,6 +493,20 @@ class MembershipChanges:
                 return HTTP_CONFLICT, {"error": "The last member cannot leave", **addr_field}
             case _:
                 return HTTP_CONFLICT, {"error": "Another change is in progress", **addr_field}
+
+    async def _agree_on(self, successor: Members) -> bool:
+        """Propose a last view that names `successor`. Return whether it was chosen in time."""
+        replication = self._machine.replication
+        replication.successor, step = successor, self._driver.step()
+        replication.advance(step)
+        self._driver.execute(step)
+        deadline_ms = now_ms() + AGREEMENT_TIMEOUT_S * 1000
+        try:
+            while replication.is_running and now_ms() < deadline_ms:  # noqa: ASYNC110 - the core is polled
+                await asyncio.sleep(POLL_INTERVAL_S)
+        finally:
+            replication.successor = None
+        return replication.view.successor == successor
 
     async def _fetch_name(self, url: str) -> str:
         """Request the member name of the node at `url`."""
@@ -525,19 +543,6 @@ class MembershipChanges:
         )
 
     # --- Helpers ---
-
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        self._loads.discard(task)
-        if not task.cancelled() and task.exception() is not None:
-            log.error("a membership change failed", exc_info=task.exception())
-            self._driver.halt()
 
     def _require_peers(self) -> Peers:
         if self._peers is None:

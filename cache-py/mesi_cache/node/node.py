@@ -16,8 +16,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
 
-from msgspec.structs import replace
-
 from mesi_cache import metrics
 from mesi_cache.api.service import KeyPage, Listener
 from mesi_cache.clock import now_ms
@@ -25,9 +23,18 @@ from mesi_cache.config import Config
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.idempotency import FULL, REUSED
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import GetM, GetS, Hello, MemberList, Message, Recalled
+from mesi_cache.core.messages import (
+    GetM,
+    GetS,
+    Hello,
+    MemberList,
+    Message,
+    Recalled,
+    ToCache,
+    ToHome,
+)
 from mesi_cache.core.records import Claim, IdempotencyKey, Operation
-from mesi_cache.core.settings import Settings
+from mesi_cache.core.replication.messages import Replicate, Replicated
 from mesi_cache.core.step import (
     Found,
     Missing,
@@ -38,16 +45,23 @@ from mesi_cache.core.step import (
     WriteResult,
 )
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.commit_queue import (
     COMMIT_TIMEOUT_MS,
     CommitQueue,
     fail_responses,
+    take_early_messages,
     take_failures,
 )
+from mesi_cache.node.directory_check import DirectoryCheck
+from mesi_cache.node.eviction import Evictor
+from mesi_cache.node.failover import Failover
 from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.key_listing import KeyListing
 from mesi_cache.node.membership import MembershipChanges
+from mesi_cache.node.settings import core_settings
+from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
@@ -63,6 +77,8 @@ from mesi_cache.transport.wire import (
     MembershipRequest,
     MembershipResponse,
     NewIncarnation,
+    StartAnnouncement,
+    StartRecord,
     Watch,
     WireMessage,
 )
@@ -81,8 +97,7 @@ MAX_EVICTIONS_AT_STOP = 10_000
 HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
 STARTUP_GRACE_MS = 20  # Added to the wait for leases from before a restart.
 MIN_TICK_S = 0.005
-CLASSROOM_RESEND_MS = 3_000  # Longer than any round trip.
-CLASSROOM_CALL_TIMEOUT_MS = 12_000  # Longer than any lease.
+_FREQUENT_MESSAGES = Replicate | Replicated | ToHome | ToCache
 
 
 class NodeDriver:
@@ -101,6 +116,7 @@ class NodeDriver:
         on_halt: Callable[[], None],
         *,
         transition_log_level: int = logging.INFO,
+        replacement_ms: int = 0,
     ) -> None:
         self._config = config
         self._memory = memory
@@ -109,25 +125,16 @@ class NodeDriver:
         self._on_halt = on_halt
         wait_ms = memory.lease_wait_ms
         self._me = memory.members_file.state.me
-        settings = Settings(
-            self._me,
-            config.capacity,
-            config.lease_ms,
-            policy=config.policy,
-            capacity_bytes=config.capacity_bytes,
-        )
-        if config.classroom:
-            settings = replace(
-                settings, resend_ms=CLASSROOM_RESEND_MS, call_timeout_ms=CLASSROOM_CALL_TIMEOUT_MS
-            )
+        stored = memory.replication_file.state
         self.machine = Machine(
-            settings,
+            core_settings(config, self._me, stored.copies, replacement_ms),
             memory.members_file.members,
             memory.epoch,
             applied=memory.restored.applied,
             idempotency_rows=memory.restored.idempotency_rows,
             grants_from_ms=now_ms() + wait_ms + STARTUP_GRACE_MS if wait_ms else 0.0,
             received_from=memory.members_file.state.received_from,
+            view_state=stored.views,
         )
         self._cache = self.machine.cache
         self._peers: Peers | None = None
@@ -154,6 +161,9 @@ class NodeDriver:
             lambda member, message: self._require_peers().send(member, message),
         )
         self.membership = MembershipChanges(config, self.machine, memory, self)
+        self._started_ms = now_ms()
+        self._backup_status = BackupStatus(self.machine)
+        self._tasks = BackgroundTasks("a background task", self.halt)
         self._key_listing = KeyListing(self, memory, self._require_peers)
         self._cluster_view = ClusterView(
             config.node_id, self.machine, node_metrics, events, self.membership.describe
@@ -162,6 +172,12 @@ class NodeDriver:
     def start(self, peers: Peers) -> None:
         """Start the background tasks and connect to the other members."""
         self._peers = peers
+        self._failover = Failover(self.machine, self._memory, self, peers)
+        self._directory_check = DirectoryCheck(
+            self._config, self.machine, self._memory, self, peers
+        )
+        self.machine.suspend()
+        self._memory.is_unverified = True
         self._memory.start(
             on_committed=self._on_committed,
             on_loaded=self._on_loaded,
@@ -172,7 +188,27 @@ class NodeDriver:
         self._cluster_view.start(peers)
         if self._memory.lease_wait_ms:
             self._wait_for_leases()
+        self.machine.start(self.step(), lease_ms=self._memory.lease_wait_ms)
+        if peers.addresses:
+            self._tasks.spawn(self._resume_after_check())
+        else:
+            self._resume()
+        if self._memory.usage is not None:
+            evictor = Evictor(self.machine, self._memory, self._metrics, self._submit_many)
+            self._tasks.spawn(evictor.run(self._memory.usage))
         self._schedule_tick()
+
+    async def _resume_after_check(self) -> None:
+        await self._directory_check.wait_for_peers()
+        self._resume()
+
+    def _resume(self) -> None:
+        """Start to use the data directory, which no peer has reported as outdated."""
+        self._memory.is_unverified = False
+        step = self.step()
+        self.machine.replication.stopped_peers = self._require_peers().stopped
+        self.machine.resume(step, self._require_peers().replicating)
+        self.execute(step)
 
     def _wait_for_leases(self) -> None:
         """Poll until the leases from before the restart have expired or been recalled."""
@@ -341,8 +377,13 @@ class NodeDriver:
 
     def listing_scope(self) -> tuple[object, Sequence[str]] | None:
         """Return an ID of the assignment of keys and the members, or None while keys move."""
-        members = self.machine.membership.members
-        return None if members.previous else (members.version, members.names)
+        members, replication = self.machine.membership.members, self.machine.replication
+        view, at_ms = replication.view, now_ms()
+        has_own_keys = self._me not in view.homes or self.machine.can_serve_as_home(at_ms)
+        is_changing = members.previous or replication.is_retired
+        if is_changing or not has_own_keys or at_ms >= replication.lease_until_ms:
+            return None
+        return (members.version, view.term), view.homes
 
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
@@ -362,6 +403,7 @@ class NodeDriver:
         self._metrics.peer_frames_sent = links.frames_sent
         self._metrics.peer_messages_sent = links.messages_sent
         self._metrics.peer_messages_dropped = links.dropped
+        self._metrics.peer_replication_messages = self._require_peers().replication_messages_sent
         self._metrics.peers_connected = len(links.outgoing)
         return self._inspection.metrics_json()
 
@@ -395,8 +437,12 @@ class NodeDriver:
             return "This node is stopping"
         if reason := self.membership.rejection_reason():
             return reason
-        if not self._require_peers().has_tried_all or self.membership.is_discovering:
+        is_looking = self.membership.is_discovering or self._memory.is_unverified
+        if is_looking or not self._require_peers().has_tried_all:
             return "Looking for the other members"
+        backups_reason = self._backup_status.not_ready_reason(now_ms(), self._started_ms)
+        if reason := self._conflict_reason() or backups_reason:
+            return reason
         left_ms = self.machine.directory.grants_from_ms - now_ms()
         if left_ms > 0:
             return f"Waiting {left_ms:.0f} ms for leases from before the restart"
@@ -404,11 +450,16 @@ class NodeDriver:
             return "Connecting to the store"
         if self._memory.outage_reason:
             return f"The store is unavailable: {self._memory.outage_reason}"
-        return self._conflict_reason()
+        return None
 
     def warnings(self) -> Sequence[str]:
         """Return descriptions of problems that do not prevent the node from serving."""
-        return [*self._config.token_warnings(self._config.addr), *self._memory.warnings]
+        return [
+            *self._config.token_warnings(self._config.addr),
+            *self._memory.warnings,
+            *self._backup_status.warnings(now_ms(), self._config.copies),
+            *filter(None, (self._directory_check.warning,)),
+        ]
 
     def _conflict_reason(self) -> str | None:
         if not self.conflicts:
@@ -426,40 +477,49 @@ class NodeDriver:
         """Dispatch a batch of messages from one peer, and execute the resulting step."""
         self._node_ids[hello.name] = hello.node_id
         step = self.step()
+        # Requests are dropped while this peer may yet reveal that this node has lost its disk.
         may_reveal_disk_loss = self.membership.may_reveal_disk_loss(hello.name)
         self.machine.directory.write_block_reason = self._memory.write_block_reason
         for message in messages:
-            match message:
-                case NewIncarnation(incarnation):
-                    hello.incarnation = incarnation
-                case MembershipRequest():
-                    self.membership.on_request(hello.name, message)
-                case MembershipResponse():
-                    self.membership.on_response(message)
-                case EntryRequest():
-                    self._inspection.on_request(hello.name, message)
-                case EntryResponse():
-                    self._inspection.on_response(message)
-                case Watch():
-                    self._cluster_view.on_watch(hello.name)
-                case Activity():
-                    self._cluster_view.on_activity(hello.name, message)
-                case LinesRequest():
-                    self._cluster_view.on_request(hello.name, message)
-                case LinesResponse():
-                    self._cluster_view.on_response(message)
-                case KeysRequest():
-                    self._key_listing.on_request(hello.name, message)
-                case KeysResponse():
-                    self._key_listing.on_response(message)
-                case GetS() | GetM() | Recalled() if may_reveal_disk_loss:
-                    pass  # Drop the message, because this peer may yet reveal a lost disk.
-                case MemberList(members):
-                    self.membership.on_member_list(hello, members)
-                    self.machine.receive(step, hello.name, hello.incarnation, message)
-                case _:
-                    self.machine.receive(step, hello.name, hello.incarnation, message)
+            if isinstance(message, _FREQUENT_MESSAGES) and not may_reveal_disk_loss:
+                self.machine.receive(step, hello.name, hello.incarnation, message)
+            elif not (may_reveal_disk_loss and isinstance(message, GetS | GetM | Recalled)):
+                self._dispatch(step, hello, message)
         self.execute(step)
+
+    def _dispatch(self, step: Step, hello: PeerHello, message: WireMessage) -> None:
+        match message:
+            case NewIncarnation(incarnation):
+                hello.incarnation = incarnation
+            case StartRecord():
+                self._directory_check.on_record(hello.name, message)
+            case StartAnnouncement():
+                self._directory_check.on_announcement(hello.name, message)
+            case MembershipRequest():
+                self.membership.on_request(hello.name, message)
+            case MembershipResponse():
+                self.membership.on_response(message)
+            case EntryRequest():
+                self._inspection.on_request(hello.name, message)
+            case EntryResponse():
+                self._inspection.on_response(message)
+            case Watch():
+                self._cluster_view.on_watch(hello.name)
+            case Activity():
+                self._cluster_view.on_activity(hello.name, message)
+            case LinesRequest():
+                self._cluster_view.on_request(hello.name, message)
+            case LinesResponse():
+                self._cluster_view.on_response(message)
+            case KeysRequest():
+                self._key_listing.on_request(hello.name, message)
+            case KeysResponse():
+                self._key_listing.on_response(message)
+            case MemberList(members):
+                self.membership.on_member_list(hello, members)
+                self.machine.receive(step, hello.name, hello.incarnation, message)
+            case _:
+                self.machine.receive(step, hello.name, hello.incarnation, message)
 
     def on_up(self, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
@@ -467,24 +527,37 @@ class NodeDriver:
         self.conflicts.clear()
         self._events.publish("peer_up", url=hello.url, id=hello.node_id)
         step = self.step()
-        self._cache.mark_home_reachable(hello.name)
         self.membership.on_up(hello)
+        self._directory_check.on_up(hello.name)
+        replication = self.machine.replication
+        if hello.name in self._require_peers().replicating:
+            replication.greet(step, hello.name)
+        else:
+            replication.may_have_missed_views = False  # A view would need this earlier release.
+        self._set_link_error(step, hello.name, "")
         self.machine.receive(step, hello.name, hello.incarnation, Hello())
         self.execute(step)
 
     def on_down(self, name: str) -> None:
         """Publish the loss of a connection."""
+        self._directory_check.on_down()
         self._events.publish("peer_down", url=self._require_peers().addresses.get(name, name))
 
     def on_unreachable(self, name: str, reason: str) -> None:
-        """Fail the calls that need an unreachable member."""
+        """Fail the calls that need an unreachable member, unless a backup can take over."""
         step = self.step()
-        self._cache.mark_home_unreachable(step, name, reason)
+        self._set_link_error(step, name, reason)
         self.execute(step)
 
     def on_reachable(self, name: str) -> None:
         """Resume sending requests to a member."""
-        self._cache.mark_home_reachable(name)
+        step = self.step()
+        self._set_link_error(step, name, "")
+        self.execute(step)
+
+    def _set_link_error(self, step: Step, name: str, reason: str) -> None:
+        self.machine.replication.stopped_peers = self._require_peers().stopped
+        self.machine.set_link_error(step, name, reason)
 
     def on_moved(self, name: str, url: str) -> None:
         """Store a member's new address."""
@@ -548,6 +621,7 @@ class NodeDriver:
 
     def execute(self, step: Step) -> None:
         """Append the step's log entries, and release its other effects once they are durable."""
+        self.machine.finish(step)
         if step.log:
             try:
                 position = self._memory.append(step.log)
@@ -562,6 +636,8 @@ class NodeDriver:
             self._release(step)
             return
         self._respond(take_failures(step))
+        for target, message in take_early_messages(step):
+            self._require_peers().send(target, message)
         if self._memory.is_stalled:  # The stall may be long, and reads must continue.
             self._release_around_stall(position, step)
             return
@@ -576,7 +652,7 @@ class NodeDriver:
     def _release_around_stall(self, position: int, step: Step) -> None:
         """Release the effects of `step` that need not wait for a full disk, and queue the rest."""
         independent = self._commit_queue.split_independent(step)
-        if step.log or step.send or step.adopt is not None or step.hand_over or step.take_over:
+        if step.log or step.send or step.has_background_work:
             self._commit_queue.add(position, step)
         self._release(independent)
 
@@ -603,8 +679,9 @@ class NodeDriver:
             # Log the transitions after this iteration's messages have been sent.
             asyncio.get_running_loop().call_soon(self._log_transitions, step.transitions)
         self._load(step)
-        if step.adopt is not None or step.hand_over or step.take_over:
+        if step.has_background_work:
             self.membership.execute(step)
+            self._failover.execute(step)
         self._drain_loopback()
 
     def _wake_watchers(self, transitions: Sequence[Transition]) -> None:
@@ -632,18 +709,21 @@ class NodeDriver:
         if step.load:
             self._ready_records.extend(self._memory.load(self.membership.route_loads(step.load)))
 
-    # --- Interface for MembershipChanges ---
+    # --- Interface for the background activities ---
 
     def load_locally(self, keys: Sequence[str]) -> None:
         """Load `keys` from this node's own main memory."""
         self._ready_records.extend(self._memory.load(keys))
         self._drain_loopback()
 
-    def discard_unsent(self) -> None:
-        """Discard all messages and loads that are still queued."""
+    def begin_epoch(self, epoch: int) -> None:
+        """Discard the messages and loads of the previous epoch, and announce the new one."""
+        self.membership.cancel_loads()
+        self._memory.cancel_loads()
         self._commit_queue.discard_messages()
         self._loopback.clear()
         self._ready_records.clear()
+        self._require_peers().set_incarnation(epoch)
 
     def _drain_loopback(self) -> None:
         """Feed the core the messages that this member sent to itself, and any loaded records."""
@@ -690,9 +770,11 @@ class NodeDriver:
     async def stop(self) -> None:
         """Shut down gracefully, without waiting for peers that are down.
 
-        The node rejects new requests, finishes those in flight, evicts its lines and saves all
-        logged writes to the store.
+        The node first lets its backups take over, while it still serves. It then rejects new
+        requests, finishes those in flight, evicts its lines and saves all logged writes.
         """
+        if not self._stopping:
+            await self._failover.hand_over()
         self._stopping = True
         if self._calls:
             self._drained = asyncio.get_running_loop().create_future()
@@ -703,9 +785,18 @@ class NodeDriver:
         await self._stop_activity()
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.pause_grants()
-        if earlier_leases_over and not self.machine.directory.has_remote_copies():
+        has_granted = (
+            self.machine.replication.view.number or self.machine.directory.has_remote_copies()
+        )
+        if earlier_leases_over and not has_granted:
             await self._memory.reset_longest_lease(0)  # The next start need not wait.
         await self._memory.stop()
+
+    @property
+    def has_handed_over(self) -> bool:
+        """Whether the other members serve all keys without this node."""
+        replication = self.machine.replication
+        return replication.view.has_backups and not replication.is_in_view
 
     async def abandon(self) -> None:
         """Cancel all background work after `stop` has timed out.
@@ -722,6 +813,9 @@ class NodeDriver:
             if timer is not None:
                 timer.cancel()
         self._timer_at_ms = float("-inf")  # Keeps `_schedule_tick` from starting another timer.
+        await self._failover.stop()
+        await self._tasks.stop()
+        await self._directory_check.stop()
         await self._key_listing.stop()
         await self.membership.stop()
 

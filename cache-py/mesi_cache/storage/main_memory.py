@@ -16,7 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -27,25 +29,29 @@ import msgspec
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.directory.idempotency import IdempotencyRow
-from mesi_cache.core.records import Record
-from mesi_cache.core.step import LogEntry
+from mesi_cache.core.directory.outcomes import AppliedRow
+from mesi_cache.core.records import LogEntry, Record
 from mesi_cache.storage.disk_reserve import DISK_FULL, DiskReserve
+from mesi_cache.storage.executor import ExitSafeExecutor
 from mesi_cache.storage.members_file import MembersFile, StoredMembership, own_name
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.origins import HttpOrigin, Origin
 from mesi_cache.storage.read_cache import ReadCache
 from mesi_cache.storage.redis_origin import RedisOrigin
+from mesi_cache.storage.replication_file import ReplicationFile
 from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
 from mesi_cache.storage.store import (
-    AppliedRow,
     LoadResult,
     MemoryStore,
     RestoredState,
     SaveBatch,
+    SizeChange,
     Store,
     StoreUnavailableError,
     first_keys,
+    value_size,
 )
+from mesi_cache.storage.usage import StoreUsage
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
 from mesi_cache.vendor.nodekit.system.files import write_durably
@@ -55,6 +61,9 @@ T = TypeVar("T")
 
 CHECKPOINT_INTERVAL_S = 1.0
 CHECKPOINT_BYTES = 8 << 20
+SWEEP_INTERVAL_S = 0.01  # Between saves that work off a backlog of expired values.
+STORE_RETRY_S = 0.2
+OUTDATED_DIRECTORY = "outdated"  # In the data directory. See `MainMemory.set_aside`.
 MAX_CONCURRENT_LOADS = 8
 LOAD_CHUNK_SIZE = 64
 MAX_UNSAVED_KEYS = 100_000
@@ -85,11 +94,20 @@ class MainMemory:
         epoch_record: EpochRecord,
         lease_wait_ms: int,
         members_file: MembersFile,
+        replication_file: ReplicationFile,
         reader: ThreadPoolExecutor,
         writer: ThreadPoolExecutor,
     ) -> None:
         self.epoch = epoch_record.epoch
         self.members_file = members_file
+        self.replication_file = replication_file
+        # Set while keys are being copied between members. A tombstone that was removed meanwhile
+        # could neither block the import of an older value nor be exported.
+        self.is_copying = False
+        # Set until the peers have vouched for the data directory, because outdated writes must not
+        # reach an origin.
+        self.is_unverified = False
+        self._data_dir = config.data_dir
         self.lease_wait_ms = lease_wait_ms  # How long leases from before the restart may last.
         self._save_error = ""  # Why the last save failed.
         self.store_checked = not store.needs_save  # Whether the origin has been probed.
@@ -112,6 +130,14 @@ class MainMemory:
         self._new_idempotency_rows: list[IdempotencyRow] = [
             row for entry in logged if (row := _idempotency_row(entry))
         ]
+        self.usage: StoreUsage | None = None
+        self._size_changes: deque[SizeChange] = deque()
+        self._over_limit = asyncio.Event()
+        if config.store_bytes is not None:
+            self._size_changes = store.track_sizes()
+            unsaved = [(key, value_size(record)) for key, record in self._pending.items()]
+            self.usage = StoreUsage(config.store_bytes, [*self._size_changes, *unsaved])
+            self._size_changes.clear()
         self._lease_ms = config.lease_ms
         self._epoch_record, self._epoch_path = epoch_record, config.data_dir / "started.json"
         stored = store.read_saved_state()
@@ -126,6 +152,8 @@ class MainMemory:
             ],
             [*stored.idempotency_rows, *self._new_idempotency_rows],
         )
+        self._has_origin = config.has_origin
+        self._dropped_segment = 0
         self._appended = 0  # Number of calls to `append`.
         self.committed = 0  # Position up to which writes may be revealed.
         self._synced = 0  # Position up to which writes survive a power failure.
@@ -137,6 +165,8 @@ class MainMemory:
         self._sync_now = asyncio.Event()
         self._store_now = asyncio.Event()
         self._save_lock = asyncio.Lock()
+        self._checkpoint_lock = asyncio.Lock()
+        self._transfer_lock = asyncio.Lock()  # Keeps deletions and imports in their order.
         self._epoch_lock = asyncio.Lock()
         self._load_now = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
@@ -156,8 +186,8 @@ class MainMemory:
         previous = _read_epoch_record(directory / "started.json")
         longest_ms = max(config.lease_ms, previous.longest_lease_ms if previous else 0)
         epoch_record = EpochRecord(_next_epoch(previous.epoch if previous else 0), longest_ms)
-        reader = ThreadPoolExecutor(1, "store-reader")
-        writer = ThreadPoolExecutor(1, "store-writer")
+        reader = ExitSafeExecutor(1, "store-reader")
+        writer = ExitSafeExecutor(1, "store-writer")
         write_log, logged = None, list[LogEntry]()
         try:
             reserve = DiskReserve.for_startup(directory)
@@ -169,6 +199,9 @@ class MainMemory:
             sources = {row[0] for row in store.read_saved_state().applied}
             sources |= {entry.source for entry in logged}
             members_file = MembersFile.open(config, me, sources - {""})
+            replication_file = ReplicationFile.open(
+                config, epoch_record.epoch, is_new=previous is None
+            )
             # This must be durable before the first grant. It keeps the longest earlier lease until
             # `reset_longest_lease` is called, because such a lease may still be valid.
             write_durably(directory / "started.json", msgspec.json.encode(epoch_record))
@@ -179,7 +212,16 @@ class MainMemory:
             raise ConfigError(f"{directory}: {e.strerror or e}") from e
         wait_ms = previous.longest_lease_ms if previous else 0
         return cls(
-            config, store, write_log, logged, epoch_record, wait_ms, members_file, reader, writer
+            config,
+            store,
+            write_log,
+            logged,
+            epoch_record,
+            wait_ms,
+            members_file,
+            replication_file,
+            reader,
+            writer,
         )
 
     async def reset_longest_lease(self, lease_ms: int | None = None) -> None:
@@ -197,7 +239,7 @@ class MainMemory:
                 log.warning("%s: %s", self._epoch_path, e.strerror or e)
 
     async def next_epoch(self) -> int:
-        """Store and return a new epoch, for a membership change."""
+        """Store and return a new epoch, for a membership change or a failover."""
         await self._update_epoch_record(
             lambda old: EpochRecord(old.epoch + 1, old.longest_lease_ms)
         )
@@ -267,6 +309,8 @@ class MainMemory:
         for entry in entries:
             if entry.record is not None:
                 self._pending[entry.key] = entry.record
+                if self.usage is not None:
+                    self._record_size(self.usage, entry.key, value_size(entry.record))
             if entry.idempotency_key is not None and (row := _idempotency_row(entry)):
                 self._new_idempotency_rows.append(row)
         self._appended += 1
@@ -277,6 +321,24 @@ class MainMemory:
             if self._log is not None and self._log.size > CHECKPOINT_BYTES:
                 self._store_now.set()
         return self._appended
+
+    def _record_size(self, usage: StoreUsage, key: str, value_bytes: int | None) -> None:
+        usage.update(key, value_bytes)
+        if usage.excess_bytes > 0:
+            self._over_limit.set()
+
+    def _apply_size_changes(self) -> None:
+        """Account for the values that the store has removed or imported."""
+        while self._size_changes and self.usage is not None:
+            key, value_bytes = self._size_changes.popleft()
+            if key not in self._pending:  # An unsaved record is newer, and is already counted.
+                self._record_size(self.usage, key, value_bytes)
+
+    async def wait_until_over_limit(self) -> None:
+        """Wait until the stored data exceeds `--store_bytes`."""
+        while self.usage is None or self.usage.excess_bytes <= 0:
+            self._over_limit.clear()
+            await self._over_limit.wait()
 
     async def _sync_loop(self) -> None:
         """Sync the log every `flush_ms`, or immediately if a write is waiting for it."""
@@ -304,8 +366,11 @@ class MainMemory:
         loop = asyncio.get_running_loop()
         checkpoint_at = loop.time()  # Start immediately, to probe the origin.
         while True:
-            if loop.time() >= checkpoint_at:
-                if self._unsaved_count or self._store.needs_save:
+            interval_s = min(self._flush_interval_s, CHECKPOINT_INTERVAL_S)
+            if self.is_unverified:
+                interval_s = SWEEP_INTERVAL_S
+            elif loop.time() >= checkpoint_at:
+                if self._unsaved_count or self._store.needs_save or self._needs_sweep:
                     await self._checkpoint()
                 self.store_checked = True
                 if self._log is not None and self._is_full:
@@ -313,40 +378,57 @@ class MainMemory:
                         self._writer, self._log.reserve.allocate, MIN_FREE_BYTES
                     )
                 checkpoint_at = loop.time() + CHECKPOINT_INTERVAL_S
+                # One save removes a limited number of rows, so that it stays short.
+                if self._needs_sweep and not (self._save_error or self._has_origin):
+                    checkpoint_at, interval_s = loop.time(), SWEEP_INTERVAL_S
             elif self._write_through and self._appended > self.committed:
                 await self._save()
             elif self._log is not None and self._log.size > CHECKPOINT_BYTES:
                 await self._checkpoint()
-            await _wait_and_clear(
-                self._store_now, min(self._flush_interval_s, CHECKPOINT_INTERVAL_S)
-            )
+            await _wait_and_clear(self._store_now, interval_s)
 
-    async def _checkpoint(self) -> None:
-        """Save all logged records to the store, and then delete their log segments."""
-        write_log = self._log
-        # Do not rotate while saves fail, because old segments cannot be deleted.
-        if write_log is None or self._save_error:
-            await self._save()
-            return
-        loop = asyncio.get_running_loop()
-        if write_log.size:
-            try:
-                await loop.run_in_executor(self._writer, write_log.prepare)
-            except OSError as e:  # No space or file descriptors. Keep using this segment.
-                if text := self._log_limiter.filter(
-                    f"cannot create a log segment: {e}", loop.time()
-                ):
-                    log.warning("%s", text)
+    @property
+    def _needs_sweep(self) -> bool:
+        return self._store.needs_sweep and not self.is_copying
+
+    async def _checkpoint(self) -> bool:
+        """Save all logged records to the store, and then delete their log segments.
+
+        Returns:
+            Whether the log no longer contains any entry that was appended before the call.
+        """
+        async with self._checkpoint_lock:
+            write_log = self._log
+            if write_log is None:
+                return await self._save()
+            # Do not rotate while saves fail, because old segments cannot be deleted.
+            if self._save_error or not await self._rotate(write_log):
                 await self._save()
-                return
-            if write_log.has_backlog:  # Rotating now would split a frame across two segments.
-                await self._save()
-                return
-            write_log.rotate()
-            await loop.run_in_executor(self._writer, write_log.sync)
-        last_segment, unsaved = write_log.previous_segment, self._unsaved_count
-        if await self._save() and unsaved:
-            await loop.run_in_executor(self._writer, write_log.drop, last_segment)
+                return False
+            last_segment = write_log.previous_segment
+            if not await self._save():
+                return False
+            if last_segment > self._dropped_segment:
+                await self._in_writer(write_log.drop, last_segment)
+                self._dropped_segment = last_segment
+            return True
+
+    async def _rotate(self, write_log: WriteLog) -> bool:
+        """Start a new segment unless the current one is empty. Return False if that fails."""
+        if not write_log.size:
+            return True
+        try:
+            await self._in_writer(write_log.prepare)
+        except OSError as e:  # No space or file descriptors. Keep using this segment.
+            now_s = asyncio.get_running_loop().time()
+            if text := self._log_limiter.filter(f"cannot create a log segment: {e}", now_s):
+                log.warning("%s", text)
+            return False
+        if write_log.has_backlog:  # Rotating now would split a frame across two segments.
+            return False
+        write_log.rotate()
+        await self._in_writer(write_log.sync)
+        return True
 
     async def _save(self) -> bool:
         """Save the pending records. Return False if the store is unavailable."""
@@ -356,10 +438,11 @@ class MainMemory:
     async def _save_locked(self) -> bool:
         position, records = self._appended, list(self._pending.items())
         idempotency_rows = list(self._new_idempotency_rows)
+        batch = SaveBatch(
+            records, self._applied_rows(), idempotency_rows, time.time() * 1000, not self.is_copying
+        )
         try:
-            await self._store.save(
-                SaveBatch(records, self._applied_rows(), idempotency_rows, time.time() * 1000)
-            )
+            await self._store.save(batch)
         except StoreUnavailableError as e:
             self._save_error = str(e)
             self._log_outage_change()
@@ -371,6 +454,7 @@ class MainMemory:
             if self._pending.get(key) is record:
                 del self._pending[key]
         del self._new_idempotency_rows[: len(idempotency_rows)]
+        self._apply_size_changes()
         if self._write_through and not self._store.is_lagging:
             self._commit_up_to(position)
         return True
@@ -431,6 +515,8 @@ class MainMemory:
         """Return the records that are in memory, and load the others in the background."""
         in_memory: list[tuple[str, LoadResult]] = []
         for key in keys:
+            if self.usage is not None:
+                self.usage.touch(key)
             record = self._pending.get(key) or self._read_cache.get(key)
             if record is not None:
                 in_memory.append((key, record))
@@ -443,7 +529,10 @@ class MainMemory:
 
     async def peek(self, key: str) -> LoadResult:
         """Return the record of `key` without going through `on_loaded`."""
-        return self._pending.get(key) or (await self._store.load((key,)))[0]
+        try:
+            return self._pending.get(key) or (await self._store.load((key,)))[0]
+        except StoreUnavailableError as e:
+            return e
 
     @property
     def store(self) -> Store:
@@ -499,11 +588,62 @@ class MainMemory:
         """Apply `update` to the contents of `members.json`, and store the result durably."""
         await self._in_writer(lambda: self.members_file.save(update(self.members_file.state)))
 
-    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
-        """Delete keys that have moved to another home, which would be stale if they returned."""
-        await self._save()
-        await self._store.keep_only(should_keep)
-        self._read_cache = ReadCache(self._read_cache.max_bytes)
+    async def keep_only(
+        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Delete keys that this node no longer stores, which would be stale if they returned.
+
+        No such key may be written meanwhile. The work ends early once `is_needed` returns False.
+        """
+        async with self._transfer_lock:
+            if is_needed():
+                await self._empty_log()  # Recovery would otherwise restore the deleted keys.
+                await self._retry(lambda: self._store.keep_only(should_keep, is_needed))
+                self._read_cache = ReadCache(self._read_cache.max_bytes)
+
+    async def set_aside(self) -> None:
+        """Move all data to `OUTDATED_DIRECTORY`, replacing an earlier copy, and start empty."""
+        directory = self._data_dir / OUTDATED_DIRECTORY
+        async with self._transfer_lock:
+            async with self._checkpoint_lock, self._save_lock:
+                try:
+                    await self._in_writer(self._copy_log, directory)
+                except OSError as e:
+                    log.warning("cannot keep a copy of the log in %s: %s", directory, e)
+                unsaved, self._pending = self._pending, {}
+                self._size_changes += [(key, None) for key in unsaved]
+                self._new_idempotency_rows.clear()
+                await self._retry(lambda: self._store.set_aside(directory))
+            await self._empty_log()
+            await self.set_version_floor(int(time.time() * 1000))
+
+    def _copy_log(self, directory: Path) -> None:
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(mode=0o700)
+        if self._log is not None:
+            self._log.copy_to(directory)
+
+    async def _empty_log(self) -> None:
+        while not await self._checkpoint():  # noqa: ASYNC110 - a retry, for which no event exists
+            await asyncio.sleep(STORE_RETRY_S)
+
+    async def _save_all(self) -> None:
+        while self._unsaved_count and not await self._save():  # noqa: ASYNC110 - a retry
+            await asyncio.sleep(STORE_RETRY_S)
+
+    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Run an operation on the local file, and repeat it while that is busy or full."""
+        while True:
+            try:
+                result = await operation()
+            except StoreUnavailableError as e:
+                now_s = asyncio.get_running_loop().time()
+                if text := self._log_limiter.filter(f"will retry: {e}", now_s):
+                    log.warning("%s", text)
+                await asyncio.sleep(STORE_RETRY_S)
+            else:
+                self._apply_size_changes()
+                return result
 
     def cancel_loads(self) -> None:
         """Cancel all loads, because their results may be stale after a membership change."""
@@ -513,24 +653,25 @@ class MainMemory:
 
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
-        return key in self._pending or await self._store.has(key)
+        return key in self._pending or await self._retry(lambda: self._store.has(key))
 
     async def export_page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
         """Export a page of rows for a handover. See `Store.export_page`."""
-        if self._unsaved_count:
-            await self._save()
-        return await self._store.export_page(after, should_include)
+        if not after:  # Later writes either do not concern the receiver, or are sent to it.
+            await self._save_all()
+        return await self._retry(lambda: self._store.export_page(after, should_include))
 
     async def import_page(self, rows: bytes) -> None:
         """Import a page from another home. Local records are newer and take precedence."""
-        await self._save()
-        await self._store.import_page(rows)
+        async with self._transfer_lock:
+            await self._save_all()
+            await self._retry(lambda: self._store.import_page(rows))
 
     async def set_version_floor(self, version: int) -> None:
         """Raise the version floor after data has been lost, so that no version is reused."""
-        await self._store.set_version_floor(version)
+        await self._retry(lambda: self._store.set_version_floor(version))
         self._read_cache = ReadCache(self._read_cache.max_bytes)
 
     # --- Shutdown ---
@@ -539,7 +680,7 @@ class MainMemory:
         """Stop the background tasks, and save the pending records if the store is available."""
         await self.cancel_tasks()
         try:
-            if self._unsaved_count:
+            if self._unsaved_count and not self.is_unverified:
                 await self._checkpoint()
         finally:
             await self._store.stop()
@@ -554,6 +695,7 @@ class MainMemory:
         """Wait for the worker threads, whose jobs are short, and close the files."""
         self._writer.shutdown()
         self._reader.shutdown()
+        self.replication_file.close()
         self._store.close()
         if self._log is not None:
             self._log.close()

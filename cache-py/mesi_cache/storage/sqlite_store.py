@@ -21,7 +21,10 @@ reading, which WAL mode allows to run concurrently.
 from __future__ import annotations
 
 import asyncio
+import logging
 import sqlite3
+import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -34,6 +37,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from mesi_cache.config import ConfigError
+from mesi_cache.core.directory.outcomes import outcome_filter
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.storage.origin_address import is_same_origin
 from mesi_cache.storage.store import (
@@ -46,14 +50,19 @@ from mesi_cache.storage.store import (
     LoadResult,
     RestoredState,
     SaveBatch,
+    SizeChange,
     StoreUnavailableError,
     bucket,
     take_page,
 )
 
+log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_ORIGIN_VERSIONS = 100_000
+# The writer thread also syncs the log, so it must not wait long for another process's lock.
+BUSY_TIMEOUT_MS = 50
+FILE_IS_BUSY = "another process has locked the SQLite file"
 _MAX_PARAMETERS = 500  # Per statement, to stay below SQLite's limit.
 
 # The names of tables and columns are part of the file format. Some differ from the Python names:
@@ -187,6 +196,10 @@ class SqliteFile:
             # The first release wrote no "met" row, and did not set TTLs in Redis.
             self.is_from_first_release = "met" not in metadata
             self.marker = int(metadata.get("mark", "0"))  # The last marker sent to the origin.
+            self._has_origin = store != "sqlite"
+            self.next_sweep_ms = self._query_next_sweep_ms()
+            self.size_changes: deque[SizeChange] = deque(maxlen=0)  # See `track_sizes`.
+            self._writer.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
@@ -276,6 +289,12 @@ class SqliteFile:
             keys = (row[0] for row in cursor)
             return list(islice(takewhile(lambda key: key.startswith(prefix), keys), limit))
 
+    def track_sizes(self) -> deque[SizeChange]:
+        """Return a queue with the size of every value, to which later changes are appended."""
+        query = "SELECT key, length(value) FROM main_memory WHERE value IS NOT NULL"
+        self.size_changes = deque(self._reader.execute(query))
+        return self.size_changes
+
     def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
         rows = self._writer.execute("SELECT source, floor, operation_id, outcome FROM applied")
@@ -307,7 +326,8 @@ class SqliteFile:
         """
         with self._transaction():
             self._save_rows(batch)
-            self._collect_garbage(batch.wall_ms, collect_all=collect_all)
+            if batch.may_collect:
+                self._collect_garbage(batch.wall_ms, collect_all=collect_all)
 
     def save_with_origin(
         self,
@@ -442,7 +462,13 @@ class SqliteFile:
             for row in rows:
                 if not self._writer.execute(_SKIP_IMPORT[table], row[:1]).fetchone():
                     self._writer.execute(f"REPLACE INTO {table} VALUES ({_placeholders(row)})", row)  # noqa: S608 - checked
-        self._recount()
+                    if table == "main_memory":
+                        self._tombstone_count += row[1] is None
+                        self._changed_sizes.append(
+                            (row[0], None if row[1] is None else len(row[1]))
+                        )
+        if table != "main_memory":
+            self._recount()
 
     def _import_floors(self, rows: Sequence[tuple[int, int]]) -> None:
         for bucket_number, version in rows:
@@ -451,24 +477,33 @@ class SqliteFile:
                 continue
             self._writer.execute(_RAISE_FLOOR, (bucket_number, version))
 
-    def keep_only(self, should_keep: Callable[[str], bool]) -> None:
-        """Delete every key for which `should_keep` returns False, in small transactions."""
-        for table in _TABLES:
-            last_key = ""
-            while True:
-                keys = self._writer.execute(
-                    f"SELECT key FROM {table} WHERE key > ? ORDER BY key LIMIT ?",  # noqa: S608 - constants
-                    (last_key, PAGE_SIZE),
-                ).fetchall()
-                if not keys:
-                    break
-                last_key = keys[-1][0]
-                rows_to_delete = [row for row in keys if not should_keep(row[0])]
-                if rows_to_delete:
-                    with self._transaction():
-                        query = f"DELETE FROM {table} WHERE key = ?"  # noqa: S608 - constants
-                        self._writer.executemany(query, rows_to_delete)
+    def prune_page(self, table: str, after: str, should_keep: Callable[[str], bool]) -> str | None:
+        """Delete unwanted keys from one page of `table`. Return the next cursor, if any."""
+        query = f"SELECT key FROM {table} WHERE key > ? ORDER BY key LIMIT ?"  # noqa: S608 - constants
+        rows = self._writer.execute(query, (after, PAGE_SIZE)).fetchall()
+        unwanted = [row for row in rows if not should_keep(row[0])]
+        if unwanted:
+            with self._transaction():
+                self._writer.executemany(f"DELETE FROM {table} WHERE key = ?", unwanted)  # noqa: S608 - constants
+                self._changed_sizes += [(key, None) for (key,) in unwanted]
+        if len(rows) == PAGE_SIZE:
+            return str(rows[-1][0])
         self._recount()
+        return None
+
+    def prune_idempotency_rows(self, should_keep: Callable[[Outcome], bool]) -> None:
+        """Delete the idempotency keys for whose outcome `should_keep` returns False."""
+        decode = msgspec.msgpack.Decoder(Outcome).decode
+        rows = self._writer.execute("SELECT name, outcome FROM retries").fetchall()
+        unwanted = [(name,) for name, outcome in rows if not should_keep(decode(outcome))]
+        if unwanted:
+            with self._transaction():
+                self._writer.executemany("DELETE FROM retries WHERE name = ?", unwanted)
+
+    def copy_to(self, path: Path) -> None:
+        """Write a copy of the database to `path`."""
+        with closing(sqlite3.connect(path)) as target:
+            self._writer.backup(target)
 
     def set_version_floor(self, version: int) -> None:
         """Raise the version floor, so that keys without a record get versions above `version`."""
@@ -576,6 +611,7 @@ class SqliteFile:
             _RAISE_FLOOR,
             [(bucket(key), version) for key, version in rows],
         )
+        self._changed_sizes += [(key, None) for key, _ in rows]
         # A key's rows in the other tables are never newer than its row in `main_memory`.
         for affected_table in _TABLES if table == "main_memory" else (table,):
             self._writer.executemany(
@@ -586,8 +622,9 @@ class SqliteFile:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        self._writer.execute("BEGIN IMMEDIATE")
+        self._changed_sizes: list[SizeChange] = []
         try:
+            self._writer.execute("BEGIN IMMEDIATE")
             yield
             self._writer.execute("COMMIT")
         except BaseException as e:
@@ -600,7 +637,10 @@ class SqliteFile:
                 raise StoreUnavailableError(
                     "cannot write to the disk, possibly because of a quota", may_take_effect=False
                 ) from e
+            _raise_if_busy(e)
             raise
+        self.size_changes += self._changed_sizes
+        self.next_sweep_ms = self._query_next_sweep_ms()
 
     def _select(self, query: str, values: Sequence[object]) -> Iterator[Any]:
         """Run `query`, which ends with IN, for `values` in chunks, and yield the rows."""
@@ -610,6 +650,30 @@ class SqliteFile:
 
     def _query_next_retry_ms(self) -> int:
         return self._count("SELECT coalesce(min(again_ms), 1 << 62) FROM owed")
+
+    def _query_next_sweep_ms(self) -> int:
+        """Return the wall-clock time from which a save will have an expired value to remove."""
+        conditions = {"main_memory": "1"}
+        if self._has_origin:  # Skip the rows that are overdue but must stay for now.
+            cutoff_ms = int(time.time() * 1000) - EXPIRY_GRACE_MS
+            conditions = {
+                "main_memory": f"(expires_ms >= {cutoff_ms} OR {_COLLECTIBLE})",
+                "known": "1",
+            }
+        rows = [
+            self._writer.execute(
+                f"SELECT expires_ms FROM {table} WHERE expires_ms > 0 AND {condition} "  # noqa: S608 - constants
+                "ORDER BY expires_ms LIMIT 1"
+            ).fetchone()
+            for table, condition in conditions.items()
+        ]
+        return min((row[0] + EXPIRY_GRACE_MS for row in rows if row), default=NEVER_MS)
+
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether a save would remove expired values or excess tombstones."""
+        has_excess = not self._has_origin and self._tombstone_count > MAX_TOMBSTONES
+        return has_excess or self.next_sweep_ms < time.time() * 1000
 
     def _count(self, query: str) -> int:
         count: int = self._writer.execute(query).fetchone()[0]
@@ -629,6 +693,13 @@ def _decode_pending_row(row: tuple[Any, ...]) -> tuple[str, PendingWriteBack]:
     )
 
 
+def _raise_if_busy(error: BaseException) -> None:
+    """Convert SQLITE_BUSY and SQLITE_LOCKED, which are temporary, to `StoreUnavailableError`."""
+    primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    if primary_code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        raise StoreUnavailableError(FILE_IS_BUSY, may_take_effect=False) from error
+
+
 def _placeholders(values: Sequence[object]) -> str:
     return ",".join("?" * len(values))
 
@@ -644,12 +715,26 @@ class FileStore:
         self._writer = writer
 
     async def _read(self, function: Callable[..., T], *args: object) -> T:
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._reader, partial(function, *args))
+        return await self._run(self._reader, partial(function, *args))
 
     async def _write(self, function: Callable[..., T], *args: object) -> T:
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._writer, partial(function, *args))
+        return await self._run(self._writer, partial(function, *args))
+
+    async def _run(self, executor: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(executor, function)
+        except sqlite3.OperationalError as e:
+            _raise_if_busy(e)
+            raise
+
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether `save` would remove expired values or excess tombstones."""
+        return self._file.needs_sweep
+
+    def track_sizes(self) -> deque[SizeChange]:
+        """Return a queue with the size of every value, to which later changes are appended."""
+        return self._file.track_sizes()
 
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
@@ -676,9 +761,26 @@ class FileStore:
         """Store an exported page, skipping keys that already have a record."""
         await self._write(self._file.import_page, rows)
 
-    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
-        """Delete every key for which `should_keep` returns False."""
-        await self._write(self._file.keep_only, should_keep)
+    async def keep_only(
+        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Delete every key for which `should_keep` returns False, with its idempotency keys."""
+        for table in _TABLES:
+            after: str | None = ""
+            while after is not None:
+                if not is_needed():
+                    return
+                after = await self._write(self._file.prune_page, table, after, should_keep)
+        await self._write(self._file.prune_idempotency_rows, outcome_filter(should_keep))
+
+    async def set_aside(self, directory: Path) -> None:
+        """Copy the database into `directory` if possible, and then delete all keys."""
+        try:
+            await self._write(self._file.copy_to, directory / "memory.db")
+        except sqlite3.Error as e:
+            log.warning("cannot keep a copy of the outdated values in %s: %s", directory, e)
+        await self.keep_only(lambda _: False)
+        await self._write(self._file.prune_idempotency_rows, lambda _: False)
 
     async def set_version_floor(self, version: int) -> None:
         """Raise the version floor, so that keys without a record get versions above `version`."""

@@ -13,19 +13,23 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import time
+from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
 
 from mesi_cache.core.directory.idempotency import IdempotencyRow
-from mesi_cache.core.records import Outcome, Record
+from mesi_cache.core.directory.outcomes import AppliedRow
+from mesi_cache.core.records import Record
 
 T = TypeVar("T")
-# Member, lowest operation ID that it still waits for, operation ID, outcome.
-AppliedRow = tuple[str, int, int, Outcome | None]
+SizeChange = tuple[str, int | None]  # A key, and the length of its value (None if it has none).
 
 BUCKETS = 1 << 20
 MAX_TOMBSTONES = 10_000
@@ -45,6 +49,11 @@ _page_decoder = msgspec.msgpack.Decoder(tuple[int, dict[int, int], list[tuple[st
 def bucket(key: str) -> int:
     """Return the floor bucket of `key`."""
     return crc32(key.encode()) & (BUCKETS - 1)
+
+
+def value_size(record: Record) -> int | None:
+    """Return the length of the record's value, or None for a tombstone."""
+    return None if record.value is None else len(record.value)
 
 
 def take_page(rows: Iterable[T], value_of: Callable[[T], object]) -> tuple[list[T], bool]:
@@ -95,6 +104,7 @@ class SaveBatch:
     applied: Sequence[AppliedRow]  # The complete table.
     idempotency_rows: Sequence[IdempotencyRow]  # Only the rows added since the last save.
     wall_ms: float
+    may_collect: bool = True  # Whether expired values and excess tombstones may be removed.
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +140,16 @@ class Store(Protocol):
     @property
     def needs_save(self) -> bool:
         """Whether `save` has work to do even if nothing was written."""
+
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether `save` would remove expired values or excess tombstones."""
+
+    def track_sizes(self) -> deque[SizeChange]:
+        """Return a queue with the size of every value. This blocks on disk I/O.
+
+        From then on, the store appends each change that is not a record passed to `save`.
+        """
 
     async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
         """Return the records of `keys`, with None for keys that never existed."""
@@ -173,8 +193,16 @@ class Store(Protocol):
     async def import_page(self, rows: bytes) -> None:
         """Store an exported page durably, skipping keys that already have a record."""
 
-    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
-        """Delete every key for which `should_keep` returns False."""
+    async def keep_only(
+        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = ...
+    ) -> None:
+        """Delete every key for which `should_keep` returns False, with its idempotency keys.
+
+        The work is done in small parts, and ends early once `is_needed` returns False.
+        """
+
+    async def set_aside(self, directory: Path) -> None:
+        """Copy the local data into `directory` if possible, and then delete all keys."""
 
     async def set_version_floor(self, version: int) -> None:
         """Raise the version floor, so that keys without a record get versions above `version`."""
@@ -204,6 +232,19 @@ class MemoryStore:
         self._floors: dict[int, int] = {}
         self._tombstones: dict[str, None] = {}
         self._expiry_heap: list[tuple[int, str]] = []
+        self._export_order: list[str] = []  # The keys as of the start of the latest export.
+        self._size_changes: deque[SizeChange] = deque(maxlen=0)
+
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether `save` would remove expired values."""
+        heap = self._expiry_heap
+        return bool(heap) and heap[0][0] < time.time() * 1000 - EXPIRY_GRACE_MS
+
+    def track_sizes(self) -> deque[SizeChange]:
+        """Return a queue of size changes, which starts empty like the store."""
+        self._size_changes = deque()
+        return self._size_changes
 
     def get(self, key: str) -> Record | None:
         """Return the record of `key` synchronously."""
@@ -225,6 +266,15 @@ class MemoryStore:
                 self._tombstones[key] = None
             elif record.expires_ms:
                 heapq.heappush(self._expiry_heap, (record.expires_ms, key))
+        if len(self._expiry_heap) > 2 * len(self._records) + SWEEP_BATCH_SIZE:
+            # Most entries refer to values that have been overwritten or deleted.
+            self._expiry_heap = sorted(
+                (record.expires_ms, key)
+                for key, record in self._records.items()
+                if record.expires_ms and record.value is not None
+            )
+        if not batch.may_collect:
+            return
         before_ms = batch.wall_ms - EXPIRY_GRACE_MS
         while self._expiry_heap and self._expiry_heap[0][0] < before_ms:
             expires_ms, key = heapq.heappop(self._expiry_heap)
@@ -253,12 +303,21 @@ class MemoryStore:
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
-        keys = sorted(key for key in self._records if key > after and should_include(key))
-        rows, has_more = take_page(
+        if not after:
+            # Keys that are created later reach the receiver as writes, or stay with this node.
+            self._export_order = sorted(self._records)
+        order = self._export_order
+        start = bisect_right(order, after)
+        keys = (key for key in order[start : start + PAGE_SIZE] if key in self._records)
+        scanned, is_full = take_page(
             ((key, self._records[key]) for key in keys), lambda row: row[1].value
         )
-        content = msgspec.msgpack.encode((self._version_floor, self._floors, rows))
-        return content, rows[-1][0] if has_more else None
+        rows = [row for row in scanned if should_include(row[0])]
+        floors = {} if after else self._floors
+        content = msgspec.msgpack.encode((self._version_floor, floors, rows))
+        if is_full:
+            return content, scanned[-1][0]
+        return content, order[start + PAGE_SIZE - 1] if start + PAGE_SIZE < len(order) else None
 
     async def import_page(self, rows: bytes) -> None:
         """Store an exported page, skipping keys that already have a record."""
@@ -267,13 +326,26 @@ class MemoryStore:
         for bucket_number, version in floors.items():
             self._floors[bucket_number] = max(version, self._floors.get(bucket_number, 0))
         new_records = [(key, record) for key, record in records if key not in self._records]
-        await self.save(SaveBatch(new_records, [], [], 0))
+        await self.save(SaveBatch(new_records, [], [], 0, may_collect=False))
+        self._size_changes += [(key, value_size(record)) for key, record in new_records]
 
-    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
+    async def keep_only(
+        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
         """Delete every key for which `should_keep` returns False."""
-        for key in [key for key in self._records if not should_keep(key)]:
-            del self._records[key]
-            self._tombstones.pop(key, None)
+        keys = list(self._records)
+        for start in range(0, len(keys), PAGE_SIZE):
+            if not is_needed():
+                return
+            for key in keys[start : start + PAGE_SIZE]:
+                if not should_keep(key) and self._records.pop(key, None) is not None:
+                    self._tombstones.pop(key, None)
+                    self._size_changes.append((key, None))
+            await asyncio.sleep(0)
+
+    async def set_aside(self, directory: Path) -> None:
+        """Delete all keys. There is no file to copy."""
+        await self.keep_only(lambda _: False)
 
     async def set_version_floor(self, version: int) -> None:
         """Set the version floor, so that keys without a record get versions above `version`."""
@@ -282,6 +354,7 @@ class MemoryStore:
     def _remove(self, key: str) -> None:
         """Remove the record of `key`, and raise the floor of its bucket to the record's version."""
         version = self._records.pop(key).version
+        self._size_changes.append((key, None))
         self._tombstones.pop(key, None)
         self._floors[bucket(key)] = max(self._floors.get(bucket(key), 0), version)
 

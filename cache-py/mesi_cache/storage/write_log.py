@@ -10,6 +10,7 @@ Frames are appended with a plain `write`, which survives a process crash. Only f
 from __future__ import annotations
 
 import logging
+import shutil
 import zlib
 from collections.abc import Iterable, Iterator
 from io import FileIO
@@ -18,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.config import ConfigError
-from mesi_cache.core.step import LogEntry
+from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.disk_reserve import DISK_FULL, NO_SPACE_ERRNOS, DiskReserve
 from mesi_cache.vendor.nodekit.system import files
 
@@ -158,6 +159,11 @@ class WriteLog:
         for path in sorted(self._directory.glob("log-*.bin")):
             if int(path.stem.removeprefix("log-")) <= last_segment:
                 files.unlink(path)
+
+    def copy_to(self, directory: Path) -> None:
+        """Copy all segments into `directory`."""
+        for path in self._directory.glob("log-*.bin"):
+            shutil.copy(path, directory)
 
     def close(self) -> None:
         """Close all segment files."""

@@ -14,7 +14,9 @@ from typing import Protocol
 
 import msgspec
 
-from mesi_cache.transport.wire import NewIncarnation, WireMessage
+from mesi_cache.core.messages import Relay
+from mesi_cache.core.replication.messages import ReplicationMessage
+from mesi_cache.transport.wire import NewIncarnation, StartAnnouncement, StartRecord, WireMessage
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
 LINK_PATH = "/peer/link"
@@ -26,6 +28,9 @@ REJECT_CLOCK_BEHIND = (
 )
 PROTOCOL_VERSIONS = (1, 3)  # Versions of the peer protocol that this node supports.
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
+MIN_REPLICATION_VERSION = 3  # The first version that has the following messages.
+_REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord, StartAnnouncement)
+_TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
 
 PeerLink = Link[str, "PeerHello", WireMessage]
 
@@ -93,6 +98,7 @@ class Peers:
         # Every peer that has ever connected -> its first incarnation.
         self.known_peers: dict[str, int] = {}
         self.addresses: dict[str, str] = {}
+        self.replication_messages_sent = 0
         self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
         self.on_unreachable: Callable[[str, str], None] = listener.on_unreachable
         self.links: PeerLinks[str, PeerHello, WireMessage] = PeerLinks(
@@ -148,7 +154,12 @@ class Peers:
 
     def send(self, name: str, message: WireMessage) -> None:
         """Send `message`, or drop it if the connection is down or congested. The core retries."""
-        self.links.send(name, message)
+        if not isinstance(message, _REPLICATION_MESSAGES):
+            self.links.send(name, message)
+            return
+        link = self.links.outgoing.get(name)
+        if link is not None and link.version >= MIN_REPLICATION_VERSION and link.send(message):
+            self.replication_messages_sent += 1
 
     def set_incarnation(self, incarnation: int) -> None:
         """Announce a new incarnation on all open connections and in future handshakes."""
@@ -164,11 +175,20 @@ class Peers:
     @property
     def watchable(self) -> list[str]:
         """The connected members whose protocol version supports the dashboard's messages."""
-        return [
-            name
-            for name, link in self.links.outgoing.items()
-            if link.version >= MIN_DASHBOARD_VERSION
-        ]
+        return self._connected_with(MIN_DASHBOARD_VERSION)
+
+    @property
+    def replicating(self) -> list[str]:
+        """The connected members whose protocol version supports backups."""
+        return self._connected_with(MIN_REPLICATION_VERSION)
+
+    @property
+    def stopped(self) -> list[str]:
+        """The members to which a connection fails with an error, as opposed to timing out."""
+        return [name for name, reason in self._unreachable.items() if reason != _TIMED_OUT]
+
+    def _connected_with(self, version: int) -> list[str]:
+        return [name for name, link in self.links.outgoing.items() if link.version >= version]
 
     @property
     def has_tried_all(self) -> bool:
@@ -229,6 +249,9 @@ class Peers:
             return
         self._mark_tried(name)
         self._unreachable.pop(name, None)
+        if link.version >= MIN_REPLICATION_VERSION:
+            # The incarnation may have changed while the handshake was in progress.
+            link.send(NewIncarnation(self.me.incarnation))
         self._listener.on_up(link.hello)
 
     def _on_down(self, link: PeerLink) -> None:

@@ -135,6 +135,18 @@ class KeysResponse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     keys: list[str] | None
 
 
+class StartRecord(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The latest start of the receiver that the sender has recorded durably, or 0."""
+
+    start_epoch: int
+
+
+class StartAnnouncement(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A request to record that the sender's process started in this epoch."""
+
+    start_epoch: int
+
+
 WireMessage = (
     Message
     | EntryRequest
@@ -148,4 +160,6 @@ WireMessage = (
     | LinesResponse
     | KeysRequest
     | KeysResponse
+    | StartRecord
+    | StartAnnouncement
 )

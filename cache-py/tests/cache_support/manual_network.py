@@ -5,9 +5,9 @@ from __future__ import annotations
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Message
-from mesi_cache.core.records import IdempotencyKey, Operation, Record
+from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Record
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import LogEntry, Response, Step, Transition
+from mesi_cache.core.step import Response, Step, Transition
 
 LEASE_MS = 1_000
 

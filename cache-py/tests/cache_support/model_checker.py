@@ -33,9 +33,9 @@ from mesi_cache.core.messages import (
     ToCache,
 )
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import IdempotencyKey, Operation, Outcome, Record
+from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome, Record
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Found, LogEntry, Missing, Step, Unavailable, WriteResult
+from mesi_cache.core.step import Found, Missing, Step, Unavailable, WriteResult
 
 LEASE_MS = 1_000
 RESEND_MS = 700

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -140,3 +140,28 @@ class Recorder:
             case _:
                 self.history.unknown(call)
                 self.unknown[call.key] += 1
+
+
+async def get_json(cluster: Cluster, index: int, path: str) -> Any:
+    """Return the body of a successful GET request to node `index`, or None."""
+    async with cluster.client(index) as client:
+        reply = await client.get(path)
+    return reply.json if isinstance(reply, Reply) and reply.status == 200 else None
+
+
+async def wait_for_backups(
+    cluster: Cluster, state: str = "in_sync", nodes: Iterable[int] | None = None
+) -> None:
+    """Wait until `nodes` (by default all) report `state` for backups, and only they are homes."""
+    indexes = list(range(cluster.size) if nodes is None else nodes)
+
+    async def has_state(index: int) -> bool:
+        body = await get_json(cluster, index, "/members")
+        return (
+            body is not None
+            and body["backups"]["state"] == state
+            and sum(member["serving"] for member in body["members"]) == len(indexes)
+        )
+
+    for index in indexes:
+        await until(lambda i=index: has_state(i), f"node {index} reports that backups are {state}")

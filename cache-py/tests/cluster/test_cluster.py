@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -210,8 +210,18 @@ class LatencyMonitor:
             await asyncio.sleep(0.05)
 
 
-async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Cluster) -> None:
+@pytest.fixture
+async def cluster_without_backups(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with Cluster(argv("--copies=1"), 3, root=tmp_path, proxied=("http",)) as cluster:
+        await wait_connected(cluster)
+        yield cluster
+
+
+async def test_every_request_gets_result_or_503_within_five_seconds(
+    cluster_without_backups: Cluster,
+) -> None:
     """Node 1 is killed, and messages from node 0 to node 2 are dropped."""
+    cluster = cluster_without_backups
     partitioned_key = await key_at(cluster, 0)
     dead_home_keys = [await key_at(cluster, 1) for _ in range(6)]
     async with cluster.client(0) as a, cluster.client(2) as c:

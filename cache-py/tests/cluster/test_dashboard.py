@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from cache_support.processes import argv, wait_connected
+from cache_support.processes import argv, until, wait_connected, wait_for_backups
 from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
@@ -130,7 +130,18 @@ async def test_keys_and_values_are_displayed_verbatim(visitor: Visitor, cluster:
     await expect(page.locator("pre")).to_have_text("12345678901234567.89")  # Not rounded.
 
 
-async def test_reconnects_after_node_restart(visitor: Visitor, cluster: Cluster) -> None:
+@pytest_asyncio.fixture(loop_scope="session")
+async def cluster_without_backups(tmp_path: Path) -> AsyncIterator[Cluster]:
+    """A cluster in which the restart of one node leaves the copies on the others in place."""
+    async with Cluster(argv("--copies=1", "--lease_ms=3000"), 3, root=tmp_path) as nodes:
+        await wait_connected(nodes)
+        yield nodes
+
+
+async def test_reconnects_after_node_restart(
+    visitor: Visitor, cluster_without_backups: Cluster
+) -> None:
+    cluster = cluster_without_backups
     visitor.expect_error("net::ERR_")
     page = await visitor.open(cluster.url(0))
     state = page.get_by_role("banner").get_by_role("status")
@@ -149,6 +160,27 @@ async def test_reconnects_after_node_restart(visitor: Visitor, cluster: Cluster)
     await expect(cells(page, written_offline)).to_have_text(["I", "M", "I"])
     await request_json(cluster, 0, f"/read?key={owned_key}")  # nodeA had the only copy.
     await expect(cells(page, owned_key)).to_have_text(["E", "I", "I"])
+
+
+async def test_shows_a_failover_and_the_return_of_the_node(
+    visitor: Visitor, cluster: Cluster
+) -> None:
+    async def lacks_lease() -> bool:
+        return (await request_json(cluster, 0, "/members"))["backups"]["state"] == "unknown"
+
+    page = await visitor.open(cluster.url(0))
+    backups = page.get_by_role("region", name="Backups")
+    await expect(backups).to_contain_text("nodeC: in sync")
+    cluster.kill(2)
+    await wait_for_backups(cluster, nodes=(0, 1))
+    await expect(backups).to_contain_text("nodeC: down")
+    cluster.pause(1)
+    await until(lacks_lease, "nodeA has lost its lease")
+    await expect(backups).to_contain_text("holds no lease")
+    await expect(backups.get_by_role("listitem")).to_have_count(0)
+    cluster.resume(1)
+    await cluster.start_all()
+    await expect(backups).to_contain_text("nodeC: in sync")
 
 
 async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_path: Path) -> None:

@@ -1,9 +1,10 @@
 """Run litmus tests, which check that outcomes forbidden by sequential consistency never occur.
 
-Usage: python litmus.py FILE.json... [--runs 10000] [--seed N] [--cluster]
+Usage: python litmus.py FILE.json... [--runs 10000] [--seed N] [--cluster | --failover]
 
 Each test runs `--runs` times in a simulation, whose seed determines the delays, reordering, losses,
 evictions and lease expiries. With `--cluster`, each test runs 200 times on three real processes.
+With `--failover`, each test runs 200 times in a simulation with backups in which one node fails.
 
 The output is `NAME ok` or `NAME FAILED seed N: OUTCOME` for each test, and then a summary. The exit
 status is 0 if all tests passed, 1 if any failed, and 2 for an invalid file. README.md in this
@@ -32,6 +33,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))  # testkit
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 
+from cache_support.litmus_failover import FailoverRun
 from cache_support.litmus_simulation import (
     InconclusiveError,
     InstrumentedRun,
@@ -41,7 +43,7 @@ from cache_support.litmus_simulation import (
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
 SEEDS_PER_JOB = 500
-CLUSTER_RUNS = 200
+CLUSTER_RUNS = FAILOVER_RUNS = 200
 
 
 class InvalidFileError(Exception):
@@ -121,14 +123,14 @@ def find_violation(test: LitmusTest, outcome: dict[str, int]) -> str:
     return ""
 
 
-def simulate(test: LitmusTest, seeds: range) -> Verdict:
+def simulate(test: LitmusTest, seeds: range, with_failover: bool = False) -> Verdict:
     """Run `test` with each seed, and stop at the first forbidden outcome."""
     verdict = Verdict()
     gc.disable()  # One job creates little garbage, and automatic collection costs 10%.
     gc.collect()
     for seed in seeds:
         try:
-            outcome = LitmusRun(test, seed).run()
+            outcome = (FailoverRun if with_failover else LitmusRun)(test, seed).run()
         except InconclusiveError:
             verdict.inconclusive += 1
             continue
@@ -164,12 +166,15 @@ def print_coverage(tests: list[LitmusTest], seeds: range) -> None:
         print(f"{test['name']} runs={len(seeds)} orders={len(orders)} {summary}")
 
 
-def run_simulated(tests: list[LitmusTest], seeds: range) -> list[Verdict]:
+def run_simulated(
+    tests: list[LitmusTest], seeds: range, with_failover: bool = False
+) -> list[Verdict]:
     """Run every test with all `seeds` in a process pool, and return one verdict per test."""
     chunks = [seeds[start : start + SEEDS_PER_JOB] for start in range(0, len(seeds), SEEDS_PER_JOB)]
     with ProcessPoolExecutor(os.cpu_count()) as pool:
         futures_by_test: list[list[Future[Verdict]]] = [
-            [pool.submit(simulate, test, chunk) for chunk in chunks] for test in tests
+            [pool.submit(simulate, test, chunk, with_failover) for chunk in chunks]
+            for test in tests
         ]
         return [_merge(future.result() for future in futures) for futures in futures_by_test]
 
@@ -278,7 +283,10 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("files", nargs="+", metavar="FILE.json")
     parser.add_argument(
-        "--runs", type=int, default=0, help="runs per test (default: 10000, or 200 with --cluster)"
+        "--runs",
+        type=int,
+        default=0,
+        help="runs per test (default: 10000, or 200 with --cluster or --failover)",
     )
     parser.add_argument(
         "--seed",
@@ -286,7 +294,9 @@ def main(argv: list[str]) -> int:
         default=None,
         help="run only this seed, or --runs seeds starting from it",
     )
-    parser.add_argument("--cluster", action="store_true", help="run on three real processes")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--cluster", action="store_true", help="run on three real processes")
+    mode.add_argument("--failover", action="store_true", help="simulate the failure of one node")
     parser.add_argument(
         "--coverage", action="store_true", help="print which events the seeds produce"
     )
@@ -302,10 +312,11 @@ def main(argv: list[str]) -> int:
     if args.cluster:
         verdicts = asyncio.run(run_on_cluster(tests, args.runs or CLUSTER_RUNS))
     else:
+        default_runs = FAILOVER_RUNS if args.failover else 10_000
         first_seed, runs = (
-            (0, args.runs or 10_000) if args.seed is None else (args.seed, args.runs or 1)
+            (0, args.runs or default_runs) if args.seed is None else (args.seed, args.runs or 1)
         )
-        verdicts = run_simulated(tests, range(first_seed, first_seed + runs))
+        verdicts = run_simulated(tests, range(first_seed, first_seed + runs), args.failover)
     failed = 0
     for test, verdict in zip(tests, verdicts, strict=True):
         if verdict.violation:

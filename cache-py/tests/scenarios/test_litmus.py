@@ -34,6 +34,12 @@ def test_no_forbidden_outcome_in_simulation() -> None:
     assert result.stdout.splitlines()[-1] == "22 passed, 0 failed"
 
 
+def test_no_forbidden_outcome_during_a_failover() -> None:
+    result = run(CLASSIC, "--failover", "--runs", 6)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.splitlines()[-1] == "22 passed, 0 failed"
+
+
 def test_allowed_outcomes_are_observed(tmp_path: Path) -> None:
     """A runner that observed no outcomes at all would pass every litmus test."""
     tests = json.loads(CLASSIC.read_text(encoding="utf-8"))

@@ -15,6 +15,7 @@ from types import ModuleType
 
 import pytest
 
+from cache_support.simulated_failover import SINGLE_FAULTS
 from testkit.sim import run, run_many, seeds
 
 
@@ -109,6 +110,48 @@ def test_invariants_hold_with_ttls_and_clock_jumps() -> None:
     coverage = run_many(harness.DEADLINES, seeds(30))
     for event in ("entry S expired", "entry EM expired", "entry U expired", "line S ttl_reached"):
         coverage.require(event, 1)
+
+
+@pytest.mark.full
+def test_failover_loses_no_write_and_serves_no_stale_value() -> None:
+    coverage = run_many(harness.FAILOVER, seeds(12))
+    for event in (
+        "failovers",
+        "both_holders_failed",
+        "homes_returned",
+        "records_copied",
+        "relayed",
+        "replayed_done",
+        "hits",
+    ):
+        coverage.require(event, 3)
+
+
+@pytest.mark.full
+def test_failover_with_five_members() -> None:
+    run_many(harness.FAILOVER_OF_FIVE, seeds(2)).require("failovers", 2)
+
+
+@pytest.mark.full
+def test_all_keys_are_served_within_one_and_a_half_leases_of_any_single_fault() -> None:
+    coverage = run_many(harness.SINGLE_FAULT, seeds(len(SINGLE_FAULTS)))
+    for fault in SINGLE_FAULTS:
+        coverage.require(f"served_during_{fault}", 1)
+
+
+@pytest.mark.full
+def test_rolling_restart_fails_no_call() -> None:
+    run_many(harness.ROLLING_RESTART, seeds(2)).require("restarts", 6)
+
+
+@pytest.mark.full
+def test_lost_disk_loses_no_write() -> None:
+    run_many(harness.DISK_LOSS, seeds(4)).require("disks_lost", 4)
+
+
+@pytest.mark.full
+def test_members_join_and_leave_a_cluster_with_backups() -> None:
+    run_many(harness.REPLICATED_MEMBERS, seeds(6)).require("last_views", 3)
 
 
 def test_simulation_is_deterministic() -> None:

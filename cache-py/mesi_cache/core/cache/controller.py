@@ -86,7 +86,7 @@ class CacheController(Requester):
         call = ClientCall(token, key, operation, operation_id, now_ms, deadline_ms, idempotency_key)
         line = self.table.get(key)
         if self._unreachable:
-            reason = self._unreachable.get(line.home if line else self._placement.home(key))
+            reason = self._unreachable.get(line.home if line else self.placement.home(key))
             if reason is not None and not self._can_serve_locally(step, line, call):
                 self._counts.misses += operation is None
                 step.responses.append((token, Unavailable(True, reason)))
@@ -94,7 +94,7 @@ class CacheController(Requester):
         if operation_id:
             self._unresolved[operation_id] = call
         if line is None:
-            home = self._placement.home(key)
+            home = self.placement.home(key)
             line = self.table[key] = Line(key, home, self._session(home))
         call.missed = line.state not in READABLE
         line.waiting.append(call)
@@ -113,7 +113,11 @@ class CacheController(Requester):
 
     def mark_home_unreachable(self, step: Step, home: str, reason: str) -> None:
         """Fail all calls that need `home` immediately, until `mark_home_reachable` is called."""
-        self._unreachable[home] = f"{HOME_UNRESPONSIVE}: {reason}"
+        self.refuse_calls(step, home, f"{HOME_UNRESPONSIVE}: {reason}")
+
+    def refuse_calls(self, step: Step, home: str, reason: str) -> None:
+        """Do the same as `mark_home_unreachable`, with `reason` as the complete explanation."""
+        self._unreachable[home] = reason
         for line in [line for line in self.table.values() if line.home == home]:
             for call in line.pending_calls():
                 self._expire(step, call, self._unreachable[home])
@@ -147,7 +151,7 @@ class CacheController(Requester):
             return Event.DATA_DEAD if took_effect else Event.DATA_NONE
         if grant.value is None or grant.sequence <= request.invalidated_sequence:
             return Event.DATA_DEAD
-        until_ms = request.first_sent_ms + usable_ms(grant.lease_ms)
+        until_ms = self._lease_end_ms(request.first_sent_ms, grant.lease_ms)
         if grant.ttl_left_ms:
             until_ms = min(until_ms, request.first_sent_ms + usable_ms(grant.ttl_left_ms))
         if step.now_ms >= until_ms:
@@ -261,7 +265,7 @@ class CacheController(Requester):
         if not ack.complete:
             self._renew(step, home, session)
             return
-        session.until_ms = max(session.until_ms, sent_ms + usable_ms(ack.lease_ms))
+        session.until_ms = max(session.until_ms, self._lease_end_ms(sent_ms, ack.lease_ms))
         waiting, session.waiting = session.waiting, {}
         for key in waiting:
             line = self.table.get(key)
@@ -285,7 +289,7 @@ class CacheController(Requester):
 
         Writes keep their operation IDs, so they are still applied only once.
         """
-        self._placement = placement
+        self.placement = placement
         lines = list(self.table.values())
         for line in list(self.lines.in_order()):
             self.lines.remove(line)
@@ -304,6 +308,19 @@ class CacheController(Requester):
                 new_line = self.table[line.key] = Line(line.key, home, self._session(home))
                 new_line.waiting = calls
                 self._process_waiting(step, new_line)
+
+    def limit_existing_leases(self) -> None:
+        """Apply `lease_limit_ms` to the copies that were granted while there was no limit."""
+        for line in self.lines.values():
+            line.until_ms = min(line.until_ms, self.lease_limit_ms)
+        for session in self.sessions.values():
+            session.until_ms = min(session.until_ms, self.lease_limit_ms)
+
+    def resend_requests(self, step: Step, home: str) -> None:
+        """Repeat the pending requests to `home` now, because it may have ignored them."""
+        for line in self.table.values():
+            if line.home == home:
+                self._send_request(step, line)
 
     def evict_lines(self, step: Step, limit: int) -> None:
         """Evict up to `limit` lines, in eviction order."""

@@ -58,7 +58,7 @@ class Requester:
         """Initialize an empty cache. `incarnations` is shared with `Machine`, which updates it."""
         self._incarnations = incarnations
         self._settings = settings
-        self._placement = placement
+        self.placement = placement
         self._counts = counts
         # Lines that occupy a slot.
         self.lines: Slots = create_slots(settings.policy, settings.capacity)
@@ -66,6 +66,9 @@ class Requester:
         self.owned = {"M": 0, "E": 0}  # Number of lines in each owning state.
         self.table: dict[str, Line] = {}  # All lines that are not in state I.
         self.sessions: dict[str, Session] = {}
+        # No copy may be served after this time, when this node's member lease ends. The limit is
+        # applied whenever a lease is set or extended, so that a hit does not have to check it.
+        self.lease_limit_ms = NEVER
         self._unreachable: dict[str, str] = {}  # Unreachable home -> reason.
         # Writes without a response, oldest first. This is an OrderedDict because finding the first
         # key of a plain dict is slow after many deletions.
@@ -81,6 +84,10 @@ class Requester:
 
     def _schedule_resend(self, step: Step, line: Line, event: Event, message_id: int) -> None:
         self._resends.append((step.now_ms + self._settings.resend_ms, line.key, event, message_id))
+
+    def _lease_end_ms(self, sent_ms: float, lease_ms: float) -> float:
+        """Return the end of a lease that was granted for a request sent at `sent_ms`."""
+        return min(sent_ms + usable_ms(lease_ms), self.lease_limit_ms)
 
     def _respond_to_read(self, step: Step, call: ClientCall, response: Found | Missing) -> None:
         call.done = True
@@ -99,6 +106,8 @@ class Requester:
             if outcome.status == "full" and outcome.value:  # The home rejected it with a reason.
                 step.responses.append((call.token, Unavailable(True, outcome.value.decode())))
             else:
+                if outcome.key:
+                    outcome = Outcome(outcome.status, outcome.version, outcome.value)
                 step.responses.append((call.token, WriteResult(outcome)))
 
     def _fire(self, step: Step, line: Line, event: Event, message: Message | None) -> None:
@@ -256,7 +265,7 @@ class Requester:
             line.session.line_count += 1
         self._set_record(line, Record(message.value, message.version, message.expires_ms))
         line.sequence = message.sequence
-        line.until_ms = request.first_sent_ms + usable_ms(message.lease_ms)
+        line.until_ms = self._lease_end_ms(request.first_sent_ms, message.lease_ms)
         line.ttl_deadline_ms = NEVER
         if message.ttl_left_ms:
             line.ttl_deadline_ms = request.first_sent_ms + usable_ms(message.ttl_left_ms)
@@ -274,7 +283,7 @@ class Requester:
         if request is None or not isinstance(message, Grant) or message.value is None:
             return
         self._counts.use_once += 1
-        until_ms = request.first_sent_ms + usable_ms(message.lease_ms)
+        until_ms = self._lease_end_ms(request.first_sent_ms, message.lease_ms)
         if message.ttl_left_ms:
             until_ms = min(until_ms, request.first_sent_ms + usable_ms(message.ttl_left_ms))
         for call in line.waiting:

@@ -5,7 +5,7 @@ This follows RIFL (Lee et al., SOSP 2015). Every message with an operation ID al
 discarded, so memory use is bounded by the operations in flight, without relying on a clock.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from mesi_cache.core.records import Outcome
 
@@ -66,3 +66,10 @@ class AppliedOperations:
         self.raise_floor(source, floor)
         if outcome is not None:
             self.add(source, operation_id, outcome)
+
+    def retain(self, should_keep: Callable[[Outcome], bool]) -> None:
+        """Discard the outcomes for which `should_keep` returns False."""
+        for source, outcomes in self._outcomes.items():
+            self._outcomes[source] = {
+                id: outcome for id, outcome in outcomes.items() if should_keep(outcome)
+            }

@@ -15,12 +15,13 @@ until each holder has acknowledged or its lease has expired. It then classifies 
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.applied import AppliedOperations
 from mesi_cache.core.directory.entry import Copy, DirectoryEntry, QueuedRequest
 from mesi_cache.core.directory.idempotency import IdempotencyTable
+from mesi_cache.core.directory.outcomes import RecordedOutcomes
 from mesi_cache.core.directory.table import BUSY, STABLE, TABLE, Action, Event, State
 from mesi_cache.core.messages import (
     Backup,
@@ -41,10 +42,10 @@ from mesi_cache.core.messages import (
     Renew,
     RenewAck,
 )
-from mesi_cache.core.records import ABSENT, Claim, Outcome, Record, evaluate, is_expired
+from mesi_cache.core.records import ABSENT, Claim, LogEntry, Outcome, Record, evaluate, is_expired
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import LogEntry, Step
+from mesi_cache.core.step import Step
 
 NEVER = float("inf")
 
@@ -86,6 +87,9 @@ class Directory:
         self.applied = applied
         self.idempotency = idempotency
         self.write_block_reason = ""  # Set by the node while it cannot log writes.
+        self.outcomes = RecordedOutcomes(applied, idempotency)
+        # Set while keys have backups. It returns why a key's backup cannot log writes, or "".
+        self.backup_block_reason: Callable[[str], str] | None = None
         self._init_epoch(epoch, grants_from_ms, possible_holders)
 
     def _init_epoch(
@@ -121,6 +125,25 @@ class Directory:
         me = self._settings.me
         granted = any(source != me for entry in self.entries.values() for source in entry.copies)
         return granted or any(self.unacked.values())
+
+    def is_idle(self) -> bool:
+        """Return whether no request is in progress or waiting."""
+        return not self._deferred and all(entry.current is None for entry in self.entries.values())
+
+    def _block_reason(self, key: str) -> str:
+        """Return why a write of `key` must be rejected, or "" if it can be logged."""
+        if self.write_block_reason or self.backup_block_reason is None:
+            return self.write_block_reason
+        return self.backup_block_reason(key)
+
+    def _record_outcome(
+        self, key: str, source: str, operation_id: int, outcome: Outcome
+    ) -> Outcome:
+        """Record the outcome of an operation on `key`, and return it as it was recorded."""
+        if self.backup_block_reason is not None:
+            outcome = Outcome(outcome.status, outcome.version, outcome.value, key)
+        self.applied.add(source, operation_id, outcome)
+        return outcome
 
     def reset(self, epoch: int, grants_from_ms: float, possible_holders: Iterable[str]) -> None:
         """Start a new epoch as a restart would. Only the outcomes of operations are kept."""
@@ -194,16 +217,16 @@ class Directory:
                     message.idempotency_key, step.now_ms, step.wall_ms
                 )
                 if outcome is not None:
-                    self.applied.add(request.source, message.operation_id, outcome)
+                    self._record_outcome(entry.key, request.source, message.operation_id, outcome)
                     request.result = (outcome, None)
                     self._respond_without_copy(step, entry, request)
                     return
             # Record the rejection as an outcome, so that a duplicate of the request cannot be
             # applied later. Wait until the record is loaded, because until then a former home may
             # still report that the operation has been applied.
-            if self.write_block_reason and entry.state is not State.N:
-                outcome = Outcome("full", 0, self.write_block_reason.encode())
-                self.applied.add(request.source, message.operation_id, outcome)
+            if entry.state is not State.N and (reason := self._block_reason(entry.key)):
+                outcome = Outcome("full", 0, reason.encode())
+                self._record_outcome(entry.key, request.source, message.operation_id, outcome)
                 request.result = (outcome, None)
                 self._respond_without_copy(step, entry, request)
                 return
@@ -282,17 +305,15 @@ class Directory:
             or copy.sequence != sequence
             or self.applied.is_below_floor(source, operation_id)
             or backup.version <= entry.record.version
-            or self.write_block_reason
+            or self._block_reason(key)
         ):
             step.send.append((source, BackupRefused(key, sequence, operation_id)))
             return
         if backup.version != entry.record.version + 1:
             return  # An earlier write is still in flight, or was lost and will be resent.
         entry.record = Record(backup.value, backup.version, backup.expires_ms)
-        self.applied.add(source, operation_id, backup.outcome)
-        step.log.append(
-            LogEntry(key, entry.record, source, operation_id, backup.floor, backup.outcome)
-        )
+        outcome = self._record_outcome(key, source, operation_id, backup.outcome)
+        step.log.append(LogEntry(key, entry.record, source, operation_id, backup.floor, outcome))
         step.send.append((source, BackupAck(key, sequence, operation_id, backup.outcome)))
 
     def on_renew(self, step: Step, source: str, renew: Renew) -> None:
@@ -450,7 +471,7 @@ class Directory:
         if request.result is None or isinstance(message, GetS):
             return
         outcome, record = request.result
-        self.applied.add(request.source, message.operation_id, outcome)
+        outcome = self._record_outcome(entry.key, request.source, message.operation_id, outcome)
         if record is None and message.idempotency_key is None:
             return
         entry.record = record or entry.record

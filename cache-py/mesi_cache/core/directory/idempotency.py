@@ -7,7 +7,7 @@ never dropped early.
 """
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from mesi_cache.core.records import IdempotencyKey, Outcome
 
@@ -27,7 +27,7 @@ class IdempotencyTable:
     """
 
     def __init__(self, rows: Iterable[IdempotencyRow] = (), max_entries: int = MAX_ENTRIES) -> None:
-        self._max_entries = max_entries
+        self.max_entries = max_entries
         # Name -> (fingerprint, wall-clock expiry, outcome, monotonic time of the write). The last
         # element is None for restored entries.
         self._entries: OrderedDict[str, tuple[str, int, Outcome, float | None]] = OrderedDict(
@@ -46,6 +46,11 @@ class IdempotencyTable:
         self._entries.setdefault(name, (fingerprint, until_ms, outcome, None))
         self._restored_ms = None
 
+    def retain(self, should_keep: Callable[[Outcome], bool]) -> None:
+        """Discard the entries for whose outcome `should_keep` returns False."""
+        for name in [name for name, entry in self._entries.items() if not should_keep(entry[2])]:
+            del self._entries[name]
+
     def __len__(self) -> int:
         return len(self._entries)
 
@@ -56,6 +61,15 @@ class IdempotencyTable:
             The recorded outcome, `REUSED` if the key was used for a different write, `FULL` if
             there is no space for a new key, or None if the write should be applied.
         """
+        self.expire(now_ms, wall_ms)
+        entry = self._entries.get(key.name)
+        if entry is None:
+            return FULL if len(self._entries) >= self.max_entries else None
+        fingerprint, _, outcome, _ = entry
+        return outcome if fingerprint == key.fingerprint else REUSED
+
+    def expire(self, now_ms: float, wall_ms: float) -> None:
+        """Discard the entries that have been retained for long enough."""
         if self._restored_ms is None:
             self._restored_ms = now_ms
         while self._entries:  # Entries are approximately sorted by time.
@@ -65,11 +79,6 @@ class IdempotencyTable:
             if written_ms is not None and now_ms < written_ms + RETENTION_MS:
                 break
             del self._entries[name]
-        entry = self._entries.get(key.name)
-        if entry is None:
-            return FULL if len(self._entries) >= self._max_entries else None
-        fingerprint, _, outcome, _ = entry
-        return outcome if fingerprint == key.fingerprint else REUSED
 
     def add(self, key: IdempotencyKey, now_ms: float, wall_ms: float, outcome: Outcome) -> int:
         """Record the outcome of a write, and return the entry's wall-clock expiry time."""

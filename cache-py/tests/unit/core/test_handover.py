@@ -20,8 +20,8 @@ from mesi_cache.core.messages import (
     Recalled,
 )
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Incr, Outcome
-from mesi_cache.core.step import LogEntry, Step
+from mesi_cache.core.records import Incr, LogEntry, Outcome
+from mesi_cache.core.step import Step
 
 
 def _with_new_member(net: ManualNetwork, newcomer: str) -> Members:

@@ -8,8 +8,8 @@ failure is *definite* if the call is known to have had no effect.
 from __future__ import annotations
 
 from mesi_cache.core.messages import BackupAck, Grant, HandoverComplete, Hello, Message, RenewAck
-from mesi_cache.core.records import Outcome, Record
-from mesi_cache.core.step import Found, LogEntry, Missing, Response, Step, Unavailable, WriteResult
+from mesi_cache.core.records import LogEntry, Outcome, Record
+from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable, WriteResult
 from mesi_cache.node.commit_queue import (
     COMMIT_TIMEOUT_MS,
     MAX_QUEUED_STEPS,

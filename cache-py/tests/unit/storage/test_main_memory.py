@@ -5,23 +5,25 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import sqlite3
 import time
 from collections import deque
 from collections.abc import Sequence
+from contextlib import closing
 from itertools import cycle
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from cache_support.processes import until
 from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.records import IdempotencyKey, Incr, Outcome, Record
-from mesi_cache.core.step import LogEntry
+from mesi_cache.core.records import IdempotencyKey, Incr, LogEntry, Outcome, Record
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.sqlite_store import SqliteFile
-from mesi_cache.storage.store import LoadResult
+from mesi_cache.storage.store import EXPIRY_GRACE_MS, SWEEP_BATCH_SIZE, LoadResult
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.system import files
 
@@ -417,3 +419,63 @@ async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
     assert memory.load(["k"]) == [("k", Record(b"3", 3))]
     assert memory.write_block_reason == ""
     memory.close()
+
+
+@pytest.mark.parametrize("flag", ["--fsync=interval", "--fsync=always"])
+async def test_busy_sqlite_file_is_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
+) -> None:
+    monkeypatch.setattr(main_memory, "CHECKPOINT_INTERVAL_S", 0.01)
+    running = RunningMemory(_config(tmp_path, flag))
+    memory = running.memory
+
+    async def has_outage() -> bool:
+        return "locked" in memory.outage_reason
+
+    with closing(sqlite3.connect(tmp_path / "memory.db", isolation_level=None)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        memory.append([_entry(1), _entry(1, "moved")])
+        await until(has_outage, "a save has failed")
+        running.committed.clear()
+        position = memory.append([_entry(2)])
+        if memory.committed < position:  # Writes are still acknowledged, from the log.
+            await running.committed.wait()
+        deletion = asyncio.ensure_future(memory.keep_only(lambda key: key != "moved"))
+        other.execute("ROLLBACK")
+        await deletion
+        assert other.execute("SELECT key, version FROM main_memory").fetchall() == [("k", 2)]
+    assert not memory.outage_reason
+    await running.crash()
+
+
+@pytest.mark.parametrize("store", ["", "memory"])
+async def test_expired_values_are_swept_without_traffic(tmp_path: Path, store: str) -> None:
+    running = RunningMemory(_config(tmp_path, f"--store={store}", "--store_bytes=1000000000"))
+    memory, keys = running.memory, [f"k{number}" for number in range(3 * SWEEP_BATCH_SIZE)]
+    # The values become due for removal only after the first save.
+    expires_ms = int(time.time() * 1000) - EXPIRY_GRACE_MS + 300
+    memory.append([LogEntry(key, Record(b"1", 1, expires_ms)) for key in keys])
+
+    async def is_empty() -> bool:
+        return memory.usage is not None and memory.usage.total_bytes == 0
+
+    await until(is_empty, "all expired values are removed")
+    assert not await memory.has(keys[-1])
+    assert await memory.peek(keys[-1]) == Record(None, 1)  # Its version is not reused.
+    await running.crash()
+
+
+async def test_deleted_keys_and_their_idempotency_keys_stay_deleted_after_a_crash(
+    tmp_path: Path,
+) -> None:
+    running = RunningMemory(_config(tmp_path))
+    for key in ("kept", "moved"):
+        outcome, idempotency_key = Outcome("done", 1, None, key), IdempotencyKey(key, "print")
+        entry = LogEntry(key, Record(b"1", 1), "a", 1, 0, outcome, idempotency_key, 1 << 60)
+        running.memory.append([entry])
+    await running.memory.keep_only(lambda key: key == "kept")
+    await running.crash()
+    running = RunningMemory(_config(tmp_path))
+    assert [await running.load(key) for key in ("kept", "moved")] == [Record(b"1", 1), None]
+    assert [row[0] for row in running.memory.restored.idempotency_rows] == ["kept"]
+    await running.crash()

@@ -1,0 +1,1 @@
+"""Backups of each home's keys, and the failover between members. Start at `controller.py`."""

@@ -1,0 +1,547 @@
+"""One member's part in keeping a backup of every key, and in failing over to it.
+
+`view.py` defines the terms. This module connects the parts:
+
+    detector.py    Which members are running, from their heartbeats.
+    planner.py     Which view should come next.
+    agreement.py   Paxos, which makes all members see the same sequence of views.
+    leases.py      When a view takes effect.
+    shipping.py    Sending each write to the key's backup before it is acknowledged.
+    copying.py     Giving a key a new backup, or returning it to a member that has restarted.
+
+A cluster with one copy of each key stays in view 0, where none of this is active.
+"""
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from mesi_cache.core.directory.controller import Directory
+from mesi_cache.core.directory.outcomes import KeyFilter
+from mesi_cache.core.membership.members import Members
+from mesi_cache.core.messages import Relay
+from mesi_cache.core.replication.agreement import Agreement
+from mesi_cache.core.replication.copying import KeyCopy
+from mesi_cache.core.replication.detector import FailureDetector
+from mesi_cache.core.replication.leases import MemberLeases
+from mesi_cache.core.replication.messages import (
+    Accept,
+    Accepted,
+    AnyReplicationMessage,
+    CopyComplete,
+    CopyMessage,
+    CopyOutcomes,
+    CopyPage,
+    CopyRequest,
+    CopyStage,
+    Heartbeat,
+    LeaseGrant,
+    Prepare,
+    Promise,
+    Replicate,
+    Replicated,
+    ViewChosen,
+)
+from mesi_cache.core.replication.planner import plan_last_view, plan_view
+from mesi_cache.core.replication.shipping import LogShipper
+from mesi_cache.core.replication.state import ViewState
+from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View, ViewPlacement, first_view
+from mesi_cache.core.sequence import first_sequence
+from mesi_cache.core.settings import Settings
+from mesi_cache.core.step import Step
+
+NEVER = float("inf")
+COPY_RESEND_FACTOR = 3  # Reading a page takes longer than responding to other messages.
+NO_MAJORITY = "This node cannot reach a majority of the members"
+NO_HOLDER = "Both the key's home and its backup are down"
+
+
+class Replication:
+    """The replication state of one process under one member list.
+
+    Attributes:
+        view: The installed view.
+        placement: The roles of the members in that view.
+        successor: A member list that this member should get agreed. The caller sets it.
+        stopped_peers: The peers that are known not to be running. The caller sets it.
+        is_retired: Whether the member list is being replaced. See `retire`.
+        is_leaving: Whether the other members should take over this member's keys.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        members: Members,
+        start_epoch: int,
+        state: ViewState,
+        directory: Directory,
+    ) -> None:
+        """Initialize from the stored `state`. No message is sent or handled until `start`."""
+        if state.members_version != members.version:
+            state = ViewState(members.version, is_blank=state.is_blank)
+        me = self._me = settings.me
+        self._settings = settings
+        self._members = members
+        self._start_epoch = start_epoch
+        self._directory = directory
+        self._peers = [name for name in members.names if name != me]
+        self.view = state.view or first_view(members)
+        self.placement = ViewPlacement(members, self.view)
+        self.agreement = Agreement(me, members, state, settings.resend_ms)
+        self.detector = FailureDetector(me, self._peers, settings.member_lease_ms)
+        self.leases = MemberLeases(self._peers, self.view.term, settings.member_lease_ms)
+        self.shipper = LogShipper(
+            me, members.version, first_sequence(start_epoch), settings.resend_ms
+        )
+        self.copy = self._new_copy()
+        self.successor: Members | None = None
+        self.stopped_peers: Collection[str] = ()
+        self.is_leaving = False
+        self.is_running = False
+        self.is_retired = False
+        self._is_eligible = len(members.names) >= MIN_MEMBERS and me in members.names
+        # A member in view 0 may have lost the disk on which it stored a later view.
+        self.may_have_missed_views = (
+            self._is_eligible and not self.view.number and (self._wants_backups or state.is_blank)
+        )
+        self._awaited_peers: set[str] = set()
+        self._peers_in_term: dict[str, int] = {}  # Peer -> its incarnation in the current term.
+        self._logged_index: dict[str, int] = {}  # Home -> its last batch that is logged here.
+        self._stage = CopyStage.COPYING
+        self._is_draining = False
+        self._last_heartbeat: Heartbeat | None = None
+        self._relays: dict[str, str] = {}
+        self._propose_at_ms = NEVER
+        self._heartbeat_at_ms = 0.0
+        self.next_tick_ms = NEVER
+
+    def _new_copy(self) -> KeyCopy:
+        resend_ms = COPY_RESEND_FACTOR * self._settings.resend_ms
+        return KeyCopy(self._me, self._members.version, self.view, resend_ms)
+
+    def start(self, step: Step, connected: Collection[str], earlier_leases_ms: float) -> None:
+        """Start to take part.
+
+        Args:
+            step: The current step.
+            connected: The peers that are known to be running. A member in view 0 waits for their
+                status before it serves.
+            earlier_leases_ms: How long the leases that were granted before a restart may last.
+        """
+        self.is_running = self._is_eligible
+        self._awaited_peers = {*connected} & {*self._peers}
+        self.leases.assume_granted(step.now_ms + earlier_leases_ms)
+        if self.view.successor is not None:
+            step.adopt = self.view.successor
+        self.advance(step)
+
+    def stop(self) -> None:
+        """Stop voting, serving and storing writes, because this state is about to be replaced."""
+        self.is_running, self.next_tick_ms = False, NEVER
+
+    def retire(self) -> None:
+        """Continue with one copy of each key, until the next member list has been adopted.
+
+        No further view can be chosen, so no key can fail over, and leases are no longer needed.
+        """
+        self.stop()
+        self.is_retired = True
+
+    def greet(self, step: Step, name: str) -> None:
+        """Send a heartbeat to a newly connected member, without waiting for the next interval."""
+        if self.is_running and self._is_active:
+            step.send.append((name, self._heartbeat(step.now_ms)))
+
+    def leave(self, step: Step) -> None:
+        """Request that the other members take over this member's keys."""
+        self.is_leaving = True
+        self.advance(step)
+
+    # --- Status ---
+
+    def is_current(self, view_number: int) -> bool:
+        """Return whether work that was requested in the view with this number is still needed."""
+        return self.is_running and view_number == self.view.number
+
+    def must_agree_on(self, successor: Members) -> bool:
+        """Return whether a view must decide the switch to the member list `successor`.
+
+        Once a majority has been declared lost, no view can be chosen, so none can conflict with it.
+        """
+        remaining = {*self._members.names} - {*successor.lost}
+        return bool(self.view.number) and len(remaining) > len(self._members.names) // 2
+
+    def is_handing_over(self, now_ms: float, connected: Collection[str]) -> bool:
+        """Return whether the other members are expected to take over this member's keys soon."""
+        if not (self.is_running and self.view.number and self.is_in_view):
+            return False
+        heartbeats = self.detector.live_heartbeats(now_ms)
+        staying = [n for n in connected if n in heartbeats and not heartbeats[n].is_leaving]
+        can_settle = self.view.is_settled or self.view.can_copy
+        return can_settle and len(staying) > len(self._members.names) // 2
+
+    @property
+    def _wants_backups(self) -> bool:
+        return self._is_eligible and self._settings.copies == COPIES
+
+    @property
+    def is_in_view(self) -> bool:
+        """Whether the view lists this process, as opposed to an earlier one of this member."""
+        return self.view.running.get(self._me) == self._start_epoch
+
+    @property
+    def lease_until_ms(self) -> float:
+        """The time until which this member may serve cached copies."""
+        return self.leases.until_ms if self.view.number and not self.is_retired else NEVER
+
+    def can_serve_as_home(self, now_ms: float) -> bool:
+        """Return whether the directory may start requests now."""
+        if not self.view.number:
+            return not self.may_have_missed_views
+        if self.is_retired:
+            return self.is_in_view
+        return (
+            now_ms < self.leases.until_ms
+            and self.is_running
+            and not self._is_draining
+            and self.is_in_view
+        )
+
+    def shares_term_with(self, source: str, incarnation: int) -> bool:
+        """Return whether coherence messages from that incarnation belong to the current term."""
+        return (
+            not self.view.term
+            or source == self._me
+            or self.is_retired
+            or self._peers_in_term.get(source) == incarnation
+        )
+
+    def expects_first_view(self, now_ms: float) -> bool:
+        """Return whether the cluster is about to start creating backups."""
+        if self.view.number or not self.is_running:
+            return False
+        return plan_view(self._members, self.view, self._statuses(now_ms)) is not None
+
+    def refusals(self, now_ms: float) -> dict[str, str]:
+        """Return the homes for which calls should fail instead of waiting, each with a reason."""
+        needs_majority = self.view.number or (self.may_have_missed_views and self._wants_backups)
+        if not self.is_running or not needs_majority:
+            return {}
+        silent = self.detector.silent_peers(now_ms, self._settings.isolation_ms)
+        if len(silent) > len(self._peers) // 2:
+            return dict.fromkeys(self._members.names, NO_MAJORITY)
+        absent = [name for name in self.view.homes if name not in self.view.running]
+        return {name: NO_HOLDER for name in absent if name in silent and self.view.has_backups}
+
+    def follower_block_reason(self, key: str) -> str:
+        """Return why the backup or a learner of `key` cannot log a write, or "" if all can."""
+        holders, learners = self.placement.roles(key)
+        for name in (*holders[1:], *learners):
+            status = self.detector.heartbeats.get(name)
+            if status is not None and status.write_block_reason:
+                return f"The key's backup is rejecting writes: {status.write_block_reason}"
+        return ""
+
+    def _may_vote(self) -> bool:
+        """Return whether this member's votes and lease grants can be relied on.
+
+        A blank member may have forgotten a later view or a vote. That is harmless once it knows
+        that no peer has a later view, because the peers have then discarded its earlier votes.
+        """
+        if not self.agreement.state.is_blank or self.is_in_view:
+            return True
+        heartbeats = self.detector.heartbeats
+        return all(
+            name in heartbeats and heartbeats[name].view_number <= self.view.number
+            for name in self._peers
+        )
+
+    def _statuses(self, now_ms: float) -> dict[str, Heartbeat]:
+        return {**self.detector.live_heartbeats(now_ms), self._me: self._heartbeat(now_ms)}
+
+    def _heartbeat(self, now_ms: float) -> Heartbeat:
+        return Heartbeat(
+            self._members.version,
+            self.view.number,
+            self.view.term,
+            self._start_epoch,
+            now_ms,
+            self._settings.copies,
+            self._stage,
+            self.detector.direct_peers(now_ms),
+            self.detector.silent_peers(now_ms),
+            self.is_leaving,
+            self.agreement.state.is_blank or not self._settings.is_durable,
+            self._directory.write_block_reason,
+            self._is_active,
+        )
+
+    # --- Messages ---
+
+    def receive_write(self, step: Step, source: str, message: Replicate | Replicated) -> None:
+        """Handle a message of log shipping."""
+        if (
+            message.view_number != self.view.number
+            or message.members_version != self._members.version
+            or not self.is_running
+        ):
+            return  # The home resends its batches once both sides are in the same view.
+        if isinstance(message, Replicated):
+            self.shipper.on_confirmed(step, source, message.index)
+            if self._is_draining:
+                self.advance(step)
+            return
+        if not self.is_in_view:
+            return
+        logged_index = self._logged_index.get(source, 0)
+        if message.previous <= logged_index < message.index:
+            logged_index = self._logged_index[source] = message.index
+            self._directory.outcomes.record(step, message.entries)
+            step.replicated += message.entries
+        confirmation = Replicated(message.members_version, message.view_number, logged_index)
+        step.send.append((source, confirmation))
+
+    def receive(
+        self,
+        step: Step,
+        source: str,
+        incarnation: int,
+        message: AnyReplicationMessage,
+        *,
+        is_direct: bool,
+    ) -> None:
+        """Handle any other message. `is_direct` is false if it came through a relay."""
+        if message.members_version != self._members.version or not self.is_running:
+            return
+        self.detector.note_running(step.now_ms)
+        self.detector.note_contact(source, step.now_ms)
+        match message:
+            case Heartbeat():
+                self._on_heartbeat(step, source, incarnation, message, is_direct=is_direct)
+            case LeaseGrant() if message.start_epoch == self._start_epoch:
+                self.leases.on_grant(source, message)
+            case ViewChosen(_, view):
+                self.agreement.learn(step, view)
+            case Prepare() | Promise() | Accept() | Accepted() if self._may_vote():
+                self.agreement.receive(step, source, message)
+            case CopyRequest() | CopyOutcomes() | CopyPage() | CopyComplete():
+                if message.view_number == self.view.number and self.is_in_view:
+                    self._on_copy_message(step, source, message)
+            case _:
+                pass
+        self.advance(step)
+
+    def _on_heartbeat(
+        self, step: Step, source: str, incarnation: int, heartbeat: Heartbeat, *, is_direct: bool
+    ) -> None:
+        previous = self.detector.heartbeats.get(source)
+        if not self.detector.on_heartbeat(source, heartbeat, step.now_ms, is_direct=is_direct):
+            return
+        is_new_process = previous is None or previous.start_epoch != heartbeat.start_epoch
+        if is_new_process:
+            self.agreement.abandon_round()  # The peer may have lost its vote with its disk.
+        if heartbeat.view_number > 1 and not self.view.number:
+            self.may_have_missed_views = True
+        if heartbeat.term == self.view.term:
+            self._peers_in_term[source] = incarnation
+        self.leases.on_heartbeat(source, heartbeat)
+        chosen = self.agreement.state.view
+        if chosen is not None and heartbeat.view_number < chosen.number:
+            step.send.append((source, ViewChosen(self._members.version, chosen)))
+        has_advanced = previous is None or previous.view_number < heartbeat.view_number
+        if heartbeat.view_number == self.view.number and has_advanced:
+            # The peer has ignored whatever this member sent before it reached this view.
+            self.shipper.resend(step, source)
+            self.copy.on_home_ready(step, source)
+        if is_new_process or has_advanced or (heartbeat.is_periodic and not self._is_active):
+            step.send.append((source, self._heartbeat(step.now_ms)))
+
+    def _on_copy_message(self, step: Step, source: str, message: CopyMessage) -> None:
+        match message:
+            case CopyRequest(version, number, None):
+                self.shipper.learners.add(source)
+                applied, idempotency_rows = self._directory.outcomes.export(self.keys_for(source))
+                step.send.append((source, CopyOutcomes(version, number, applied, idempotency_rows)))
+            case CopyRequest():
+                step.copy_out.append((source, message))
+            case CopyOutcomes(_, _, applied, idempotency_rows):
+                if self.copy.on_outcomes(step, source):
+                    step.replicated += self._directory.outcomes.restore(applied, idempotency_rows)
+            case CopyPage():
+                self.copy.on_page(step, source, message)
+            case CopyComplete():
+                self.copy.on_complete(source, self.shipper)
+
+    # --- Views ---
+
+    def install(self, step: Step, view: View) -> None:
+        """Switch to a view that is stored durably."""
+        is_new_term = view.term != self.view.term
+        self.view, self.placement = view, ViewPlacement(self._members, view)
+        self.may_have_missed_views = False
+        if view.successor is not None:
+            step.adopt = view.successor
+            return
+        if is_new_term:
+            self.leases.start_term(view.term)
+            self._peers_in_term.clear()
+        self._stage, self._is_draining, self.copy = CopyStage.COPYING, False, self._new_copy()
+        self._propose_at_ms = NEVER
+        self.shipper.start_view(step, view.number, self.placement, is_new_term=is_new_term)
+        if not self.is_in_view:
+            return
+        if self.agreement.state.is_blank:
+            self.agreement.update(step, replace(self.agreement.state, is_blank=False))
+        self._directory.outcomes.retain(self.holds)
+        step.prune = view.number
+
+    def holds(self, key: str) -> bool:
+        """Return whether this member is the home or the backup of `key`."""
+        return self._me in self.placement.holders(key)
+
+    def keys_for(self, learner: str) -> KeyFilter:
+        """Return a filter for the keys that `learner` must copy from this home in this view."""
+        me, roles = self._me, self.placement.roles
+
+        def is_needed(key: str) -> bool:
+            holders, learners = roles(key)
+            return holders[0] == me and learner in learners
+
+        return is_needed
+
+    def pruned(self, step: Step, view_number: int) -> None:
+        """Start to copy keys, now that the request in `Step.prune` is complete."""
+        if self.is_current(view_number) and self.view.can_copy:
+            self.copy.begin(step)
+
+    def page_stored(self, step: Step, source: str, page: CopyPage) -> None:
+        """Continue to copy keys, now that a page from `Step.copy_in` is stored."""
+        if self.is_current(page.view_number):
+            self.copy.page_stored(step, source, page)
+
+    # --- Progress ---
+
+    @property
+    def _is_active(self) -> bool:
+        """Whether this member sends heartbeats of its own accord."""
+        return bool(self.view.number) or self._wants_backups or self.may_have_missed_views
+
+    def advance(self, step: Step) -> None:
+        """Do whatever the latest messages or the passage of time make possible."""
+        if not self.is_running:
+            return
+        now_ms = step.now_ms
+        self.detector.note_running(now_ms)
+        if self.view.number:
+            self._relays = self.detector.relays(now_ms)
+            self._advance_stage()
+        is_granting = self._may_vote()
+        if self._is_active:
+            self._send_heartbeats(step)
+        if is_granting:
+            self.leases.grant(step)
+        if not self._is_active:
+            self.next_tick_ms = NEVER
+            return
+        if self.may_have_missed_views:
+            self._check_for_missed_views(now_ms)
+        self._propose(step)
+        self.agreement.resend(step)
+        self.shipper.tick(step)
+        self.copy.tick(step)
+        self.next_tick_ms = min(
+            self._heartbeat_at_ms,
+            now_ms + self._settings.resend_ms,
+            self.detector.next_silence_ms(now_ms),
+            self.leases.next_tick_ms() if is_granting else NEVER,
+            self._propose_at_ms if self._propose_at_ms > now_ms else NEVER,
+        )
+
+    def _check_for_missed_views(self, now_ms: float) -> None:
+        """Start to serve in view 0 once the peers have reported that they are in view 0 too.
+
+        Every connected peer must have reported. A member that is configured for backups also waits
+        for a majority, unless no other member is running, as when a cluster starts node by node.
+        """
+        statuses = self._statuses(now_ms)
+        awaited = self._awaited_peers - {*statuses, *self.detector.silent_peers(now_ms)}
+        lacks_majority = (
+            self._wants_backups
+            and len(statuses) <= len(self._members.names) // 2
+            and not {*self._peers} <= {*statuses, *self.stopped_peers}
+        )
+        has_views = any(status.view_number for status in statuses.values())
+        if not (awaited or lacks_majority or has_views or self.agreement.chosen_number):
+            self.may_have_missed_views = False
+
+    def _advance_stage(self) -> None:
+        view = self.view
+        if not view.can_copy or not self.is_in_view or self._me not in view.homes:
+            return
+        if self._stage is CopyStage.COPYING and self.copy.is_copied(self.shipper):
+            self._stage = CopyStage.COPIED
+        if self._stage is not CopyStage.COPIED or not view.settling_moves_homes:
+            return
+        # A key may move only while its old and its new holders have exactly the same writes. Stop
+        # serving for that as late as possible, when all other homes are ready too.
+        heartbeats = self.detector.heartbeats
+        self._is_draining = self._is_draining or all(
+            name in heartbeats
+            and heartbeats[name].view_number == view.number
+            and heartbeats[name].stage >= CopyStage.COPIED
+            for name in view.homes
+            if name != self._me
+        )
+        if self._is_draining and self.shipper.is_drained and self._directory.is_idle():
+            self._stage = CopyStage.DRAINED
+
+    def _send_heartbeats(self, step: Step) -> None:
+        """Send a heartbeat to every peer if one is due or this member's status has changed."""
+        heartbeat, last = self._heartbeat(step.now_ms), self._last_heartbeat
+        is_unchanged = last is not None and replace(last, sent_ms=step.now_ms) == heartbeat
+        if is_unchanged and step.now_ms < self._heartbeat_at_ms:
+            return
+        self._last_heartbeat = heartbeat
+        self._heartbeat_at_ms = step.now_ms + self.detector.interval_ms
+        step.send += [(name, heartbeat) for name in self._peers]
+
+    def _propose(self, step: Step) -> None:
+        """Propose the next view if one is needed, after giving earlier members time to do so."""
+        is_superseded = self.agreement.chosen_number != self.view.number or self.view.successor
+        if self.agreement.is_proposing or is_superseded:
+            return
+        statuses = self._statuses(step.now_ms)
+        view = plan_view(self._members, self.view, statuses) if self._may_vote() else None
+        rank = sorted(statuses).index(self._me)
+        if self.successor is not None and step.now_ms < self.leases.until_ms:
+            last_view = plan_last_view(self._members, self.view, statuses, self.successor)
+            view, rank = (last_view, 0) if last_view else (view, rank)
+        if view is None or any(
+            status.view_number > self.view.number for status in statuses.values()
+        ):
+            self._propose_at_ms = NEVER
+            return
+        resend_ms = self._settings.resend_ms
+        if self._propose_at_ms == NEVER:
+            self._propose_at_ms = step.now_ms + rank * resend_ms
+        if step.now_ms >= self._propose_at_ms:
+            self._propose_at_ms = step.now_ms + (1 + 2 * rank) * resend_ms  # If it is outbid.
+            self.agreement.propose(step, view)
+
+    # --- Output ---
+
+    def finish(self, step: Step, incarnation: int) -> None:
+        """Replicate the writes of `step`, and route its messages around broken links."""
+        if not self.is_retired:
+            self.shipper.ship(step, self.placement)
+        step.log += step.replicated
+        step.send += step.confirmed
+        if not self._relays:
+            return
+        messages, step.send = step.send, []
+        for target, message in messages:
+            relay = None if isinstance(message, Relay) else self._relays.get(target)
+            if relay is not None:
+                step.send.append((relay, Relay(self._me, incarnation, target, message)))
+            if relay is None or isinstance(message, Heartbeat):  # Heartbeats probe the direct link.
+                step.send.append((target, message))

@@ -1,0 +1,84 @@
+"""Member leases, which keep two terms from being served at the same time.
+
+A member acts as a home and serves cached copies only while it holds a lease for its term from a
+majority, which includes itself. A member grants leases for a term only after each lease that it
+granted for an earlier term has expired or been given up. Any two majorities overlap, so all leases
+that are valid at one instant belong to the same term.
+"""
+
+from collections.abc import Sequence
+
+from mesi_cache.core.cache.requester import usable_ms
+from mesi_cache.core.replication.messages import Heartbeat, LeaseGrant
+from mesi_cache.core.step import Step
+
+NEVER = float("inf")
+
+
+class MemberLeases:
+    """The lease that this member holds, and the leases that it has granted to its peers."""
+
+    def __init__(self, peers: Sequence[str], term: int, lease_ms: int) -> None:
+        self._peers = peers
+        self._lease_ms = lease_ms
+        self._grants_needed = (len(peers) + 1) // 2  # From peers, to make a majority.
+        self._term = term
+        self._granted_until: dict[str, float] = {}  # For the current term, by peer.
+        self._earlier_until: dict[str, float] = {}  # For earlier terms, by peer.
+        self._requests: dict[str, Heartbeat] = {}  # Heartbeats that have not got a grant yet.
+        self._held_until: dict[str, float] = {}  # The grants that this member holds, by peer.
+        self.until_ms = 0.0  # The end of this member's lease.
+
+    def assume_granted(self, until_ms: float) -> None:
+        """Account for the leases that this member may have granted before it restarted."""
+        self._granted_until = dict.fromkeys(self._peers, until_ms)
+        if self._term:
+            self._earlier_until = dict(self._granted_until)
+
+    def start_term(self, term: int) -> None:
+        """Give up this member's lease, and stop granting leases for the previous term."""
+        for peer, until_ms in self._granted_until.items():
+            self._earlier_until[peer] = max(until_ms, self._earlier_until.get(peer, 0.0))
+        self._term, self._granted_until, self._held_until, self.until_ms = term, {}, {}, 0.0
+
+    def on_heartbeat(self, source: str, heartbeat: Heartbeat) -> None:
+        """Record a peer's request for a lease. `grant` responds to it."""
+        self._requests[source] = heartbeat
+
+    def grant(self, step: Step) -> None:
+        """Grant the requested leases, unless a lease of an earlier term may still be in use."""
+        requests = {
+            peer: request for peer, request in self._requests.items() if request.term == self._term
+        }
+        # A peer that has reached this term has given up its earlier lease.
+        self._earlier_until = {
+            peer: until_ms
+            for peer, until_ms in self._earlier_until.items()
+            if until_ms > step.now_ms and peer not in requests
+        }
+        if self._earlier_until:
+            return
+        for peer, request in requests.items():
+            del self._requests[peer]
+            self._granted_until[peer] = step.now_ms + self._lease_ms
+            grant = LeaseGrant(
+                request.members_version,
+                self._term,
+                request.start_epoch,
+                request.sent_ms,
+                self._lease_ms,
+            )
+            step.send.append((peer, grant))
+        ends = sorted(self._held_until.values(), reverse=True)
+        if 0 < self._grants_needed <= len(ends):
+            self.until_ms = ends[self._grants_needed - 1]
+
+    def on_grant(self, source: str, grant: LeaseGrant) -> None:
+        """Record a peer's grant. It counts once `grant` has added this member's own vote."""
+        if grant.term == self._term:
+            until_ms = grant.sent_ms + usable_ms(grant.lease_ms)
+            self._held_until[source] = max(until_ms, self._held_until.get(source, 0.0))
+
+    def next_tick_ms(self) -> float:
+        """Return when the last lease of an earlier term expires."""
+        return max(self._earlier_until.values(), default=NEVER)

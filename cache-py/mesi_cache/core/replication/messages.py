@@ -1,0 +1,144 @@
+"""The messages of failure detection, view agreement and replication.
+
+`view.py` defines the terms. As in `core/messages.py`, any message may be lost, duplicated, delayed
+or reordered, and the tags and the order of the fields are part of the peer protocol.
+"""
+
+from enum import IntEnum
+
+import msgspec
+
+from mesi_cache.core.records import LogEntry, Outcome
+from mesi_cache.core.replication.view import View
+
+Ballot = tuple[int, str]  # A round number, and the proposer's name to break ties.
+NO_BALLOT: Ballot = (0, "")
+
+
+class CopyStage(IntEnum):
+    """A home's progress in a view that is not settled. It never decreases within a view."""
+
+    COPYING = 0
+    COPIED = 1  # Its learners have all of its keys, and receive each new write.
+    DRAINED = 2  # It has also stopped serving, and all of its writes are confirmed.
+
+
+class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Base class of these messages. A receiver with a different member list ignores them."""
+
+    members_version: int
+
+
+class Heartbeat(ReplicationMessage, frozen=True):
+    """Member to member: the sender's status, and a request for a member lease."""
+
+    view_number: int
+    term: int
+    start_epoch: int  # Identifies the sender's process.
+    sent_ms: float  # On the sender's clock. A `LeaseGrant` echoes it.
+    copies: int  # The number of copies that the sender is configured for.
+    stage: CopyStage
+    direct: tuple[str, ...]  # Members whose heartbeats reach the sender without a relay.
+    silent: tuple[str, ...]  # Members that have sent nothing for a whole member lease.
+    is_leaving: bool  # The sender is shutting down.
+    may_lack_writes: bool  # The sender may have lost acknowledged writes before it started.
+    write_block_reason: str  # Why the sender cannot log more writes, or "".
+    is_periodic: bool  # False if the sender has no backups and only responds to heartbeats.
+
+
+class LeaseGrant(ReplicationMessage, frozen=True):
+    """Response to a heartbeat: the sender grants no lease for a later term for `lease_ms`."""
+
+    term: int
+    start_epoch: int  # This and `sent_ms` are copied from the heartbeat.
+    sent_ms: float
+    lease_ms: int
+
+
+class Prepare(ReplicationMessage, frozen=True):
+    """Proposer to member: Paxos phase 1a for the view with this number."""
+
+    view_number: int
+    ballot: Ballot
+
+
+class Promise(ReplicationMessage, frozen=True):
+    """Member to proposer: Paxos phase 1b. A `ballot` above the proposer's is a rejection."""
+
+    view_number: int
+    ballot: Ballot
+    accepted_ballot: Ballot
+    accepted_view: View | None
+
+
+class Accept(ReplicationMessage, frozen=True):
+    """Proposer to member: Paxos phase 2a."""
+
+    ballot: Ballot
+    view: View
+
+
+class Accepted(ReplicationMessage, frozen=True):
+    """Member to proposer: Paxos phase 2b."""
+
+    view_number: int
+    ballot: Ballot
+
+
+class ViewChosen(ReplicationMessage, frozen=True):
+    """Member to member: a majority has accepted this view."""
+
+    view: View
+
+
+class Replicate(ReplicationMessage, frozen=True):
+    """Home to backup or learner: log these entries."""
+
+    view_number: int
+    previous: int  # The batch that the receiver must have logged first, or 0 if there is none.
+    index: int  # Increases with each batch of this home, even across restarts.
+    entries: list[LogEntry]
+
+
+class Replicated(ReplicationMessage, frozen=True):
+    """Backup or learner to home: all batches up to `index` are logged."""
+
+    view_number: int
+    index: int
+
+
+class CopyRequest(ReplicationMessage, frozen=True):
+    """Learner to home: request the page that follows `after`, or the outcomes if it is None."""
+
+    view_number: int
+    after: str | None
+
+
+class CopyOutcomes(ReplicationMessage, frozen=True):
+    """Home to learner: the recorded outcomes. From now on, the learner receives every write."""
+
+    view_number: int
+    applied: tuple[tuple[str, int, int, Outcome | None], ...]
+    idempotency_rows: tuple[tuple[str, str, int, Outcome], ...]
+
+
+class CopyPage(ReplicationMessage, frozen=True):
+    """Home to learner: a page of rows in the store's own encoding."""
+
+    view_number: int
+    after: str
+    rows: bytes
+    next_cursor: str | None  # None after the last page.
+
+
+class CopyComplete(ReplicationMessage, frozen=True):
+    """Learner to home: all pages are stored."""
+
+    view_number: int
+
+
+AgreementMessage = Prepare | Promise | Accept | Accepted
+CopyMessage = CopyRequest | CopyOutcomes | CopyPage | CopyComplete
+AnyReplicationMessage = (
+    Heartbeat | LeaseGrant | ViewChosen | Replicate | Replicated | AgreementMessage | CopyMessage
+)

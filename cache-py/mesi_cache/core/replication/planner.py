@@ -1,0 +1,108 @@
+"""The rules that decide which view should follow the current one.
+
+`view.py` defines the terms. A proposal may be chosen long after it was made, so each rule relies
+for safety only on facts that stay true for as long as the current view lasts.
+"""
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from mesi_cache.core.membership.members import Members
+from mesi_cache.core.replication.messages import CopyStage, Heartbeat
+from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View
+
+Statuses = Mapping[str, Heartbeat]  # The latest heartbeat of each live member, including this one.
+
+
+def plan_view(members: Members, view: View, statuses: Statuses) -> View | None:
+    """Return the view that should follow `view`, or None if no change is needed or possible."""
+    if not view.number:
+        return _plan_first_view(members, view, statuses)
+    majority = len(members.names) // 2 + 1
+    for name in {*members.names} - {*statuses}:
+        if sum(name in status.silent for status in statuses.values()) < majority:
+            return None  # The member may still be running.
+    running = {name: status.start_epoch for name, status in sorted(statuses.items())}
+    for name, status in sorted(statuses.items()):
+        if status.is_leaving and len(running) > majority and _can_spare(view, running, name):
+            del running[name]
+    if running != view.running:
+        return _with_running(view, running, statuses)
+    if view.can_copy:
+        return _plan_settled_view(view, statuses)
+    if view.is_settled and all(status.copies == 1 for status in statuses.values()):
+        return plan_last_view(members, view, statuses, members.completed())
+    return None
+
+
+def plan_last_view(
+    members: Members, view: View, statuses: Statuses, successor: Members
+) -> View | None:
+    """Return the view that ends replication and switches to `successor`, or None if it must wait.
+
+    A membership change starts from one copy of each key, at the home that the member list assigns.
+    Every member that is not lost must therefore have all of its keys, and use the current view.
+    """
+    for name in {*members.names} - {*successor.lost}:
+        status = statuses.get(name)
+        if (
+            status is None
+            or name not in view.intact
+            or (status.view_number, status.start_epoch) != (view.number, view.running.get(name))
+        ):
+            return None
+    return replace(view, number=view.number + 1, successor=successor)
+
+
+def _plan_first_view(members: Members, view: View, statuses: Statuses) -> View | None:
+    """Start to create backups once every member is running and configured for them."""
+    if members.previous or len(members.names) < MIN_MEMBERS or len(statuses) < len(members.names):
+        return None
+    if any(status.copies != COPIES or status.is_leaving for status in statuses.values()):
+        return None
+    running = {name: status.start_epoch for name, status in sorted(statuses.items())}
+    return replace(view, number=1, running=running)
+
+
+def _can_spare(view: View, running: Mapping[str, int], name: str) -> bool:
+    """Return whether member `name` can stop without taking the only copy of a key with it."""
+    if running[name] != view.running.get(name) or name not in view.homes:
+        return True
+    if not view.has_backups or view.failed:
+        return False
+    return all(running.get(other) == view.running[other] for other in view.base)
+
+
+def _with_running(view: View, running: dict[str, int], statuses: Statuses) -> View:
+    """Return the next view, in which the members that have stopped or restarted count as failed.
+
+    Even a member that restarted with its disk intact has failed. It may have logged writes that
+    its backups never received, or lost the end of its log.
+    """
+    number = view.number + 1
+    if not view.has_backups:
+        return replace(view, number=number, running=running)  # No key has another home to go to.
+
+    def reliability(name: str) -> int:
+        """Rank a failed member. If both holders of a key fail, the higher rank keeps the key."""
+        if name not in statuses:
+            return 1
+        return 0 if statuses[name].may_lack_writes else 2
+
+    newly_failed = [name for name in view.intact if running.get(name) != view.running[name]]
+    failed = (*view.failed, *sorted(newly_failed, key=reliability))
+    # A failed member can still be a home. The copies that it granted before a restart must expire.
+    term = number if newly_failed or len(failed) > 1 else view.term
+    return replace(view, number=number, term=term, failed=failed, running=running)
+
+
+def _plan_settled_view(view: View, statuses: Statuses) -> View | None:
+    """Make the learners holders once every home has reported that they have its keys."""
+    needed = CopyStage.DRAINED if view.settling_moves_homes else CopyStage.COPIED
+    for name in view.homes:
+        if statuses[name].view_number != view.number or statuses[name].stage < needed:
+            return None
+    number = view.number + 1
+    term = number if view.settling_moves_homes else view.term
+    return View(number, term, tuple(sorted(view.running)), COPIES, (), view.running)

@@ -1,0 +1,183 @@
+"""Log shipping: a home sends its log entries to the backup and the learners of each key.
+
+Together, these are the key's *followers*. A write is *confirmed* once all of them have logged it.
+Until then, the home holds back every message that reveals the write. To the coherence protocol,
+that is indistinguishable from a slow network.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+
+from mesi_cache.core.messages import BackupAck, Grant, Message
+from mesi_cache.core.records import LogEntry
+from mesi_cache.core.replication.messages import Replicate
+from mesi_cache.core.replication.view import ViewPlacement
+from mesi_cache.core.step import Step
+
+NEVER = float("inf")
+MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with each confirmation.
+MAX_HELD_MESSAGES = 10_000  # Per batch. Further messages are dropped, and the requesters retry.
+ENTRY_OVERHEAD_BYTES = 100
+
+
+class _Batch:
+    """The log entries of one step that have the same followers."""
+
+    __slots__ = ("entries", "held", "index", "waiting")
+
+    def __init__(self, index: int, entries: list[LogEntry], followers: tuple[str, ...]) -> None:
+        self.index = index
+        self.entries = entries
+        self.waiting = len(followers)  # The number of followers that have not confirmed it.
+        self.held: list[tuple[str, Message]] = []
+
+
+class _Stream:
+    """The batches that one follower has not confirmed yet."""
+
+    __slots__ = ("batches", "resend_at_ms", "resent_index")
+
+    def __init__(self) -> None:
+        # Each batch, oldest first, with those of its entries that the follower must still get.
+        self.batches: deque[tuple[_Batch, list[LogEntry]]] = deque()
+        self.resend_at_ms = NEVER
+        self.resent_index = 0  # Where a resend was cut short, or 0.
+
+
+class LogShipper:
+    """The sending side of log shipping."""
+
+    def __init__(self, me: str, members_version: int, first_index: int, resend_ms: float) -> None:
+        self._me = me
+        self._members_version = members_version
+        self._resend_ms = resend_ms
+        self._view_number = 0
+        self.last_index = first_index
+        self.learners: set[str] = set()  # The learners that have started to copy in this view.
+        self._streams: dict[str, _Stream] = {}
+        self._unconfirmed: dict[str, _Batch] = {}  # Key -> the batch with its latest write.
+
+    def ship(self, step: Step, placement: ViewPlacement) -> None:
+        """Send the writes of `step` to their followers, and hold back what reveals them."""
+        groups: dict[tuple[str, ...], list[LogEntry]] = {}
+        for entry in step.log:
+            holders, learners = placement.roles(entry.key)
+            followers = holders[1:]
+            if learners:
+                followers += tuple(name for name in learners if name in self.learners)
+            if followers:
+                groups.setdefault(followers, []).append(entry)
+        for followers, entries in groups.items():
+            self._add_batch(step, followers, entries)
+        if self._unconfirmed:
+            self._hold_revealing_messages(step)
+
+    def _add_batch(self, step: Step, followers: tuple[str, ...], entries: list[LogEntry]) -> None:
+        self.last_index += 1
+        batch = _Batch(self.last_index, entries, followers)
+        for entry in entries:
+            self._unconfirmed[entry.key] = batch
+        for follower in followers:
+            stream = self._streams.get(follower)
+            if stream is None:
+                stream = self._streams[follower] = _Stream()
+            if stream.batches:
+                previous = stream.batches[-1][0].index
+            else:
+                previous, stream.resend_at_ms = 0, step.now_ms + self._resend_ms
+            stream.batches.append((batch, entries))
+            message = Replicate(
+                self._members_version, self._view_number, previous, batch.index, entries
+            )
+            step.send.append((follower, message))
+
+    def _hold_revealing_messages(self, step: Step) -> None:
+        released: list[tuple[str, Message]] = []
+        for item in step.send:
+            message = item[1]
+            is_revealing = type(message) is Grant or type(message) is BackupAck
+            batch = self._unconfirmed.get(message.key) if is_revealing else None  # type: ignore[union-attr]  # Both have a key.
+            if batch is None:
+                released.append(item)
+            elif len(batch.held) < MAX_HELD_MESSAGES:
+                batch.held.append(item)
+        step.send = released
+
+    def on_confirmed(self, step: Step, follower: str, index: int) -> None:
+        """Record that `follower` has logged all batches up to `index`."""
+        stream = self._streams.get(follower)
+        if stream is None:
+            return
+        batches = stream.batches
+        while batches and batches[0][0].index <= index:
+            self._stop_waiting(step, batches.popleft()[0])
+            stream.resend_at_ms = step.now_ms + self._resend_ms if batches else NEVER
+        if 0 < stream.resent_index <= index:
+            self.resend(step, follower)
+
+    def _stop_waiting(self, step: Step, batch: _Batch) -> None:
+        batch.waiting -= 1
+        if not batch.waiting:
+            for entry in batch.entries:
+                if self._unconfirmed.get(entry.key) is batch:
+                    del self._unconfirmed[entry.key]
+            step.confirmed += batch.held
+
+    def start_view(
+        self, step: Step, view_number: int, placement: ViewPlacement, *, is_new_term: bool
+    ) -> None:
+        """Keep waiting only for the members that are backups of this home in the new view.
+
+        Learners start again from the beginning, so their next copy includes the pending writes.
+        """
+        self._view_number, self.learners = view_number, set()
+        for follower, stream in self._streams.items():
+            batches, stream.batches = stream.batches, deque()
+            for batch, entries in batches:
+                if is_new_term:
+                    batch.held.clear()  # These refer to the directory of the previous term.
+                roles = (self._me, follower)
+                remaining = [entry for entry in entries if placement.holders(entry.key) == roles]
+                if remaining:
+                    stream.batches.append((batch, remaining))
+                else:
+                    self._stop_waiting(step, batch)
+            stream.resend_at_ms = step.now_ms if stream.batches else NEVER
+
+    def resend(self, step: Step, follower: str) -> None:
+        """Send the oldest unconfirmed batches to `follower` again."""
+        stream = self._streams.get(follower)
+        if stream is None:
+            return
+        stream.resend_at_ms = step.now_ms + self._resend_ms if stream.batches else NEVER
+        stream.resent_index = previous = size = 0
+        for batch, entries in stream.batches:
+            if size >= MAX_RESEND_BYTES:
+                stream.resent_index = previous
+                break
+            message = Replicate(
+                self._members_version, self._view_number, previous, batch.index, entries
+            )
+            step.send.append((follower, message))
+            previous, size = batch.index, size + sum(_sizes(entries))
+
+    def has_confirmed(self, follower: str, index: int) -> bool:
+        """Return whether `follower` has logged all of its batches up to `index`."""
+        stream = self._streams.get(follower)
+        return stream is None or not stream.batches or stream.batches[0][0].index > index
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether every write is confirmed."""
+        return not any(stream.batches for stream in self._streams.values())
+
+    def tick(self, step: Step) -> None:
+        """Resend to the followers that have confirmed nothing for one resend interval."""
+        for follower, stream in self._streams.items():
+            if stream.resend_at_ms <= step.now_ms:
+                self.resend(step, follower)
+
+
+def _sizes(entries: list[LogEntry]) -> Iterator[int]:
+    for entry in entries:
+        yield ENTRY_OVERHEAD_BYTES + len(entry.record.value or b"" if entry.record else b"")

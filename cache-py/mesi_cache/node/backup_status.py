@@ -1,0 +1,124 @@
+"""The state of the backups as one node knows it, for `/members`, `/readyz` and the dashboard.
+
+`core/replication/view.py` defines the terms.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.replication.controller import NO_MAJORITY
+from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
+
+STARTUP_COPY_WAIT_MS = 5_000
+
+# "off": Each key is stored once. "copying": Some keys are getting a new backup or home.
+# "in_sync": Every key has a running home and backup. "incomplete": A member that holds the only
+# copy of some keys is down. "unknown": This node holds no lease, so its view may be outdated.
+ClusterState = Literal["off", "copying", "in_sync", "incomplete", "unknown"]
+MemberState = Literal["in_sync", "catching_up", "down"]
+
+
+class BackupStatus:
+    """Descriptions of the current view."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+
+    def state(self, now_ms: float) -> ClusterState:
+        """Return the state of the cluster's backups."""
+        replication = self._machine.replication
+        view = replication.view
+        if not view.number or replication.is_retired:
+            return "unknown" if replication.may_have_missed_views else "off"
+        if now_ms >= replication.lease_until_ms:
+            return "unknown"
+        if view.is_settled:
+            return "in_sync" if replication.is_in_view else "copying"
+        return "copying" if view.can_copy else "incomplete"
+
+    def describe(self, now_ms: float) -> dict[str, object]:
+        """Return the `backups` field of `GET /members`."""
+        view = self._machine.replication.view
+        return {"state": self.state(now_ms), "view": view.number, "copies": view.copies}
+
+    def describe_member(self, name: str) -> dict[str, object]:
+        """Return the fields of a member in `GET /members`."""
+        replication = self._machine.replication
+        view = replication.view
+        state: MemberState | None
+        if not view.number:
+            state = None
+        elif name == self._machine.settings.me and not replication.is_in_view:
+            state = "down" if replication.is_leaving else "catching_up"
+        elif name not in view.running:
+            state = "down"
+        else:
+            state = "in_sync" if name in view.intact else "catching_up"
+        return {"name": name, "serving": name in view.intact, "state": state}
+
+    def not_ready_reason(self, now_ms: float, started_ms: float) -> str | None:
+        """Return why this node cannot serve, or has not finished starting."""
+        replication = self._machine.replication
+        if replication.is_leaving:
+            return "This node is stopping"
+        if self.state(now_ms) == "unknown":
+            is_isolated = NO_MAJORITY in replication.refusals(now_ms).values()
+            return NO_MAJORITY if is_isolated else "Waiting for a lease from the other members"
+        if self._is_catching_up(now_ms, started_ms):
+            pages = replication.copy.pages_stored
+            return f"Catching up with the other members: {pages} pages of keys copied"
+        return None
+
+    def _is_catching_up(self, now_ms: float, started_ms: float) -> bool:
+        """Return whether this node is waiting for keys, so that no other node should stop yet.
+
+        A node that is a home counts as ready even while keys are copied, except right after its
+        start. Otherwise a long copy would take all nodes out of a load balancer at once.
+        """
+        replication = self._machine.replication
+        view = replication.view
+        if view.number and not replication.is_retired:
+            is_home = self._machine.settings.me in view.homes
+            if not replication.is_in_view or (view.can_copy and not is_home):
+                return True
+        is_starting = now_ms < started_ms + STARTUP_COPY_WAIT_MS
+        return is_starting and (view.can_copy or replication.expects_first_view(now_ms))
+
+    def warnings(self, now_ms: float, configured_copies: int | None) -> list[str]:
+        """Return the ways in which the backups differ from what the operator expects."""
+        machine, state = self._machine, self.state(now_ms)
+        replication, members = machine.replication, machine.membership.members
+        view, warnings = replication.view, list[str]()
+        down = [name for name in members.names if name not in view.running]
+        if view.number and state != "unknown" and down:
+            effect = (
+                "some keys are unavailable or have no backup until a member returns"
+                if state == "incomplete"
+                else "the other members serve all keys"
+            )
+            warnings.append(f"down: {self._node_ids(down)}: {effect}")
+        if state == "copying":
+            warnings.append("keys are being copied: do not stop another member yet")
+        heartbeats = replication.detector.live_heartbeats(now_ms)
+        own_copies = machine.settings.copies
+        differing = [name for name, status in heartbeats.items() if status.copies != own_copies]
+        if len(members.names) < MIN_MEMBERS:
+            if configured_copies == COPIES:
+                warnings.append(f"keys have no backups: that needs {MIN_MEMBERS} members")
+        elif differing:
+            warnings.append(
+                f"--copies differs on {self._node_ids(differing)}: the cluster keeps "
+                f"{view.copies} of each key until all members agree"
+            )
+        elif state == "off" and own_copies == COPIES and not members.previous:
+            absent = {*members.names} - {*heartbeats, machine.settings.me}
+            if absent:
+                warnings.append(
+                    f"keys have no backups yet: waiting for {self._node_ids([*absent])}"
+                )
+        return warnings
+
+    def _node_ids(self, names: list[str]) -> str:
+        return ", ".join(sorted(self._machine.names.get(name, name) for name in names))

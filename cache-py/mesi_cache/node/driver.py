@@ -1,0 +1,30 @@
+"""The interface through which background activities feed their results to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from mesi_cache.core.step import Step
+
+
+class Driver(Protocol):
+    """The part of `NodeDriver` that its background activities depend on."""
+
+    def step(self) -> Step:
+        """Create an empty step at the current time."""
+
+    def execute(self, step: Step) -> None:
+        """Execute the effects of `step`."""
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Discard the messages and loads of the previous epoch, and announce the new one."""
+
+    def load_locally(self, keys: Sequence[str]) -> None:
+        """Load `keys` from this node's own main memory."""
+
+    def on_conflict(self, reason: str) -> None:
+        """Stop serving clients because of a configuration conflict."""
+
+    def halt(self) -> None:
+        """Stop the node after a fatal error."""

@@ -1,0 +1,149 @@
+"""The I/O side of backups and failover.
+
+The core decides what must be stored, deleted and copied (`Step.save_view`, `Step.prune`,
+`Step.copy_out` and `Step.copy_in`). This module does that work in background tasks and reports
+back to the core. `core/replication/view.py` defines the terms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from msgspec.structs import replace
+
+from mesi_cache.clock import now_ms
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.replication.controller import Replication
+from mesi_cache.core.replication.messages import CopyPage, CopyRequest
+from mesi_cache.core.replication.state import ViewState
+from mesi_cache.core.replication.view import View
+from mesi_cache.core.step import Step
+from mesi_cache.node.driver import Driver
+from mesi_cache.node.tasks import BackgroundTasks
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.transport.peers import Peers
+
+log = logging.getLogger(__name__)
+
+HANDOVER_TIMEOUT_S = 2.0  # Part of the five seconds in which a node stops.
+POLL_INTERVAL_S = 0.005
+SAVE_RETRY_S = 0.25
+
+
+class Failover:
+    """The background work of storing views and copying keys."""
+
+    def __init__(self, machine: Machine, memory: MainMemory, driver: Driver, peers: Peers) -> None:
+        self._machine = machine
+        self._memory = memory
+        self._driver = driver
+        self._peers = peers
+        self._tasks = BackgroundTasks("replication", driver.halt)
+        self._exports: set[tuple[str, CopyRequest]] = set()  # The requests that are being served.
+
+    def execute(self, step: Step) -> None:
+        """Start background tasks for the replication effects of `step`."""
+        replication = self._machine.replication
+        if step.save_view is not None:
+            self._tasks.spawn(self._save_view(replication, step.save_view))
+        if step.prune:
+            self._tasks.spawn(self._prune(replication, step.prune))
+        for item in step.copy_out:
+            if item not in self._exports:
+                self._exports.add(item)
+                task = self._tasks.spawn(self._copy_out(replication, *item))
+                task.add_done_callback(lambda _, item=item: self._exports.discard(item))  # type: ignore[misc]  # The default binds the loop variable.
+        for home, page in step.copy_in:
+            self._tasks.spawn(self._copy_in(replication, home, page))
+
+    async def _save_view(self, replication: Replication, state: ViewState) -> None:
+        """Store `state`, and report that to the core. Retry for as long as the disk is full."""
+        machine, memory, has_warned = self._machine, self._memory, False
+        while replication.is_running:
+            is_new_term = machine.starts_new_term(state)
+            try:
+                await memory.replication_file.update(lambda stored: replace(stored, views=state))
+                epoch = await memory.next_epoch() if is_new_term else machine.epoch
+            except OSError as e:
+                if not has_warned:
+                    log.warning("cannot store the view, will retry: %s", e.strerror or e)
+                has_warned = True
+                await asyncio.sleep(SAVE_RETRY_S)
+                continue
+            if replication.is_running:
+                self._install(replication, state, epoch if is_new_term else None)
+            return
+
+    def _install(self, replication: Replication, state: ViewState, new_epoch: int | None) -> None:
+        previous_view, step = replication.view, self._driver.step()
+        if new_epoch is not None:
+            self._driver.begin_epoch(new_epoch)
+        self._machine.view_saved(step, state, new_epoch or self._machine.epoch)
+        self._memory.is_copying = replication.view.can_copy
+        self._driver.execute(step)
+        if replication.view is not previous_view:
+            self._log_view(previous_view, replication.view)
+
+    def _log_view(self, previous: View, view: View) -> None:
+        def describe(names: set[str]) -> str:
+            return ", ".join(sorted(self._machine.names.get(name, name) for name in names))
+
+        if failed := {*view.failed} - {*previous.failed}:
+            log.warning("view %d: the backups take over from %s", view.number, describe(failed))
+        elif view.successor is not None:
+            log.info("view %d: no backups are kept until the next member list", view.number)
+        elif view.is_settled:
+            log.info("view %d: backups are in sync on %s", view.number, describe({*view.base}))
+        else:
+            log.info("view %d: copying keys among %s", view.number, describe({*view.running}))
+
+    async def _prune(self, replication: Replication, view_number: int) -> None:
+        if not replication.is_current(view_number):
+            return
+        me, holders = self._machine.settings.me, replication.placement.holders
+        await self._memory.keep_only(
+            lambda key: me in holders(key), lambda: replication.is_current(view_number)
+        )
+        step = self._driver.step()
+        replication.pruned(step, view_number)
+        self._driver.execute(step)
+
+    async def _copy_out(self, replication: Replication, learner: str, request: CopyRequest) -> None:
+        if not replication.is_current(request.view_number) or request.after is None:
+            return
+        is_needed = replication.keys_for(learner)
+        rows, next_cursor = await self._memory.export_page(request.after, is_needed)
+        if replication.is_current(request.view_number):
+            step = self._driver.step()
+            page = CopyPage(
+                request.members_version, request.view_number, request.after, rows, next_cursor
+            )
+            step.send.append((learner, page))
+            self._driver.execute(step)
+
+    async def _copy_in(self, replication: Replication, home: str, page: CopyPage) -> None:
+        if not replication.is_current(page.view_number):
+            return
+        await self._memory.import_page(page.rows)
+        step = self._driver.step()
+        replication.page_stored(step, home, page)
+        self._driver.execute(step)
+
+    async def hand_over(self) -> None:
+        """Let the backups take over this member's keys before it stops, if that is possible."""
+        replication = self._machine.replication
+        step = self._driver.step()
+        replication.leave(step)
+        self._driver.execute(step)
+        deadline_ms = now_ms() + HANDOVER_TIMEOUT_S * 1000
+        while replication.is_handing_over(now_ms(), self._peers.connected):
+            if now_ms() >= deadline_ms:
+                log.warning("stopping before the other members have taken over this node's keys")
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def stop(self) -> None:
+        """Cancel all background tasks."""
+        self._machine.replication.stop()
+        await self._tasks.stop()

@@ -1,0 +1,97 @@
+"""The contents of `replication.json` in the data directory.
+
+The file holds this member's views and votes (see `core/replication/`), and the evidence from which
+it detects an outdated data directory (see `node/directory_check.py`). A member's *start epoch* is
+the epoch in which its process started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from mesi_cache.config import Config, ConfigError
+from mesi_cache.core.replication.state import ViewState
+from mesi_cache.core.replication.view import COPIES
+from mesi_cache.storage.executor import ExitSafeExecutor
+from mesi_cache.vendor.nodekit.system.files import write_durably
+
+REPLICATION_FILE = "replication.json"
+
+
+class StoredReplication(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The contents of `replication.json`.
+
+    Attributes:
+        copies: The latest value of `--copies`, or its default for this directory.
+        views: The view and the votes of this member.
+        data_since: No data in this directory is older than this epoch. It is 0 if unknown.
+        announced: For each peer, the latest start epoch of this directory that was sent to it.
+        peer_starts: For each peer, the latest start epoch that it has announced.
+    """
+
+    copies: int
+    views: ViewState
+    data_since: int = 0
+    announced: dict[str, int] = {}
+    peer_starts: dict[str, int] = {}
+
+
+class ReplicationFile:
+    """Access to `replication.json`."""
+
+    def __init__(self, path: Path, state: StoredReplication) -> None:
+        self._path = path
+        self._writer = ExitSafeExecutor(1, "view-writer")
+        self.state = state
+
+    @classmethod
+    def open(cls, config: Config, epoch: int, *, is_new: bool) -> ReplicationFile:
+        """Read the file or create it, and store `--copies` if that was given.
+
+        Args:
+            config: The node's configuration.
+            epoch: The start epoch of this process.
+            is_new: Whether no node has run from this directory before.
+
+        Raises:
+            ConfigError: The file is corrupt.
+            OSError: The file cannot be read or written.
+        """
+        path = config.data_dir / REPLICATION_FILE
+        try:
+            stored = state = msgspec.json.decode(path.read_bytes(), type=StoredReplication)
+        except FileNotFoundError:
+            stored = None
+            if is_new:
+                state = StoredReplication(COPIES, ViewState(is_blank=True), epoch)
+            else:
+                state = StoredReplication(1, ViewState())  # From a release without backups.
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as e:
+            raise ConfigError(f"{path} is not readable: {e}") from e
+        copies = 1 if config.has_origin else config.copies or state.copies
+        state = replace(state, copies=copies)
+        if state != stored:
+            write_durably(path, msgspec.json.encode(state))
+        return cls(path, state)
+
+    async def update(self, change: Callable[[StoredReplication], StoredReplication]) -> None:
+        """Apply `change` to the contents and store the result durably.
+
+        This does not use the store's writer thread, so that a long save cannot delay a failover.
+        """
+        await asyncio.get_running_loop().run_in_executor(self._writer, self._update, change)
+
+    def _update(self, change: Callable[[StoredReplication], StoredReplication]) -> None:
+        state = change(self.state)
+        if state != self.state:
+            write_durably(self._path, msgspec.json.encode(state))
+            self.state = state
+
+    def close(self) -> None:
+        """Wait for the update in progress."""
+        self._writer.shutdown()

@@ -1,0 +1,681 @@
+"""The simulated node and workloads of a cluster with one copy of each key.
+
+`SimNode` drives the core as the real node does. `tests/sim/harness.py` defines the scenarios.
+
+A key's *home* is the node that stores it, and a *line* is a node's cached copy of a key. A node's
+*epoch* increases when it restarts or adopts a member list that moves keys. Each input to the core
+produces a `Step`, which lists the effects to execute.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import Any
+
+import msgspec
+
+from mesi_cache.core.cache import requester
+from mesi_cache.core.cache.slots import Policy
+from mesi_cache.core.cache.table import TABLE as LINE_TABLE
+from mesi_cache.core.directory import controller as directory_controller
+from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
+from mesi_cache.core.invariants import VersionChecker, check_cluster, check_machine
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.messages import (
+    Hello,
+    Message,
+    PageRequest,
+    PageResponse,
+    RecordRequest,
+    RecordResponse,
+)
+from mesi_cache.core.placement import Placement
+from mesi_cache.core.records import (
+    Cas,
+    Delete,
+    IdempotencyKey,
+    Incr,
+    LogEntry,
+    Operation,
+    Outcome,
+    Record,
+    Write,
+)
+from mesi_cache.core.settings import Settings
+from mesi_cache.core.step import Found, Missing, Step, Unavailable, WriteResult
+from testkit.checkers import linearizable
+from testkit.sim import (
+    TIMED_OUT,
+    Damaged,
+    Disk,
+    Harness,
+    Host,
+    World,
+)
+
+NODES = ("a", "b", "c")
+KEYS = ("k3", "w", "k2")  # One key per home.
+LEASE_MS = 400
+DISK_FULL = "the disk is full"
+LAST_CALL_MS = 3_000  # No call starts after this time, so that the rest can finish.
+_page_decoder = msgspec.msgpack.Decoder(list[tuple[str, Record]])
+
+
+class RecordingTable(dict):  # type: ignore[type-arg]
+    """A transition table that counts how often each row is used."""
+
+    def __init__(self, prefix: str, rows: dict[Any, Any]) -> None:
+        super().__init__(rows)
+        self._prefix = prefix
+        self.hits: Counter[str] = Counter()
+
+    def get(self, pair: Any, default: Any = None) -> Any:
+        row = super().get(pair, default)
+        self.hits[f"{self._prefix} {pair[0]} {pair[1]}{'' if row else ' IGNORED'}"] += 1
+        return row
+
+
+class SimNode:
+    """A node that executes each `Step` with a simulated disk and network."""
+
+    def __init__(self, host: Host, harness: CacheHarness) -> None:
+        self.host = host
+        self.harness = harness
+        self.machine: Machine | None = None
+        self._memory: dict[str, Record] = {}
+        self._replies: dict[int, Any] = {}
+        # Steps that wait for a disk sync, each with the number of that sync.
+        self._unsynced: deque[tuple[int, Step]] = deque()
+        self._sync_count = 0
+        self._loading: set[str] = set()  # Names of the timers that simulate store reads.
+
+    @property
+    def now_ms(self) -> float:
+        return self.host.now_us() / 1000
+
+    def start(self, disk: Disk) -> None:
+        """Recover from `disk` and create the machine."""
+        epoch = max(disk.get("epoch", 0) + 1, self.harness.min_epoch())
+        disk.put("epoch", epoch)
+        members = disk.get("members", self.harness.first_members(self.host.name))
+        applied, idempotency_rows = [], []
+        for entry in disk.log():
+            if isinstance(entry, Damaged):
+                break
+            if isinstance(entry, Placement):  # Logged by `_adopt`.
+                self._drop_foreign_keys(entry)
+                continue
+            if entry.record is not None:
+                self._memory[entry.key] = entry.record
+            if entry.source:
+                row = (entry.source, entry.floor, entry.operation_id, entry.outcome)
+                applied.append(row)
+            if entry.idempotency_key is not None and entry.outcome is not None:
+                idempotency_key = entry.idempotency_key
+                idempotency_rows.append(
+                    (
+                        idempotency_key.name,
+                        idempotency_key.fingerprint,
+                        entry.idempotency_expires_ms,
+                        entry.outcome,
+                    )
+                )
+        disk.truncate(sum(1 for entry in disk.log() if not isinstance(entry, Damaged)))
+        placement = Placement(list(members.names))
+        self.harness.versions.recovered(
+            (key, record)
+            for key, record in self._memory.items()
+            if placement.home(key) == self.host.name
+        )
+        wait_ms = LEASE_MS if epoch > 1 else 0
+        self.machine = Machine(
+            Settings(
+                self.host.name,
+                self.harness.capacity,
+                LEASE_MS,
+                resend_ms=40,
+                call_timeout_ms=2_000,
+                policy=self.harness.policy,
+            ),
+            members,
+            epoch,
+            applied=applied,
+            idempotency_rows=idempotency_rows,
+            grants_from_ms=self.now_ms + wait_ms if wait_ms else 0.0,
+            received_from=disk.get("received_from", ()),
+        )
+        if self.harness.fsync_always:
+            self._sync_count += 1
+            disk.sync(self._sync_count)
+        else:
+            disk.flush()
+            self._announce_start()
+
+    def _announce_start(self) -> None:
+        for peer in self.host.peers:
+            self._send(peer, Hello())
+        self._schedule_tick()
+
+    # --- Inputs ---
+
+    def on_message(self, source: str, message: tuple[int, Message]) -> None:
+        """Handle a peer message, which is paired with its sender's epoch."""
+        step = self._new_step()
+        assert self.machine is not None
+        self.machine.receive(step, source, *message)
+        self._execute(step)
+
+    def on_timer(self, name: str) -> None:
+        """Complete a simulated store read, which occasionally fails, or run the core's timers."""
+        assert self.machine is not None
+        step = self._new_step()
+        if name.startswith("load "):
+            self._loading.discard(name)
+            key = name.removeprefix("load ")
+            if self.host.rng.random() < 0.03:
+                self.host.cover("loads_failed")
+                self.machine.load_failed(step, key, "the store is unavailable")
+            elif key not in self._memory and self.machine.membership.old_home_of(key):
+                self.host.cover("fetched_from_the_old_home")
+                self.machine.fetch_from_old_home(step, key)
+            else:
+                self.machine.loaded(step, key, self._memory.get(key))
+        else:
+            self.machine.tick(step)
+        self._execute(step)
+
+    def on_sync_done(self, token: int) -> None:
+        if token == 1 and not self._unsynced:  # The first sync makes the new epoch durable.
+            self._announce_start()
+        while self._unsynced and self._unsynced[0][0] <= token:
+            self._release(self._unsynced.popleft()[1])
+
+    def set_reachability(self, home: str, *, unreachable: bool) -> None:
+        """Report `home` as reachable or unreachable, regardless of the actual network."""
+        assert self.machine is not None
+        step = self._new_step()
+        if unreachable:
+            self.machine.cache.mark_home_unreachable(step, home, "no connection")
+        else:
+            self.machine.cache.mark_home_reachable(home)
+        self._execute(step)
+
+    def set_write_block(self, reason: str) -> None:
+        """Reject writes with `reason`, or accept them again if it is empty."""
+        assert self.machine is not None
+        self.machine.directory.write_block_reason = reason
+
+    def submit(
+        self,
+        key: str,
+        operation: Operation | None,
+        reply: Any,
+        idempotency_key: IdempotencyKey | None = None,
+    ) -> None:
+        """Handle a client call as the HTTP handlers do."""
+        assert self.machine is not None
+        members = self.machine.membership.members
+        if not members.version or self.host.name not in members.names:
+            reply.resolve(Unavailable(True, "not a member"))
+            return
+        now_ms = self.now_ms
+        line = self.machine.cache.lookup(key, now_ms) if operation is None else None
+        if line is not None:
+            value = line.record.value
+            assert value is not None
+            reply.resolve(Found(value, line.record.version, "", True))
+            self.host.cover("hits")
+            return
+        step = self._new_step()
+        self._replies[self.machine.cache.submit(step, key, operation, idempotency_key)] = reply
+        self._execute(step)
+
+    # --- Effects ---
+
+    def _new_step(self) -> Step:
+        return Step(self.now_ms, self.host.wall_ms())
+
+    def _execute(self, step: Step) -> None:
+        """Log the writes of `step`, and release its other effects after the flush or sync."""
+        for entry in step.log:
+            self.host.disk.append(entry)
+            if entry.record is not None:
+                self._memory[entry.key] = entry.record
+                self.harness.versions.logged(entry.key, entry.record)
+        if not self.harness.fsync_always:
+            if step.log:
+                self.host.disk.flush()
+            self._release(step)
+            return
+        if step.log:
+            self._sync_count += 1
+            self.host.disk.sync(self._sync_count)
+        if step.log or self._unsynced:
+            self._unsynced.append((self._sync_count, step))
+        else:
+            self._release(step)
+
+    def _release(self, step: Step) -> None:
+        """Execute all effects of `step` except its log writes."""
+        for target, message in step.send:
+            self._send(target, message)
+        for token, response in step.responses:
+            reply = self._replies.pop(token, None)
+            if reply is not None:
+                reply.resolve(response)
+        for key in step.load:
+            self._loading.add("load " + key)
+            self.host.set_timer("load " + key, self.host.rng.uniform(0.05, 1.0))
+        for target, request in step.hand_over:
+            self._send(target, self._handover_response(target, request))
+        for source, page in step.take_over:
+            self._take_over(source, page)
+        if step.adopt is not None:
+            self._adopt(step.adopt)
+        self._schedule_tick()
+
+    # --- Membership changes ---
+
+    def _drop_foreign_keys(self, placement: Placement) -> None:
+        """Delete the keys of other homes, which would be stale if they moved back to this node."""
+        me = self.host.name
+        self._memory = {k: record for k, record in self._memory.items() if placement.home(k) == me}
+
+    def _adopt(self, members: Members) -> None:
+        """Store `members` and switch to that list, unless it is not newer than the current one."""
+        assert self.machine is not None
+        old = self.machine.membership.members
+        if members.version <= old.version:
+            return
+        disk = self.host.disk
+        epoch = self.machine.epoch
+        needs_reset = self.machine.needs_new_epoch(members)
+        if needs_reset:
+            epoch += 1
+            disk.put("epoch", epoch)
+            placement = Placement(list(old.names))
+            disk.append(placement)
+            self._drop_foreign_keys(placement)
+        disk.put("members", members)
+        disk.put("received_from", ())
+        disk.flush()
+        self.host.cover("adopted")
+        if needs_reset:  # Cancel the pending loads, because they may return stale records.
+            for name in self._loading:
+                self.host.cancel_timer(name)
+            self._loading.clear()
+        step = self._new_step()
+        self.machine.adopt(step, members, epoch)
+        self._execute(step)
+
+    def _handover_response(self, target: str, request: RecordRequest | PageRequest) -> Message:
+        """Respond to a handover request, with two keys per page."""
+        assert self.machine is not None
+        if isinstance(request, RecordRequest):
+            return RecordResponse(request.version, request.key, self._memory.get(request.key))
+        home = self.machine.placement.home
+        keys = sorted(k for k in self._memory if home(k) == target and k > request.after)[:3]
+        rows = msgspec.msgpack.encode([(key, self._memory[key]) for key in keys[:2]])
+        return PageResponse(
+            request.version, request.after, rows, keys[1] if len(keys) > 2 else None
+        )
+
+    def _take_over(self, source: str, page: PageResponse) -> None:
+        """Store a page of records that the old home, `source`, has handed over."""
+        assert self.machine is not None
+        for key, record in _page_decoder.decode(page.rows):
+            if key not in self._memory:  # An existing local record is newer, so keep it.
+                self._memory[key] = record
+                self.host.disk.append(LogEntry(key, record))
+                self.host.cover("handed_over")
+        if page.next_cursor is None:
+            self.host.disk.put("received_from", (*self.host.disk.get("received_from", ()), source))
+        self.host.disk.flush()
+        step = self._new_step()
+        self.machine.page_stored(step, source, page)
+        self._execute(step)
+
+    def request_membership_change(self, kind: str, name: str) -> None:
+        """Handle an operator's join or leave request."""
+        assert self.machine is not None
+        step = self._new_step()
+        membership = self.machine.membership
+        if kind == "join":
+            result = membership.join(step, name, name)
+        else:
+            result = membership.leave(step, name, lost=False)
+        self.host.cover(f"{kind}_{result}")
+        self._execute(step)
+
+    def _send(self, target: str, message: Message) -> None:
+        assert self.machine is not None
+        if target != self.host.name:
+            self.host.send(target, (self.machine.epoch, message))
+            return
+        step = self._new_step()
+        self.machine.receive(step, target, self.machine.epoch, message)
+        self._execute(step)
+
+    def _schedule_tick(self) -> None:
+        assert self.machine is not None
+        at_ms = self.machine.next_tick_ms()
+        if at_ms < float("inf"):
+            self.host.set_timer("tick", max(0.1, at_ms - self.now_ms))
+
+
+class CacheHarness(Harness[SimNode]):
+    """A workload of clients on random nodes.
+
+    There are few keys, and each cache holds only one or two lines, so races are frequent.
+    """
+
+    fsync_always = False  # If false, log writes survive kill -9 but not a power failure.
+    uses_ttl = False
+    names: tuple[str, ...] = NODES
+    keys: tuple[str, ...] = KEYS
+
+    def __init__(self, world: World[SimNode]) -> None:
+        super().__init__(world)
+        self.capacity = 1 + world.seed % 2
+        self.policy: Policy = "s3fifo" if world.seed % 5 == 0 else "lru"
+        self.versions = VersionChecker()
+        self.lines = RecordingTable("line", LINE_TABLE)
+        self.entries = RecordingTable("entry", ENTRY_TABLE)
+        requester.TABLE = self.lines
+        directory_controller.TABLE = self.entries
+        self._value = 0
+
+    def build(self, host: Host) -> SimNode:
+        return SimNode(host, self)
+
+    def first_members(self, name: str) -> Members:
+        return initial_members(NODES)
+
+    def min_epoch(self) -> int:
+        return 1
+
+    def begin(self) -> None:
+        for number in range(4):
+            self.world.spawn(self.client(f"c{number}"))
+        self.world.spawn(self.report_connection_failures())
+        if not self.fsync_always:
+            self.world.spawn(self.kill_nodes())
+
+    async def report_connection_failures(self) -> None:
+        """Briefly report random homes as unreachable, so that calls to them fail fast."""
+        world = self.world
+        while not self._is_winding_down():
+            await world.sleep_ms(world.rng.uniform(100, 900))
+            name, home = world.rng.sample(self.names, 2)
+            world.submit(
+                name, lambda node, home=home: node.set_reachability(home, unreachable=True)
+            )
+            await world.sleep_ms(world.rng.uniform(1, 60))
+            world.submit(
+                name, lambda node, home=home: node.set_reachability(home, unreachable=False)
+            )
+
+    async def kill_nodes(self) -> None:
+        """Kill and restart one node or all nodes at random times. The logs survive."""
+        world = self.world
+        for _ in range(world.rng.randint(0, 3)):
+            await world.sleep_ms(world.rng.uniform(50, 900))
+            victims = self.names if world.rng.random() < 0.2 else (world.rng.choice(self.names),)
+            for name in victims:
+                world.crash(name)
+            world.coverage.hit("kills", len(victims))
+            await world.sleep_ms(world.rng.uniform(1, 600))
+            for name in victims:
+                world.start(name)
+
+    async def client(self, client_id: str) -> None:
+        """Issue random operations, and record them in the history."""
+        world, rng = self.world, self.world.rng
+        versions: dict[str, int] = {}
+        completed: list[tuple[str, Operation, IdempotencyKey, Outcome]] = []
+        for _ in range(60):
+            if self._is_winding_down():
+                return
+            running = [name for name in self.names if world.is_up(name)]
+            key, target = rng.choice(self.keys), rng.choice(running or self.names)
+            operation, call = self._random_operation(client_id, key, versions)
+            idempotency_key = None
+            if isinstance(operation, Incr | Cas | Delete) and rng.random() < 0.5:
+                idempotency_key = IdempotencyKey.for_operation(
+                    f"{client_id} {self._value}", key, operation
+                )
+            response = await self._call(target, key, operation, idempotency_key)
+            for _ in range(2):
+                if (
+                    idempotency_key is None
+                    or isinstance(response, WriteResult)
+                    or self._is_winding_down()
+                ):
+                    break
+                # A retry with the same idempotency key on any node must be applied at most once.
+                world.coverage.hit("retried")
+                failed_definitely = isinstance(response, Unavailable) and response.definite
+                retry = await self._call(rng.choice(self.names), key, operation, idempotency_key)
+                if failed_definitely or isinstance(retry, WriteResult):
+                    # Otherwise the first attempt's outcome is still unknown, so its response is
+                    # kept.
+                    response = retry
+            self._record_response(key, operation, call, response, versions)
+            if (
+                idempotency_key is not None
+                and operation is not None
+                and isinstance(response, WriteResult)
+            ):
+                completed.append((key, operation, idempotency_key, response.outcome))
+            if completed and rng.random() < 0.15:
+                await self._check_replay(*rng.choice(completed))
+            await world.sleep_ms(rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 60))))
+
+    async def _check_replay(
+        self,
+        key: str,
+        operation: Operation,
+        idempotency_key: IdempotencyKey,
+        first_outcome: Outcome,
+    ) -> None:
+        """Assert that a retry gets the original outcome, despite later writes and crashes."""
+        replay = await self._call(
+            self.world.rng.choice(self.names), key, operation, idempotency_key
+        )
+        # After a restart, idempotency keys expire by the wall clock, which may have jumped.
+        if isinstance(replay, WriteResult) and not (self.uses_ttl and self.world.coverage["kills"]):
+            assert replay.outcome == first_outcome, (
+                f"{idempotency_key.name}: {first_outcome}, and then {replay.outcome}"
+            )
+            self.world.coverage.hit(f"replayed_{first_outcome.status}")
+
+    def _is_winding_down(self) -> bool:
+        return self.world.clock.now_ms > LAST_CALL_MS
+
+    async def _call(
+        self,
+        target: str,
+        key: str,
+        operation: Operation | None,
+        idempotency_key: IdempotencyKey | None,
+    ) -> Any:
+        reply = self.world.promise(timeout_ms=2_300)
+        self.world.submit(target, lambda node: node.submit(key, operation, reply, idempotency_key))
+        return await reply
+
+    def _random_operation(
+        self, client_id: str, key: str, versions: dict[str, int]
+    ) -> tuple[Operation | None, Any]:
+        """Choose an operation (None for a read), and return it with its entry in the history."""
+        rng, history = self.world.rng, self.world.history
+        self._value += 1
+        value = b"%d" % self._value
+        match rng.choices(("read", "write", "cas", "delete", "incr"), (50, 25, 8, 5, 8))[0]:
+            case "read":
+                return None, history.invoke(client_id, "read", key)
+            case "write":
+                ttl_ms = rng.randint(1, 600) if self.uses_ttl else 0
+                return Write(value, ttl_ms), history.invoke(client_id, "write", key, self._value)
+            case "cas":
+                expected = versions.get(key, 0)
+                argument = {"expected_version": expected, "value": self._value}
+                return Cas(expected, value), history.invoke(client_id, "cas", key, argument)
+            case "delete":
+                return Delete(), history.invoke(client_id, "delete", key)
+            case _:
+                return Incr(1000), history.invoke(client_id, "incr", key, 1000)
+
+    def _record_response(
+        self,
+        key: str,
+        operation: Operation | None,
+        call: Any,
+        response: Any,
+        versions: dict[str, int],
+    ) -> None:
+        """Record the response to `call` in the history, and update the client's `versions`."""
+        history = self.world.history
+        match response:
+            case Found(value, version):
+                versions[key] = version
+                self.versions.acknowledged(key, version)
+                history.ok(call, {"value": int(value), "version": version})
+            case Missing():
+                versions[key] = 0
+                history.ok(call, None)
+            case WriteResult(outcome):
+                versions[key] = outcome.version
+                if outcome.version:
+                    self.versions.acknowledged(key, outcome.version)
+                match operation:
+                    case Write():
+                        history.ok(call, outcome.version)
+                    case Cas():
+                        history.ok(call, outcome.version if outcome.status == "done" else False)
+                    case Incr():
+                        assert outcome.value is not None
+                        result = {"value": int(outcome.value), "version": outcome.version}
+                        history.ok(call, result)
+                    case _:
+                        history.ok(call)
+            case Unavailable(definite, reason):
+                self.world.coverage.hit(
+                    "rejected_disk_full" if reason == DISK_FULL else "unavailable"
+                )
+                (history.fail if definite else history.unknown)(call)
+            case _ if response is TIMED_OUT:
+                self.world.coverage.hit("timed_out")
+                (history.fail if operation is None else history.unknown)(call)
+
+    def check(self, name: str) -> None:
+        node = self.world.nodes.get(name)
+        if node is not None and node.machine is not None:
+            check_machine(node.machine)
+        check_cluster([(n.machine, n.now_ms) for n in self.world.nodes.values() if n.machine])
+
+    def finish(self) -> None:
+        for table in (self.lines, self.entries):
+            self.world.coverage.update(table.hits)
+        for node in self.world.nodes.values():
+            assert node.machine is not None
+            for name in node.machine.counts.__slots__:
+                self.world.coverage.hit("count " + name, getattr(node.machine.counts, name))
+            # Between correct nodes, every event must be in the transition tables.
+            assert node.machine.counts.ignored == 0, f"{node.host.name} ignored a message"
+            busy = [entry for entry in node.machine.directory.entries.values() if entry.current]
+            assert not busy, f"still busy after the faults ended: {busy[0].key} {busy[0].state}"
+            stuck = [line.key for line in node.machine.cache.table.values() if line.waiting]
+            assert not stuck, f"{node.host.name} still has clients waiting for {stuck}"
+        if self.uses_ttl:
+            return  # The register model has no expiry, so only the invariants are checked.
+        linearizable.check(self.world.history, linearizable.VersionedRegister()).require()
+
+
+class ExpiryHarness(CacheHarness):
+    """Values with a TTL, on nodes whose wall clocks jump."""
+
+    uses_ttl = True
+
+
+class MembersHarness(CacheHarness):
+    """The same workload while members join and leave, with crashes at any step."""
+
+    names = (*NODES, "d")
+    keys = (*KEYS, "k0", "k1", "k5", "k9", "k11")
+
+    def min_epoch(self) -> int:
+        """Derive the epoch from the clock, so that it increases even after a disk is wiped."""
+        return int(self.world.clock.now_ms * 10) + 1
+
+    def first_members(self, name: str) -> Members:
+        if name in NODES and not self.world.coverage[f"wiped_{name}"]:
+            return initial_members(NODES)
+        return Members(0, ((name, name),))  # As if started with --join.
+
+    def begin(self) -> None:
+        super().begin()
+        self.world.spawn(self.operator())
+
+    async def operator(self) -> None:
+        """Request joins and leaves at random times."""
+        world, rng = self.world, self.world.rng
+        while not self._is_winding_down():
+            await world.sleep_ms(rng.uniform(20, 500))
+            member_lists = [
+                world.disks[name].get("members", initial_members(NODES)) for name in NODES
+            ]
+            newest = max(member_lists, key=lambda members: members.version)
+            absent = [name for name in self.names if name not in newest.participants]
+            if newest.previous:
+                self._request_change("leave", "a", newest.names)  # Must be rejected as busy.
+            elif absent and rng.random() < 0.7:
+                newcomer = rng.choice(absent)
+                if newest.version > 1:
+                    world.wipe(newcomer)  # A rejoin needs an empty disk.
+                    world.coverage.hit(f"wiped_{newcomer}")
+                    world.start(newcomer)
+                self._request_change("join", newcomer, newest.names)
+            elif len(newest.names) > 2:
+                self._request_change("leave", rng.choice(newest.names), newest.names)
+
+    def _request_change(self, kind: str, name: str, members: tuple[str, ...]) -> None:
+        """Send the request to every member. Only the coordinator acts on it."""
+        for member in members:
+            self.world.submit(member, lambda node: node.request_membership_change(kind, name))
+
+    def finish(self) -> None:
+        super().finish()
+        member_lists = {
+            n.machine.membership.members for n in self.world.nodes.values() if n.machine
+        }
+        newest = max(member_lists, key=lambda members: members.version)
+        self.world.coverage.hit("members_changed", newest.version > 3)
+        assert not newest.previous, f"the membership change did not complete: {newest}"
+        for node in self.world.nodes.values():
+            assert node.machine is not None
+            if node.host.name in newest.names:
+                assert node.machine.membership.members == newest
+                self.world.coverage.hit("members_at_the_end")
+
+
+class FullDiskHarness(MembersHarness):
+    """Disks that fill up and recover at random. A rejected write must never take effect."""
+
+    def begin(self) -> None:
+        super().begin()
+        self.world.spawn(self.fill_disks())
+
+    async def fill_disks(self) -> None:
+        world = self.world
+        while not self._is_winding_down():
+            name = world.rng.choice(self.names)
+            for reason in (DISK_FULL, ""):
+                await world.sleep_ms(world.rng.uniform(1, 120))
+                world.submit(name, lambda node, reason=reason: node.set_write_block(reason))  # type: ignore[misc]
+
+
+class DurableHarness(CacheHarness):
+    """Nodes with --fsync=always, which must survive a power failure at any time."""
+
+    fsync_always = True

@@ -1,0 +1,328 @@
+"""The simulated node and workloads of a cluster that keeps a backup of each key.
+
+The clients and the linearizability check are those of `simulated_cluster.py`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cache_support.replicated_node import DurabilityChecker, NodeDisk, ReplicatedNode
+from cache_support.simulated_cluster import KEYS, LEASE_MS, NODES, CacheHarness
+from mesi_cache.core.invariants import check_cluster, check_machine
+from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.messages import Message, Relay
+from mesi_cache.core.records import IdempotencyKey, Incr, Operation
+from mesi_cache.core.settings import Settings
+from mesi_cache.core.step import Found, Unavailable, WriteResult
+from testkit.sim import Disk, Host, World
+
+FIVE_NODES = (*NODES, "d", "e")
+MAX_FAILOVER_MS = 1.5 * LEASE_MS  # The default lease is 2 s, and the goal is 3 s.
+SINGLE_FAULTS = ("kill", "freeze", "isolate", "blackhole", "cut_link", "cut_one_way")
+
+
+class FailoverNode:
+    """An adapter that runs a `ReplicatedNode` on a simulated host, with jobs that take time."""
+
+    def __init__(self, host: Host, harness: FailoverHarness) -> None:
+        self.host = host
+        self._harness = harness
+        self._replies: dict[int, Any] = {}
+        self._busy_lanes: set[str] = set()
+        settings = Settings(
+            host.name,
+            harness.capacity,
+            LEASE_MS,
+            resend_ms=40,
+            call_timeout_ms=2_000,
+            policy=harness.policy,
+            copies=2,
+            member_lease_ms=LEASE_MS,
+            isolation_ms=int(0.6 * LEASE_MS),
+        )
+        min_epoch = int(harness.world.clock.now_ms * 10) + 1  # As real epochs follow the clock.
+        self._node = ReplicatedNode(settings, harness.disks[host.name], self.now_ms, min_epoch)
+        self.machine = self._node.machine
+
+    @property
+    def now_ms(self) -> float:
+        return self.host.now_us() / 1000
+
+    @property
+    def node(self) -> ReplicatedNode:
+        """The node, with its clocks set to the current time."""
+        self._node.now_ms, self._node.wall_ms = self.now_ms, self.host.wall_ms()
+        return self._node
+
+    def start(self, disk: Disk) -> None:
+        self._flush()
+
+    def on_message(self, source: str, message: tuple[int, Message]) -> None:
+        self.host.cover("relayed", isinstance(message[1], Relay))
+        self.node.receive(source, *message)
+        self._flush()
+
+    def on_timer(self, name: str) -> None:
+        if name == "tick":
+            self.node.tick()
+        else:
+            self._busy_lanes.discard(name)
+            self.node.run_job(name)
+        self._flush()
+
+    def on_sync_done(self, token: int) -> None:
+        raise AssertionError("this node does not use the simulated disk")
+
+    def submit(
+        self,
+        key: str,
+        operation: Operation | None,
+        reply: Any,
+        idempotency_key: IdempotencyKey | None = None,
+    ) -> None:
+        members = self.machine.membership.members
+        if not members.version or self.host.name not in members.names:
+            reply.resolve(Unavailable(True, "not a member"))
+            return
+        result = self.node.submit(key, operation, idempotency_key)
+        if isinstance(result, Found):
+            self.host.cover("hits")
+            reply.resolve(result)
+        else:
+            self._replies[result] = reply
+        self._flush()
+
+    def leave(self) -> None:
+        """Start to hand over this node's keys, as SIGTERM does."""
+        self.node.run(self.machine.replication.leave)
+        self._flush()
+
+    def change_members(self, kind: str, name: str) -> None:
+        self.machine.replication.successor = None  # The previous request has timed out.
+        self.node.change_members(kind, name)
+        self._flush()
+
+    @property
+    def has_calls(self) -> bool:
+        return bool(self._replies)
+
+    def _flush(self) -> None:
+        """Send the node's messages and responses, and schedule its jobs and its next tick."""
+        node, host = self._node, self.host
+        outbox, responses, node.outbox, node.responses = node.outbox, node.responses, [], []
+        for target, epoch, message in outbox:
+            host.send(target, (epoch, message))
+        for token, response in responses:
+            self._replies.pop(token).resolve(response)
+        for lane, jobs in node.jobs.items():
+            if jobs and lane not in self._busy_lanes:
+                self._busy_lanes.add(lane)
+                is_slow = host.rng.random() < self._harness.slow_job_probability
+                host.set_timer(lane, host.rng.uniform(0.05, 150.0 if is_slow else 3.0))
+        self._harness.world.coverage.update(node.coverage)
+        node.coverage.clear()
+        at_ms = self.machine.next_tick_ms()
+        if at_ms < float("inf"):
+            host.set_timer("tick", max(0.1, at_ms - self.now_ms))
+
+
+class FailoverHarness(CacheHarness):
+    """Random clients under overlapping faults. Afterward, every key must have its backup again."""
+
+    keys = (*KEYS, "k0", "k1", "k5")
+    slow_job_probability = 0.05
+
+    def __init__(self, world: World[Any]) -> None:
+        super().__init__(world)
+        self.versions = self.durability = DurabilityChecker()
+        self.disks = {name: NodeDisk(self.first_members(name)) for name in self.names}
+
+    def first_members(self, name: str) -> Members:
+        return initial_members(self.names)
+
+    def build(self, host: Host) -> Any:
+        return FailoverNode(host, self)
+
+    def begin(self) -> None:
+        self.spawn_clients()
+        self.world.spawn(self.kill_nodes())
+
+    def spawn_clients(self) -> None:
+        for number in range(4):
+            self.world.spawn(self.persistent_client(f"c{number}"))
+
+    async def persistent_client(self, client_id: str) -> None:
+        """Keep a client running until the end, because recovery must happen under load too."""
+        while not self._is_winding_down():
+            await self.client(client_id)
+
+    def check(self, name: str) -> None:
+        node = self.world.nodes.get(name)
+        if node is not None:
+            check_machine(node.machine)
+        check_cluster([(node.machine, node.now_ms) for node in self.world.nodes.values()])
+        self.durability.check(self.disks)
+
+    def is_in_sync(self) -> bool:
+        """Return whether all members are running and have the same settled view."""
+        members = max((disk.members for disk in self.disks.values()), key=lambda m: m.version)
+        nodes = [self.world.node(name) for name in members.names]
+        return all(
+            node is not None
+            and node.machine.membership.members == members
+            and node.machine.replication.view.is_settled
+            and node.machine.replication.view.base == members.names
+            and node.machine.replication.is_in_view
+            for node in nodes
+        )
+
+    async def wait_until_in_sync(self) -> None:
+        while not self.is_in_sync():
+            await self.world.sleep_ms(5)
+
+    def finish(self) -> None:
+        super().finish()
+        views = {name: node.machine.replication.view for name, node in self.world.nodes.items()}
+        assert self.is_in_sync(), f"the backups are not in sync at the end: {views}"
+
+
+class FiveNodeHarness(FailoverHarness):
+    """Five members, so that a second member can fail after the first."""
+
+    names = FIVE_NODES
+    keys = (*FailoverHarness.keys, "k9", "k11")
+
+
+class ReplicatedMembersHarness(FailoverHarness):
+    """A fourth member joins and another leaves, while keys have backups."""
+
+    names = (*NODES, "d")
+
+    def first_members(self, name: str) -> Members:
+        return initial_members(NODES) if name in NODES else Members(0, ((name, name),))
+
+    def begin(self) -> None:
+        super().begin()
+        self.world.spawn(self.operator())
+
+    async def operator(self) -> None:
+        world, leaving = self.world, self.world.rng.choice(NODES)
+        while not self._is_winding_down():
+            await world.sleep_ms(world.rng.uniform(50, 400))
+            members = max((disk.members for disk in self.disks.values()), key=lambda m: m.version)
+            request = ("leave", leaving) if "d" in members.names else ("join", "d")
+            for name in members.names:
+                world.submit(name, lambda node, request=request: node.change_members(*request))
+
+
+class SingleFaultHarness(FailoverHarness):
+    """One fault that lasts. Every key must be served again quickly, while the fault still holds."""
+
+    slow_job_probability = 0.0
+
+    def begin(self) -> None:
+        self.spawn_clients()
+        self.world.spawn(self.inject_fault())
+
+    async def inject_fault(self) -> None:
+        world = self.world
+        await self.wait_until_in_sync()
+        await world.sleep_ms(world.rng.uniform(0, 1_000))
+        fault = SINGLE_FAULTS[world.seed % len(SINGLE_FAULTS)]
+        victim, *others = world.rng.sample(self.names, len(self.names))
+        match fault:
+            case "kill":
+                world.crash(victim)
+            case "freeze":
+                world.pause(victim)
+            case "isolate":
+                world.network.isolate(victim)
+            case "blackhole":
+                for other in others:
+                    world.network.blackhole(victim, other)
+            case _:
+                world.network.cut(victim, others[0], one_way=fault == "cut_one_way")
+                others.append(victim)  # Both ends of a broken link must keep serving.
+        deadline_ms = world.clock.now_ms + MAX_FAILOVER_MS
+        probes = [
+            world.spawn(self._probe(name, f"probe {name} {number}"))
+            for name in others
+            for number in range(6)
+        ]
+        for probe in probes:
+            assert isinstance(await probe, WriteResult), f"a write failed after {fault}"
+        assert world.clock.now_ms <= deadline_ms, f"the failover after {fault} was too slow"
+        world.coverage.hit(f"served_during_{fault}")
+
+    async def _probe(self, name: str, key: str) -> Any:
+        return await self._call(name, key, Incr(1), None)
+
+
+class RollingRestartHarness(FailoverHarness):
+    """Graceful restarts of one node after another. No call may fail or wait for a lease."""
+
+    slow_job_probability = 0.0
+
+    def __init__(self, world: World[Any]) -> None:
+        super().__init__(world)
+        self._stopping = ""
+
+    def begin(self) -> None:
+        self.world.spawn(self.restart_all())
+
+    async def restart_all(self) -> None:
+        world = self.world
+        await self.wait_until_in_sync()
+        self.spawn_clients()
+        while not self._is_winding_down():
+            for name in self.names:
+                node = world.nodes[name]
+                node.leave()
+                while node.machine.replication.is_handing_over(node.now_ms, node.host.peers):
+                    await world.sleep_ms(1)
+                self._stopping = name
+                await world.sleep_ms(1)  # Requests that are already on their way still arrive.
+                while node.has_calls:
+                    await world.sleep_ms(1)
+                node.node.run(node.machine.leave, len(self.keys))
+                node.on_timer("tick")
+                world.crash(name)
+                await world.sleep_ms(world.rng.uniform(1, 100))
+                world.start(name)
+                self._stopping = ""
+                await self.wait_until_in_sync()
+                world.coverage.hit("restarts")
+
+    async def _call(self, target: str, *args: Any) -> Any:
+        if target == self._stopping:  # It rejects the call, and the client tries another node.
+            target = next(name for name in self.names if name != target)
+        response = await super()._call(target, *args)
+        assert not isinstance(response, Unavailable), f"a call failed: {response}"
+        return response
+
+    def finish(self) -> None:
+        super().finish()
+        assert not self.world.coverage["timed_out"], "a call got no response"
+
+
+class DiskLossHarness(FailoverHarness):
+    """One node after another loses its disk. No acknowledged write may be lost."""
+
+    def begin(self) -> None:
+        self.spawn_clients()
+        self.world.spawn(self.lose_disks())
+
+    async def lose_disks(self) -> None:
+        world = self.world
+        while True:
+            await self.wait_until_in_sync()
+            await world.sleep_ms(world.rng.uniform(0, 300))
+            if world.clock.now_ms > 2_400:
+                return
+            name = world.rng.choice(self.names)
+            world.crash(name)
+            self.disks[name] = NodeDisk(self.first_members(name))
+            world.coverage.hit("disks_lost")
+            await world.sleep_ms(world.rng.uniform(1, 500))
+            world.start(name)
