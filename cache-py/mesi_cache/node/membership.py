@@ -538,7 +538,10 @@ class MembershipChanges:
         client_ssl = self._require_peers().client_ssl
         return aiohttp.ClientSession(
             headers={CLUSTER_SECRET_HEADER: secret.decode("latin-1")} if secret else {},
-            connector=aiohttp.TCPConnector(ssl=True if client_ssl is None else client_ssl),
+            # The default resolver starts a thread that blocks the whole event loop under gevent.
+            connector=aiohttp.TCPConnector(
+                ssl=client_ssl or True, resolver=aiohttp.ThreadedResolver()
+            ),
             timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + 1),
         )
 
