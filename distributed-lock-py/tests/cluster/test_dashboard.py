@@ -211,11 +211,11 @@ async def test_shows_value_and_minimum_hold(visitor: Visitor, cluster: LockClust
     from playwright.async_api import expect
 
     page, leader = await open_dashboard(visitor, cluster)
-    await acquire(cluster, leader, "cron", "nightly", value="<i>host:80</i>", min_hold_ms=300_000)
-    row = page.get_by_role("row", name="nightly")
+    await acquire(cluster, leader, "cron", "daily", value="<i>host:80</i>", min_hold_ms=300_000)
+    row = page.get_by_role("row", name="daily")
     await expect(row).to_contain_text("<i>host:80</i>")
     await expect(row).to_contain_text("minimum hold: 5 min left")
     await cluster.request(leader, "/release_all", {"client_id": "cron"})
     await expect(row).to_contain_text("Released")
-    await cluster.request(leader, "/admin/force_release", {"lock_name": "nightly", "reason": "x"})
+    await cluster.request(leader, "/admin/force_release", {"lock_name": "daily", "reason": "x"})
     await expect(row).to_have_count(0)

@@ -299,5 +299,6 @@ def small_limits_config(host: Host, members: Configuration) -> RaftConfig:
         snapshot_chunk_bytes=rng.choice([20, 1000]),
         max_apply_entries=rng.choice([1, 5, 100]),
         max_read_rounds=rng.choice([1, 4]),
+        spare_interval_ms=rng.choice([0, 5, 30]),
         eager_commit=rng.choice([True, False]),
     )

@@ -112,6 +112,12 @@ class Proposals:
         return len(self._proposed)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether more than one request is proposed or waiting to be proposed."""
+        proposed_count = sum([len(proposed.requests) for proposed in self._proposed.values()])
+        return proposed_count + len(self._inbox) > 1
+
+    @property
     def pending_count(self) -> int:
         """The number of inbox requests, proposed requests and awaited tickets."""
         return (

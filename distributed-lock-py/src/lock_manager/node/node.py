@@ -85,6 +85,8 @@ log = logging.getLogger(__name__)
 # The limit on batches that are proposed but not applied. Allowing several lets the leader prepare
 # the next batch while the previous one is being written.
 MAX_BATCHES_IN_FLIGHT = 4
+# A follower that commits do not need receives entries at most once in this time.
+SPARE_INTERVAL_MS = 25
 # While any deadline is pending, an idle leader appends the cluster time to the log at this interval
 # (guarantee 8).
 STAMP_INTERVAL_MS = 1_000
@@ -118,10 +120,12 @@ class LockNode:
             # No client waits for a follower to apply an entry, so the commit index can go with the
             # next entries or heartbeat. This halves the number of messages.
             eager_commit=False,
+            spare_interval_ms=SPARE_INTERVAL_MS,
             explain=log.isEnabledFor(LECTURE),
         )
-        if config.classroom:  # As in the paper, only a timeout starts an election.
-            raft_config = replace(raft_config, reset_campaign_ms=None)
+        if config.classroom:
+            # As in the paper, only a timeout starts an election, and no follower is paced.
+            raft_config = replace(raft_config, reset_campaign_ms=None, spare_interval_ms=0)
         self._core = RaftCore(
             raft_config, store.restored, random.SystemRandom().randrange, self._now_ms()
         )
@@ -331,7 +335,7 @@ class LockNode:
             effects = core.drain()
             links.send(effects.messages)
             if effects.persist is not None:
-                self._store.submit(effects.persist, is_leader=self._is_leader)
+                self._store.submit(effects.persist, is_busy_leader=self._proposals.is_busy)
             if effects.restore is not None:
                 self._restore(effects.restore.index, effects.restore.data)
             for notification in effects.notifications:

@@ -47,8 +47,8 @@ PAGE_BYTES = 4096
 # Larger backlogs are committed by the writer thread.
 MAX_INLINE_COMMIT_BYTES = 256 << 10
 # If inline commits take longer than this on average, the writer thread takes over for the next
-# THREAD_COMMITS_WHEN_SLOW commits. A leader has the lower limit because it has requests to accept
-# and its followers can form a majority without it. A follower has no other work.
+# THREAD_COMMITS_WHEN_SLOW commits. A busy leader has the lower limit because it has requests to
+# accept. A follower has no other work, and neither has a leader with a single request.
 LEADER_SLOW_COMMIT_S = 0.0007
 FOLLOWER_SLOW_COMMIT_S = 0.005
 THREAD_COMMITS_WHEN_SLOW = 100
@@ -202,13 +202,14 @@ class Store:
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._thread.start()
 
-    def submit(self, write: Persist, *, is_leader: bool = False) -> None:
+    def submit(self, write: Persist, *, is_busy_leader: bool = False) -> None:
         """Queue a write and return immediately.
 
-        `is_leader` selects the threshold at which commits move to the writer thread.
+        A leader with concurrent requests sets `is_busy_leader`, which lowers the threshold at which
+        commits move to the writer thread.
         """
         self.backlog_bytes += _payload_size(write)
-        self._slow_commit_s = LEADER_SLOW_COMMIT_S if is_leader else FOLLOWER_SLOW_COMMIT_S
+        self._slow_commit_s = LEADER_SLOW_COMMIT_S if is_busy_leader else FOLLOWER_SLOW_COMMIT_S
         if not self._can_commit_inline(write):
             self._send_to_thread(write)
             return

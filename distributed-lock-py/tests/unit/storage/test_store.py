@@ -187,7 +187,7 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
         nonlocal seq
         for _ in range(count):
             seq += 1
-            store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
+            store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_busy_leader=True)
             while await asyncio.wait_for(durable_seqs.get(), 20) < seq:
                 pass
 
@@ -200,7 +200,7 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
     assert any(ran_inline)  # The event loop tried inline commits again.
     for _ in range(500):  # Submit a burst, which either path may commit.
         seq += 1
-        store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
+        store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_busy_leader=True)
     reported = [0]
     while reported[-1] < seq:
         reported.append(await asyncio.wait_for(durable_seqs.get(), 20))

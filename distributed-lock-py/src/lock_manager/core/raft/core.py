@@ -335,11 +335,14 @@ class RaftCore:
         state = self.state
         if state.bootstrap_state is not None:
             return state.bootstrap_state.deadline
-        if state.leader_state is None:
+        leader_state = state.leader_state
+        if leader_state is None:
             return state.election_deadline
-        if state.leader_state.transfer_target is not None:
-            return min(state.leader_state.heartbeat_deadline, state.leader_state.transfer_deadline)
-        return state.leader_state.heartbeat_deadline
+        if leader_state.transfer_target is not None:
+            return min(leader_state.heartbeat_deadline, leader_state.transfer_deadline)
+        if leader_state.pacing_deadline is not None:
+            return min(leader_state.heartbeat_deadline, leader_state.pacing_deadline)
+        return leader_state.heartbeat_deadline
 
     @property
     def role(self) -> Role:

@@ -9,7 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lock_manager.core.raft import confchange, quorum, read_index, roles, snapshots, transfer
+from lock_manager.core.raft import (
+    confchange,
+    pacing,
+    quorum,
+    read_index,
+    roles,
+    snapshots,
+    transfer,
+)
 from lock_manager.core.raft.commit import commit_to
 from lock_manager.core.raft.effects import (
     Accepted,
@@ -47,6 +55,8 @@ def propose(state: RaftState, payloads: Sequence[bytes]) -> Accepted | Rejected:
         return Rejected(RejectReason.TRANSFERRING)
     if leader_state.uncommitted_bytes > state.config.max_uncommitted_bytes:
         return Rejected(RejectReason.OVERLOADED)
+    if state.commit_index == state.log.last_index:
+        leader_state.commit_wait_start_ms = state.now_ms
     first_index = state.log.last_index + 1
     term = state.term
     command = EntryKind.COMMAND
@@ -66,8 +76,10 @@ def propose(state: RaftState, payloads: Sequence[bytes]) -> Accepted | Rejected:
 def flush(state: RaftState, leader_state: LeaderState) -> None:
     """Send each peer any new entries, read round or commit index that flow control allows."""
     read_index.start_round(state, leader_state)
+    delayed_peers = pacing.select_delayed_peers(state, leader_state)
     for peer, progress in leader_state.peers.items():
-        send_entries(state, leader_state, peer, progress)
+        if peer not in delayed_peers:
+            send_entries(state, leader_state, peer, progress)
         # If the leader or the peer is leaving the cluster, there may be no later message to carry
         # the commit index, so send it immediately.
         eager = state.config.eager_commit or leader_state.resigning or peer in leader_state.leaving
@@ -147,6 +159,7 @@ def send_entries(
             )
         )
         progress.record_sent(last_index, size)
+        progress.last_entries_ms = state.now_ms
         progress.sent_round = leader_state.read_round
         progress.sent_commit = min(state.commit_index, last_index)
         progress.indexes_at_last_send = (log.last_index, state.commit_index)
@@ -204,6 +217,7 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
     read_index.on_round(state, leader_state, progress, reply.read_round)
     if reply.success:
         if progress.record_match(reply.match_index):
+            progress.match_order = leader_state.ack_count = leader_state.ack_count + 1
             advance_commit(state)
             _on_peer_progress(state, leader_state, reply.sender, progress)
         return
@@ -239,6 +253,7 @@ def advance_commit(state: RaftState) -> None:
     )
     if index > state.commit_index and log.term_at(index) == state.term:
         commit_to(state, index)
+        leader_state.commit_wait_start_ms = state.now_ms
         leader_state.resigning = not state.is_voter and state.members.index <= index
         confchange.promote_caught_up(state, leader_state)
 

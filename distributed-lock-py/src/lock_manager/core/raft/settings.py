@@ -45,6 +45,10 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     # heartbeat. That halves the messages in a lightly loaded cluster, at the cost of followers
     # applying entries later.
     eager_commit: bool = False
+    # The minimum time between two appends to a follower that commits do not need, and the time
+    # without a commit after which it gets the entries anyway. See pacing.py.
+    spare_interval_ms: int = 0
+    commit_stall_ms: int = 5
     # Whether to emit notifications for individual appends and commits, for teaching.
     explain: bool = False
     # Maximum number of ReadIndex rounds in flight. Reads that arrive at the limit share the next

@@ -41,9 +41,12 @@ class LeaderState:
     """The volatile state of a leader (figure 2), which is created after each election win."""
 
     __slots__ = (
+        "ack_count",
+        "commit_wait_start_ms",
         "heartbeat_deadline",
         "leaving",
         "noop_index",
+        "pacing_deadline",
         "peers",
         "read_round",
         "reads_waiting",
@@ -58,6 +61,10 @@ class LeaderState:
         self.noop_index = noop_index
         self.peers: dict[int, Progress] = {}
         self.heartbeat_deadline = heartbeat_deadline
+        self.pacing_deadline: int | None = None  # When delayed entries must be sent.
+        # When the commit index last advanced, or fell behind the end of the log.
+        self.commit_wait_start_ms = 0
+        self.ack_count = 0  # The number of replies that have advanced a peer's match index.
         self.read_round = 0  # The number of the latest round. It restarts with each leadership.
         self.reads_waiting: list[int] = []
         self.rounds: deque[ReadRound] = deque()

@@ -54,7 +54,9 @@ class Progress:
         "inflight",
         "inflight_bytes",
         "last_contact_ms",
+        "last_entries_ms",
         "match_index",
+        "match_order",
         "next_index",
         "probe_sent",
         "sent_commit",
@@ -66,6 +68,9 @@ class Progress:
     def __init__(self, next_index: int, now_ms: int) -> None:
         self.state = PeerState.PROBE
         self.match_index = 0
+        # Among peers with the same match index, the one that reached it first has the lowest value.
+        self.match_order = 0
+        self.last_entries_ms = now_ms  # When entries were last sent.
         self.next_index = next_index
         self.last_contact_ms = now_ms  # A new leader gives each peer a full timeout.
         self.disconnected = False  # Whether the connection broke after the last reply.
