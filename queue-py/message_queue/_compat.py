@@ -15,7 +15,7 @@ MOVED_MODULES = {
         "client.subscription",
     ],
     "client_leases": ["client.leases"],
-    "client_link": ["client.connection", "client.link"],
+    "client_link": ["client.connection", "client.items", "client.link"],
 }
 
 alias_modules("message_queue", MOVED_MODULES)

@@ -28,7 +28,8 @@ from websockets.frames import CloseCode
 
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
-from message_queue.client.link import Link, PendingRequest, Reply, fork_count
+from message_queue.client.items import PendingRequest, Reply
+from message_queue.client.link import Link, fork_count
 from message_queue.vendor.nodekit.client.arguments import Settings
 from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.client.group import NodeGroup
@@ -177,7 +178,7 @@ class StreamConnection:
             self._cid = item["cid"] = self._cid + 1
             future = self._loop.create_future()
             request = PendingRequest(
-                self._cid, encode(item), partition, repeatable, deadline_s, future
+                self._cid, item, encode(item), partition, repeatable, deadline_s, future
             )
             self._submit(route, request)
             try:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from message_queue.client.errors import LeaseLost, QueueError, Refused
-from message_queue.client.link import Reply
+from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
 
 if TYPE_CHECKING:

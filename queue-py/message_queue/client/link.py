@@ -1,11 +1,8 @@
 """One WebSocket connection to one node.
 
-An *item* is one JSON object, such as a request or a response. A response is matched to its request
-by a correlation ID, `cid`.
-
-Items are batched into frames. If no request is in flight, the items of the current event loop
-iteration are sent immediately. Otherwise, items accumulate until the next response arrives, or for
-at most `LINGER_S`.
+Items (see `items.py`) are batched into frames. If no request is in flight, the items of the current
+event loop iteration are sent immediately. Otherwise, items accumulate until the next response
+arrives, or for at most `LINGER_S`.
 
 A link that is in use pings its node whenever the node has been quiet. The link is *late* if the
 response takes much longer than the node's usual round trip. The `websockets` package implements the
@@ -20,7 +17,7 @@ import os
 import socket
 import time
 from contextlib import suppress
-from typing import Any, Protocol, cast
+from typing import Protocol, cast
 
 import msgspec
 from websockets import http11
@@ -30,6 +27,14 @@ from websockets.protocol import State
 from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
+from message_queue.client.items import (
+    PendingRequest,
+    Reply,
+    decode_frame,
+    encode_combined,
+    group_produces,
+    split_reply,
+)
 from message_queue.vendor.nodekit.client.asyncio_transport import open_connection
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Node
@@ -74,48 +79,6 @@ if hasattr(os, "register_at_fork"):  # Not available on Windows.
     os.register_at_fork(after_in_child=_after_fork)
 
 
-class Reply(msgspec.Struct, gc=False):
-    """An item from the node: a response, a delivery, a subscription's error, or the owners.
-
-    A response has the status and body of the corresponding HTTP route.
-    """
-
-    status: int = 0
-    body: dict[str, Any] = {}
-    again: bool = False
-    """Whether the request was resent, in which case an earlier attempt may have succeeded."""
-    cid: int | None = None
-    subscription: int | None = None
-    messages: list[msgspec.Raw] | None = None
-    receipt: str | None = None
-    """A receipt for all the messages of a delivery."""
-    visibility_ms: int | None = None
-    """The queue's lease duration, present if the subscription did not specify one."""
-    node: str | None = None
-    owners: list[str | None] | None = None
-
-    @property
-    def definite(self) -> bool:
-        """Whether this error response guarantees that the request had no effect."""
-        return self.body.get("definite") is not False
-
-
-_decode_frame = msgspec.json.Decoder(list[Reply]).decode
-
-
-class PendingRequest(msgspec.Struct, eq=False):
-    """One attempt of a request. `future` receives None if the attempt ends without a response."""
-
-    cid: int
-    item: bytes
-    partition: int
-    repeatable: bool
-    deadline_s: float
-    future: asyncio.Future[Reply | None]
-    sends: int = 0
-    """The number of links that the request was given to."""
-
-
 class HandshakeRejected(Exception):
     """The server responded to `GET /stream` without opening a WebSocket."""
 
@@ -133,6 +96,9 @@ class CreditSource(Protocol):
 
 class LinkListener(Protocol):
     """The receiver of a link's events."""
+
+    def next_cid(self) -> int:
+        """Return a correlation ID that no other item has."""
 
     def on_items(self, link: Link, items: list[Reply]) -> None:
         """Handle the items of a frame, except for the responses to pending requests."""
@@ -171,7 +137,9 @@ class Link(asyncio.Protocol):
         )
         self._transport: asyncio.Transport | None = None
         self._opened: asyncio.Future[Exception | None] = self._loop.create_future()
-        self._batched: list[bytes] = []
+        self._batched: list[bytes | PendingRequest] = []
+        self._combined: dict[int, list[PendingRequest]] = {}
+        """The produces of each batch that this link has built, by the batch's `cid`."""
         self._fragments: list[bytes] = []
         self._flush_handle: asyncio.Handle | None = None
         self._quiet_s = 0.0
@@ -229,7 +197,7 @@ class Link(asyncio.Protocol):
         """Send a request. Its future receives the response."""
         request.sends += 1
         self.pending[request.cid] = request
-        self._batched.append(request.item)
+        self._batched.append(request)
         if self._flush_handle is None:
             self.flush_soon()
 
@@ -252,7 +220,8 @@ class Link(asyncio.Protocol):
         self._flush_handle = None
         if self._protocol.state is not State.OPEN:
             return
-        items, self._batched = self._batched, []
+        items = [self._encode(entry) for entry in group_produces(self._batched)]
+        self._batched = []
         for subscription in self.subscriptions.values():
             if (credit_item := subscription.take_credit_item()) is not None:
                 items.append(credit_item)
@@ -265,6 +234,15 @@ class Link(asyncio.Protocol):
         if items:
             self._send_frame(items[start:])
             self._write()
+
+    def _encode(self, entry: bytes | list[PendingRequest]) -> bytes:
+        if isinstance(entry, bytes):
+            return entry
+        if len(entry) == 1:
+            return entry[0].item
+        cid = self._listener.next_cid()
+        self._combined[cid] = entry
+        return encode_combined(cid, entry)
 
     def _send_frame(self, items: list[bytes]) -> None:
         self.frames += 1
@@ -343,19 +321,19 @@ class Link(asyncio.Protocol):
 
     def _on_frame(self, frame: Frame) -> None:
         if frame.opcode is Opcode.TEXT and frame.fin:
-            self._dispatch(_decode_frame(frame.data))
+            self._dispatch(decode_frame(frame.data))
         elif frame.opcode in (Opcode.TEXT, Opcode.CONT):  # A proxy may split a message.
             self._fragments.append(bytes(frame.data))
             if frame.fin:
                 fragments, self._fragments = self._fragments, []
-                self._dispatch(_decode_frame(b"".join(fragments)))
+                self._dispatch(decode_frame(b"".join(fragments)))
         elif frame.opcode is Opcode.CLOSE and self._protocol.close_rcvd is not None:
             self.close_code = self._protocol.close_rcvd.code
 
     def _dispatch(self, items: list[Reply]) -> None:
         """Pass each response to its waiting request, and the other items to the listener."""
         other_items = []
-        for item in items:
+        for item in self._split_combined(items) if self._combined else items:
             # Remove the request now instead of when its caller resumes. Otherwise, `flush_soon`
             # would count it as in flight and delay the next request.
             request = self.pending.pop(item.cid, None) if item.cid is not None else None
@@ -375,6 +353,21 @@ class Link(asyncio.Protocol):
             if self._flush_handle is not None:
                 self._flush_handle.cancel()
             self._flush()
+
+    def _split_combined(self, items: list[Reply]) -> list[Reply]:
+        """Replace the response to each batch with the responses to its produces."""
+        result = []
+        for item in items:
+            group = self._combined.pop(item.cid, None) if item.cid is not None else None
+            if group is None:
+                result.append(item)
+            elif (replies := split_reply(item, group)) is not None:
+                result += replies
+            else:
+                self._batched[:0] = [
+                    request.item for request in group if request.cid in self.pending
+                ]
+        return result
 
     # --- Liveness ---------------------------------------------------------------------------------
 

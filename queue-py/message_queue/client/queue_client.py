@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from message_queue.client.delivery import check
 from message_queue.client.errors import QueueError, Refused, from_node_error
-from message_queue.client.link import Reply
+from message_queue.client.items import Reply
 from message_queue.client.message import Message
 from message_queue.client.requests import (
     check_name,

@@ -13,8 +13,9 @@ from typing import Any
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
+from message_queue.client.items import Reply
 from message_queue.client.leases import LeaseKeeper
-from message_queue.client.link import Reply, fork_count
+from message_queue.client.link import fork_count
 from message_queue.client.subscription import Subscription
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client.arguments import Settings

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING
 
 from message_queue.client.delivery import Delivery, DeliveryBatch, delivered_decoder
 from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
-from message_queue.client.link import Link, Reply
+from message_queue.client.items import Reply
+from message_queue.client.link import Link
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.formats.json_codec import encode
 

@@ -138,6 +138,34 @@ async def test_concurrent_requests_share_frames(q: QueueClient) -> None:
     assert q.frames - frames_before <= 10
 
 
+async def test_combined_produces_have_their_own_results(cluster: Cluster, q: QueueClient) -> None:
+    async with cluster.client(0) as admin:
+        await admin.request("PUT", "/queues/combined", body=b'{"max_length":4}')
+    first = await q.produce("combined", 0, idempotency_key="a")
+    new, repeated = await asyncio.gather(
+        q.produce("combined", 1), q.produce("combined", 0, idempotency_key="a")
+    )
+    assert (new.duplicate, repeated.duplicate, repeated) == (False, True, first)
+    q.timeout_s = 2
+    outcomes = await asyncio.gather(
+        q.produce("combined", 2),
+        q.produce("combined", "invalid", idempotency_key=""),
+        q.produce("combined", 3),
+        q.produce("combined", "no room"),
+        return_exceptions=True,
+    )
+    assert [getattr(outcome, "status", 201) for outcome in outcomes] == [201, 400, 201, 429]
+    async with cluster.client(0) as client:
+        reply = await client.get("/queues/combined/peek?max=9")
+    assert isinstance(reply, Reply)
+    assert [(item["id"], item["body"]) for item in reply.json["messages"]] == [
+        (first, 0),
+        (new, 1),
+        (outcomes[0], 2),
+        (outcomes[2], 3),
+    ]
+
+
 async def test_single_request_does_not_linger(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

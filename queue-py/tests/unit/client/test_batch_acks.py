@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from message_queue.client import LeaseLost, Message
+from message_queue.client.items import Reply
 from message_queue.client.leases import LeaseKeeper
-from message_queue.client.link import Reply
 from message_queue.client.session import Session
 from message_queue.client.subscription import Subscription
 from message_queue.vendor.nodekit.client.arguments import read_settings

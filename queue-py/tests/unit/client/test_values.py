@@ -15,7 +15,7 @@ import pytest
 from message_queue.api.frames import parse
 from message_queue.api.schemas import ProduceBody, decode_json
 from message_queue.client import LeaseLost, QueueClient, QueueError, Refused, Unavailable
-from message_queue.client.link import Reply
+from message_queue.client.items import Reply
 from message_queue.client.session import Session
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
