@@ -23,10 +23,19 @@ from secure_store.cli.remote import ConnectionOptions, connection_options, run_a
 from secure_store.cli.values import read_file
 from secure_store.client import NewSecretId
 from secure_store.config import ConfigError
+from secure_store.core.policy import check_role_name
 from secure_store.vendor.nodekit.cli import terminal
 from secure_store.vendor.nodekit.formats import encoding
 
 ROLE_ID_VARIABLE = "SECURE_STORE_ROLE_ID"
+
+
+def _parse_name(name: str) -> str:
+    check_role_name(name)  # click reports its ValueError as a usage error.
+    return name
+
+
+_name_argument = click.argument("name", type=_parse_name)
 
 approle_group = Group(
     "approle",
@@ -40,7 +49,7 @@ approle_group = Group(
 
 
 @approle_group.command("put", examples=["main.py approle put web --role billing --token_ttl 1h"])
-@click.argument("name")
+@_name_argument
 @click.option(
     "--role", "roles", multiple=True, required=True, help="A role of its tokens. Can be repeated."
 )
@@ -67,7 +76,7 @@ def put_approle(
 
 
 @approle_group.command("get", examples=["main.py approle get web"])
-@click.argument("name")
+@_name_argument
 @connection_options()
 def get_approle(connection: ConnectionOptions, name: str) -> int:
     """Print an AppRole's role ID and settings as JSON."""
@@ -89,7 +98,7 @@ def list_approles(connection: ConnectionOptions) -> int:
 
 
 @approle_group.command("delete", examples=["main.py approle delete web"])
-@click.argument("name")
+@_name_argument
 @connection_options()
 def delete_approle(connection: ConnectionOptions, name: str) -> int:
     """Remove an AppRole and its secret IDs, and revoke its tokens.
@@ -103,7 +112,7 @@ def delete_approle(connection: ConnectionOptions, name: str) -> int:
 @approle_group.command(
     "secret-id", examples=["main.py approle secret-id web --uses 1 --ttl 10m --out web.secret"]
 )
-@click.argument("name")
+@_name_argument
 @duration_option("ttl", "Lifetime. Default: the AppRole's setting.")
 @click.option("--uses", type=int, help="Maximum number of logins. Default: the AppRole's setting.")
 @out_option("credentials")
@@ -131,7 +140,7 @@ def create_secret_id(
 
 
 @approle_group.command("list-secret-ids", examples=["main.py approle list-secret-ids web"])
-@click.argument("name")
+@_name_argument
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @connection_options()
 def list_secret_ids(connection: ConnectionOptions, name: str, as_json: bool) -> int:
@@ -154,7 +163,7 @@ def list_secret_ids(connection: ConnectionOptions, name: str, as_json: bool) -> 
     "destroy-secret-id",
     examples=["main.py approle destroy-secret-id web 7c1f0b52-3d0e-4c53-a5a4-2f3e6d1b9a80"],
 )
-@click.argument("name")
+@_name_argument
 @click.argument("accessor")
 @connection_options()
 def destroy_secret_id(connection: ConnectionOptions, name: str, accessor: str) -> int:

@@ -68,7 +68,10 @@ def deliver(
     path = None if out is None else _create_private_file(out)
 
     async def create_and_write(client: SecureClient) -> T:
-        credential = await create(client)
+        try:
+            credential = await create(client)
+        except ValueError as e:  # An argument is not valid Unicode.
+            raise ConfigError(str(e)) from None
         try:
             if path is not None:
                 write_durably(path, render(credential).encode() + b"\n", is_secret=True)

@@ -111,7 +111,9 @@ def naming(key: str) -> Iterator[None]:
     try:
         yield
     except Refused as e:
-        raise SecureError(f"{key}: {remote.describe_error(e)}") from None
+        max_bytes = e.body.get("max_bytes")
+        limit = f" (the limit is {max_bytes} bytes of JSON)" if max_bytes else ""
+        raise SecureError(f"{key}: {remote.describe_error(e)}{limit}") from None
 
 
 def warn(message: str) -> None:

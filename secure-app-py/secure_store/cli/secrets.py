@@ -144,7 +144,7 @@ def _reject_mistaken_key(connection: dict[str, Any], key: str, value: str | None
     if equals and (value is None or _ASSIGNMENT.match(value)):
         start = name + equals
         problem = f"KEY=VALUE is not supported: pass the value of {name} on standard input"
-    elif irregular_start := _IRREGULAR_START.match(key):
+    elif key and (irregular_start := _IRREGULAR_START.match(key)):
         start = irregular_start[0]
         problem = f"the key {key!r} has an empty or '.' segment, which Vault clients cannot read"
     else:
@@ -155,7 +155,7 @@ def _reject_mistaken_key(connection: dict[str, Any], key: str, value: str | None
             return True
         return False
 
-    if not (key and run_or_exit(connection, is_in_use)):
+    if not run_or_exit(connection, is_in_use):
         commands.fail(f"{problem} (--force accepts the key as it is)", 2)
 
 

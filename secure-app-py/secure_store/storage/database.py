@@ -112,6 +112,16 @@ class Database(StateTables):
         row = self.db.execute("SELECT min(seq), count(*), sum(length(sealed)) FROM log").fetchone()
         return (row[0] or 0, row[1], row[2] or 0)
 
+    def limit_trim(self, below_seq: int, max_bytes: int) -> int:
+        """Lower `below_seq` so that the records before it only just exceed `max_bytes`."""
+        sql = "SELECT seq, length(sealed) FROM log WHERE seq < ? ORDER BY seq"
+        size = 0
+        for seq, record_bytes in self.db.execute(sql, (below_seq,)).fetchall():
+            size += record_bytes
+            if size >= max_bytes:
+                return int(seq) + 1
+        return below_seq
+
     def trim_log(self, below_seq: int) -> tuple[int, int]:
         """Delete the records before `below_seq`, and return their number and size in bytes."""
         count, size = self.db.execute(

@@ -60,6 +60,7 @@ DISK_FULL_RETRY_S = 0.5
 MAX_LOG_RECORDS = 20_000
 MAX_LOG_BYTES = 64 << 20
 TRIM_RECORDS = 512
+TRIM_BYTES = 2 << 20  # Deleting more at once would delay the writes that wait.
 WATERMARK_INTERVAL_LINES = 5_000  # Save the audit watermark separately after this many entries.
 PAGE_BYTES = 4096
 CHECKPOINT_BYTES = 3 << 20  # Checkpoint after this much WAL data. See connection.WAL_BYTES.
@@ -470,6 +471,7 @@ class Writer:
             self._log_first + TRIM_RECORDS, self._backlog.applied_seq, self._watermark.record + 1
         )
         if below_seq > self._log_first:
+            below_seq = self._database.limit_trim(below_seq, TRIM_BYTES)
             count, size = self._database.trim_log(below_seq)
             self._log_first = below_seq
             self._log_count -= count
