@@ -20,7 +20,9 @@ import difflib
 import os
 import shutil
 import sys
+import textwrap
 import tomllib
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -146,10 +148,12 @@ def check(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> in
 
 
 def format_solution(exercise: Exercise) -> str:
-    """Return the bug as a diff, followed by its explanation, the question and the answer."""
+    """Return the fix as a diff, followed by its explanation, the question and the answer."""
     mutation = exercise.find_mutation()
+    correct = (mutations.ROOT / exercise.directory / mutation.file).read_text(encoding="utf-8")
+    buggy = correct.replace(mutation.old, mutation.new)
     diff = difflib.unified_diff(
-        mutation.old.splitlines(), mutation.new.splitlines(), "correct", "buggy", n=9, lineterm=""
+        buggy.splitlines(), correct.splitlines(), "buggy", "fixed", n=5, lineterm=""
     )
     return "\n".join(
         [
@@ -163,6 +167,16 @@ def format_solution(exercise: Exercise) -> str:
             exercise.answer.strip(),
         ]
     )
+
+
+def format_list(exercises: Sequence[Exercise], command: str) -> str:
+    """Return one line for each exercise, with the start of its bug report."""
+    lines = [
+        f"{number:>2}  {exercise.level:<8} {exercise.service:<7} "
+        + textwrap.shorten(exercise.bug_report, 78, placeholder=" ...")
+        for number, exercise in enumerate(exercises, 1)
+    ]
+    return "\n".join([*lines, "", f"To start one, run: {command} N"])
 
 
 def format_sheet() -> str:
@@ -204,6 +218,9 @@ def main(argv: list[str] | None = None) -> int:
     exercises = load()
     if "sheet" in requested_arguments:
         _print(format_sheet())
+        return 0
+    if not requested_arguments:
+        _print(format_list(exercises, args.called))
         return 0
     numbers = [int(argument) for argument in requested_arguments if argument.isdecimal()]
     if len(numbers) != 1 or not 1 <= numbers[0] <= len(exercises):

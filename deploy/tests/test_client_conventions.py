@@ -106,8 +106,8 @@ def test_arguments_default_to_the_environment(environment, monkeypatch, service,
 @each_client
 def test_other_service_is_named(clusters, root, service, is_blocking):
     if service == "secure":
+        url = clusters["lock"].url.replace("http", "https")
         with pytest.raises(exception(service, "SecureError"), match="does not use TLS"):
-            url = clusters["lock"].url.replace("http", "https")
             call(service, is_blocking, url, token=TOKEN, timeout=3600)
         return
     other, name = ("cache", "mesi-cache") if service == "lock" else ("lock", "lock-manager")
@@ -133,7 +133,7 @@ def test_invalid_argument_is_rejected(service, is_blocking, options):
 @each_client
 @pytest.mark.parametrize("host", ["127.0.0.1:1", "localhost:1"])
 def test_network_error_becomes_the_package_exception(service, is_blocking, host):
-    with pytest.raises(exception(service, CLIENTS[service][1]), match="refused|timed out"):
+    with pytest.raises(exception(service, CLIENTS[service][1]), match=r"refused|timed out"):
         call(service, is_blocking, host, token=TOKEN, timeout=0.3)
 
 

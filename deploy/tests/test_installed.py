@@ -22,7 +22,7 @@ import yaml
 from click.testing import CliRunner
 
 from deploy.tests.installed import SERVICES, DevCluster, Installation
-from scripts.tests.manual_pages import shell_commands
+from scripts.tests.manual_pages import python_program, shell_commands
 from testkit.cluster import NodeProcess, Reservation, unverified_tls_context
 
 DEPLOY = Path(__file__).resolve().parents[1]
@@ -136,6 +136,17 @@ def test_examples_in_commands_manual(
     script = "\n".join(command for command, _ in shell_commands("docs/commands.md"))
     output = installation.run("bash", "-ec", script, env=cluster_env).splitlines()
     assert {"on one machine only", "cat.png", "pictures.dead  0", "s3cret"} <= set(output)
+
+
+def test_examples_in_readme(installation: Installation, cluster_env: Mapping[str, str]) -> None:
+    program = python_program("README.md")
+    lock, *others = installation.run("python", "-c", program, env=cluster_env).splitlines()
+    assert lock.split()[-1].isdigit()
+    assert others == [
+        "sending to ann@example.com",
+        "the city is Balikpapan",
+        "the password is s3cret",
+    ]
 
 
 def test_serve_runs_as_module_and_accepts_node_flags(

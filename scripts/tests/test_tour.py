@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -28,6 +29,20 @@ def documented_commands() -> list[str]:
     return [command for command in dict.fromkeys(commands) if "exercise" not in command]
 
 
+# What a student must see in each lesson. All of it comes from running the code.
+LESSON_RESULTS = {
+    "state-machine": r"node1 +5 +6.0 s +cyd.*\n.*\n +node3 +5 +6.0 s +cyd",
+    "deadlock": r"deadlock: cyd -> ann -> bob -> cyd",
+    "ring": r"hash ring +2\d% +2\d% +0%\n +hash % n +7\d%",
+    "redelivery": r"(?s)200 .*send the invoice.*200 .*send the invoice.*acknowledged",
+    "litmus": r"\n +0 +0 +0 +a stale read",
+    "roles": r"(?s)401.*db-password +200.*master-key +403.*smtp +200: OK +403.*salaries +403",
+    "audit": r"(?s)exit code 0.*exit code 10.*exit code 11",
+    "encryption": r"guest/password +\w+ +error",
+    "pair": r"(?s)degraded=False.*degraded=True.*still has: Balikpapan.*set: fails",
+}
+
+
 @pytest.mark.parametrize("command", documented_commands())
 def test_command_works(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls of the shell scripts are only validated here, because other tests run the scripts."""
@@ -41,8 +56,8 @@ def test_command_works(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyP
                 [sys.executable, *rest], cwd=ROOT, input=b"", capture_output=True, check=False
             )
             assert result.returncode == 0, result.stdout[-2000:] + result.stderr[-2000:]
-        case ["./scripts/test.sh", path, "-vv"]:
-            assert (ROOT / path).is_file()
+            if rest[1:2] == ["testkit.lessons"]:
+                assert re.search(LESSON_RESULTS[rest[2]], result.stdout.decode()), result.stdout
         case ["./scripts/break.sh", *rest]:
             assert faults.parse_arguments(rest).fault == rest[1]
         case ["./scripts/start.sh", service, "--classroom"] | ["./scripts/stop.sh", service]:

@@ -84,3 +84,16 @@ def test_make_passes_arguments_without_running_them_as_targets(arguments: str) -
     result = subprocess.run(command, cwd=mutations.ROOT, capture_output=True, text=True, check=True)
     assert f"testkit.exercise {arguments.replace('-- ', '')}\n" in result.stdout
     assert "ruff" not in result.stdout
+
+
+def test_exercises_are_listed_without_arguments(capsys):
+    assert exercise.main([]) == 0
+    numbers = [line.split()[0] for line in capsys.readouterr().out.splitlines()[:-2]]
+    assert numbers == [str(number + 1) for number in range(len(exercise.load()))]
+
+
+def test_solution_adds_the_correct_code():
+    first = exercise.load()[0]
+    lines = exercise.format_solution(first).splitlines()
+    fixed_code = "\n".join(line[1:] for line in lines if line.startswith((" ", "+")))
+    assert first.find_mutation().old in fixed_code

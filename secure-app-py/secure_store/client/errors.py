@@ -24,7 +24,8 @@ class Refused(SecureError):
     """
 
     def __init__(self, status: int, body: dict[str, Any], *, definite: bool = True) -> None:
-        super().__init__(f"{status}: {body.get('error', 'refused')}")
+        parts = (status, body.get("error", "refused"), body.get("field"), body.get("detail"))
+        super().__init__(": ".join(str(part) for part in parts if part))
         self.status = status
         self.body = body
         self.definite = definite
