@@ -29,7 +29,7 @@ MAX_EPOCH = 1 << 53
 TAG_SHIFT: Final = 64
 """The position of the tag in a tagged LSN. The LSN itself must fit a MessagePack integer."""
 TAG_BITS: Final = 29
-_LSN_MASK: Final = (1 << TAG_SHIFT) - 1
+LSN_MASK: Final = (1 << TAG_SHIFT) - 1
 _ID: Final = re.compile(
     r"(0|[1-9a-f][0-9a-f]{0,2})-([1-9a-f][0-9a-f]{0,13})-([1-9a-f][0-9a-f]{0,9})-([0-9a-f]{4})"
 )
@@ -66,7 +66,7 @@ def tag_lsn(lsn: int, tag: int) -> int:
 
 def untag_lsn(tagged_lsn: int) -> tuple[int, int]:
     """Return the (LSN, tag) of a tagged LSN."""
-    return tagged_lsn & _LSN_MASK, tagged_lsn >> TAG_SHIFT
+    return tagged_lsn & LSN_MASK, tagged_lsn >> TAG_SHIFT
 
 
 @lru_cache(maxsize=1024)

@@ -202,7 +202,9 @@ class Router:
         """For each (partition, ordered), a heap of the operations that wait for a leader."""
         self._last_number = self._waiting_count = self._waiting_bytes = 0
         self._ordered_in_flight: dict[int, list[int]] = {}
-        """For each partition, the pair [target node, number of ordered operations in flight]."""
+        """For each partition, [next node, number of ordered operations in flight, is relayed]."""
+        self._relayed: dict[tuple[int, int], tuple[int, int]] = {}
+        """For each (sender, partition), the leader and the number of ordered relays in flight."""
         self._needs_restart: set[tuple[int, int]] = set()
         """Each (node, partition) that has rejected an ordered operation.
 
@@ -271,9 +273,9 @@ class Router:
         if relay:
             position = node.find_relay(partition)
         in_flight = self._ordered_in_flight.get(partition) if pending.ordered else None
-        if position is None or (in_flight is not None and in_flight[0] != position):
+        if position is None or (in_flight is not None and in_flight[::2] != [position, relay]):
             # Either no leader is known, or sending now could overtake operations that are in flight
-            # to the previous leader.
+            # on the previous route.
             self.retry(pending)
             return
         if type(op) is Produce and self._logged_leaders.get(op.queue) != position and not relay:
@@ -291,7 +293,7 @@ class Router:
         order = 0  # No ordering constraint.
         if pending.ordered:
             pending.forwarded_to = position
-            self._ordered_in_flight.setdefault(pending.partition, [position, 0])[1] += 1
+            self._ordered_in_flight.setdefault(pending.partition, [position, 0, relay])[1] += 1
             target = position, pending.partition
             order = RESUME_ORDER if target in self._needs_restart else IN_ORDER
             self._needs_restart.discard(target)
@@ -304,17 +306,38 @@ class Router:
     ) -> Cancel | None:
         """Pass an operation on to its leader for a peer, which handles timeouts and retries."""
         node, partition = self._node, target_partition(op)
-        position = node.leader(partition)
-        if position == node.position:
-            return node.begin(partition, op, done)
-        if position is None or position == sender or position in node.silent_peers:
+        position, key = node.leader(partition), (sender, partition)
+        previous_position, in_flight = self._relayed.get(key, (position, 0))
+        if (
+            position is None
+            or position == sender
+            or position in node.silent_peers
+            or (order and previous_position != position)  # It could overtake those in flight.
+        ):
             done(None)
             return None
-        cancel = self.forwards.begin(position, op, done, order, relayed_for=sender)
-        if cancel is not None and type(op) is not Consume:  # The peer cancels only consumes.
-            timeout_s = PURGE_TIMEOUT_S if type(op) is Purge else RESPONSE_TIMEOUT_S
-            self._loop.call_later(timeout_s + self._extra_timeout_s, cancel)
-        return cancel
+        if position == node.position:
+            return node.begin(partition, op, done)
+        if type(op) is Consume:  # The peer cancels a consume itself.
+            return self.forwards.begin(position, op, done, relayed_for=sender)
+
+        def finish(response: Response | None) -> None:
+            timer.cancel()
+            if order and (remaining := self._relayed.pop(key)[1] - 1):
+                self._relayed[key] = position, remaining
+            done(response)
+
+        def expire() -> None:
+            if cancel is not None:
+                cancel()
+            finish(NO_RESPONSE)
+
+        if order:
+            self._relayed[key] = position, in_flight + 1
+        timeout_s = PURGE_TIMEOUT_S if type(op) is Purge else RESPONSE_TIMEOUT_S
+        timer = self._loop.call_later(timeout_s + self._extra_timeout_s, expire)
+        cancel = self.forwards.begin(position, op, finish, order, relayed_for=sender)
+        return None
 
     def abandon_silent_peers(self) -> None:
         """Stop waiting for responses from silent peers.

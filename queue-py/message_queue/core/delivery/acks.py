@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from typing import assert_never
 
 import msgspec
 
 from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, EpochTags
-from message_queue.core.delivery.message import DONE, Verdict, parse_receipt
+from message_queue.core.delivery.message import Verdict
 from message_queue.core.delivery.moved import MovedMessages
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.ids import message_id, untag_lsn
@@ -54,13 +55,14 @@ class AckHandler:
 
     def settle_messages(self, op: Settle) -> AckResult:
         """Ack individual messages. The response body is `AckStatuses`."""
-        queues = self._queues
-        lsns = [self.resolve(lsn, op.queues) for lsn in op.lsns]
-        lsn = lsns[0]
-        if len(lsns) == len(op.receipts) == 1 and lsn in queues.entries and not op.require_lease:
-            text = op.receipts[0]  # This is the common case.
-            if queues.settle(lsn, None if text is None else parse_receipt(text)) is DONE:
-                return ONE_ACKED, [(lsn, lsn)]
+        queues, count = self._queues, len(op.lsns)
+        if op.queues is None:
+            lsns = list(map(self._tags.resolve, op.lsns))
+        else:
+            lsns = [self.resolve(lsn, op.queues) for lsn in op.lsns]
+        if count == len(op.receipts) and queues.settle_leased(lsns, op.receipts):
+            response = ONE_ACKED if count == 1 else _all_acked(count)
+            return response, [(lsn, lsn) for lsn in lsns]
         statuses: list[int] = []
         moved: list[int] = []
         settling: list[tuple[int, int]] = []
@@ -119,6 +121,11 @@ class AckHandler:
         Both of these verdicts always apply to a single message instead of a span.
         """
         return Verdict.MOVED if verdict is Verdict.UNKNOWN and lsn in self.moved else verdict
+
+
+@lru_cache(maxsize=64)
+def _all_acked(count: int) -> Response:
+    return Response(200, _msgpack.encode(AckStatuses((200,) * count)))
 
 
 def _matches_any(queue: str, patterns: Sequence[str]) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from message_queue.core.ids import SEQ_BITS, TAG_SHIFT, untag_lsn
+from message_queue.core.ids import LSN_MASK, SEQ_BITS, TAG_SHIFT
 from message_queue.core.replication import SetDraft
 
 TAG_PREFIX: Final = "tag/"
@@ -60,5 +60,5 @@ class EpochTags:
 
         Any tag is accepted for an epoch without messages, because such a request changes nothing.
         """
-        lsn, tag = untag_lsn(tagged_lsn)
+        lsn, tag = tagged_lsn & LSN_MASK, tagged_lsn >> TAG_SHIFT
         return lsn if self._tags.get(lsn >> SEQ_BITS, tag) == tag else lsn + NEVER_ISSUED

@@ -7,7 +7,7 @@ SETTLING.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice, takewhile
 from operator import attrgetter
 
@@ -276,6 +276,26 @@ class LeasingQueues(QueueTable):
             return Verdict.NOT_LEASED
         self._transition(self.by_name[entry.queue], entry, SETTLING)
         return DONE
+
+    def settle_leased(self, lsns: Sequence[int], receipts: Sequence[str | None]) -> bool:
+        """Start acking messages that are all leased under these receipts, which is the usual case.
+
+        If that does not apply to one of them, change nothing and return False.
+        """
+        entries: list[MessageEntry] = []
+        for lsn, text in zip(lsns, receipts, strict=True):
+            entry = self.entries.get(lsn)
+            if entry is None or entry.state is not LEASED:
+                return False
+            if text is not None:
+                receipt = parse_receipt(text)
+                if receipt.attempt != entry.attempt or receipt.epoch != entry.epoch:
+                    return False
+            entries.append(entry)
+        for entry in entries:
+            if entry.state is LEASED:  # An ID may be listed twice.
+                self._transition(self.by_name[entry.queue], entry, SETTLING)
+        return True
 
     def settle_span(
         self, first: int, last: int, receipt_text: str | None, require_lease: bool = False

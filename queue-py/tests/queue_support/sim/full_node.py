@@ -377,9 +377,7 @@ class SimCluster:
             source.node.incarnation,
             _encoder.encode(frame),
         )
-        if key in self._stalled:
-            self._stalled[key].append(in_transit)
-            return
+        # A stall takes effect on arrival, so that this frame cannot overtake those in transit.
         is_slow = self.rng.random() < 0.02
         delay_s = self.rng.uniform(0.0001, 0.05 if is_slow else 0.002)
         # Timers with the same time fire in any order, so keep arrival times distinct.

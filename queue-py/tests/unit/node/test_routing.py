@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from message_queue.core.operations import (
+    IN_ORDER,
     Cancel,
     Consume,
     Forward,
@@ -165,6 +166,20 @@ async def test_pipelined_produces_keep_order_across_leader_changes(
     assert len(cluster.statuses) == cluster.produced
     assert cluster.stored == list(range(1, cluster.produced + 1))
     assert not cluster.router.retries
+
+
+async def test_relayed_produce_does_not_overtake_one_sent_to_the_previous_leader() -> None:
+    cluster, sender = FakeCluster(), 2
+    responses: list[Response | None] = []
+    cluster.local.has_lease = True
+    for number, owner in enumerate((REMOTE, LOCAL)):
+        cluster.owner = owner
+        produce = Produce("q", (NewMessage(b"%d" % number),))
+        cluster.router.relay(sender, produce, IN_ORDER, responses.append)
+    await run_iterations(cluster)
+    assert (responses, cluster.stored) == ([None, None], [])
+    cluster.router.relay(sender, produce, IN_ORDER, responses.append)
+    assert cluster.stored == [1]
 
 
 async def test_waiting_operations_are_rejected_when_node_stops() -> None:
