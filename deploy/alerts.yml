@@ -7,8 +7,19 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} is not responding."
+      - alert: NodeNotReady
+        expr: service_node_ready == 0 and on (job, instance) up{job=~"lock-manager|message-queue|mesi-cache"} == 1
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is running but not ready. Its /readyz gives the reason."
   - name: lock-manager
     rules:
+      - alert: LockManagerQuorumLost
+        # No node is connected to a majority of the scrape targets, counting itself.
+        expr: 2 * (max by (job) (lock_peers_connected + 1) or max by (job) (up{job=~"lock-manager"} * 0)) <= count by (job) (up{job=~"lock-manager"})
+        for: 30s
+        annotations:
+          summary: "The lock manager has lost its quorum, so it grants no locks. Restart or reconnect a majority of the nodes."
       - alert: LockManagerWithoutLeader
         expr: sum by (job) (lock_is_leader) < 1
         for: 30s
@@ -20,12 +31,18 @@ groups:
         annotations:
           summary: "The leader has changed more than three times in 15 minutes. Check the network and the disks."
       - alert: LockManagerSlowCommits
-        expr: max by (job) (lock_latency_ms{of="commit",quantile="p99"}) > 250
+        expr: max by (job) (lock_latency_seconds{of="commit",percentile="p99"}) > 0.25
         for: 5m
         annotations:
           summary: "The 99th percentile of commit latency is above 250 ms."
   - name: message-queue
     rules:
+      - alert: MessageQueueQuorumLost
+        # No node is connected to a majority of the scrape targets, counting itself.
+        expr: 2 * (max by (job) (queue_peers_connected + 1) or max by (job) (up{job=~"message-queue"} * 0)) <= count by (job) (up{job=~"message-queue"})
+        for: 30s
+        annotations:
+          summary: "The queue has lost its quorum, so messages cannot be produced or consumed. Restart or reconnect a majority of the nodes."
       - alert: MessageQueueDeadLetters
         expr: sum by (job) (increase(queue_messages_dead_lettered_total[15m])) > 0
         for: 0s
@@ -43,6 +60,11 @@ groups:
           summary: "More than 5% of the requests to {{ $labels.instance }} are failing."
   - name: mesi-cache
     rules:
+      - alert: CacheQuorumLost
+        expr: (max by (job) (mesi_cache_has_majority) or max by (job) (up{job=~"mesi-cache"} * 0)) == 0
+        for: 30s
+        annotations:
+          summary: "No cache node is connected to a majority of the members, so requests fail with 503. Restart or reconnect the missing nodes."
       - alert: CacheStoreFails
         expr: increase(mesi_cache_store_failures_total[5m]) > 0
         for: 5m
@@ -52,9 +74,14 @@ groups:
         expr: mesi_cache_peers_connected < on (job) group_left () max by (job) (max_over_time(mesi_cache_peers_connected[1h]))
         for: 2m
         annotations:
-          summary: "{{ $labels.instance }} cannot reach all its peers, so it returns 503 for keys whose home node is unreachable."
+          summary: "{{ $labels.instance }} cannot reach all its peers, so some keys have no backup or are unavailable."
   - name: secure-store
     rules:
+      - alert: SecureStoreWithoutPrimary
+        expr: (max by (job) (secure_store_is_primary) or max by (job) (up{job=~"secure-store"} * 0)) == 0
+        for: 30s
+        annotations:
+          summary: "The secure store has no primary, so writes fail. Restart the primary, or promote the replica."
       - alert: SecureStoreDegraded
         expr: max by (job) (secure_store_degraded) > 0
         for: 1m

@@ -37,7 +37,7 @@ import pytest
 import pytest_asyncio
 
 if TYPE_CHECKING:
-    from playwright.async_api import Browser, BrowserContext, Page
+    from playwright.async_api import Browser, BrowserContext, ConsoleMessage, Page
 
 # The headless shell comes first. It has the same engine but no browser UI, which costs as much CPU
 # time as the pages do.
@@ -170,9 +170,7 @@ class Visitor:
         )
         self._contexts.append(context)
         context.set_default_timeout(TIMEOUT_MS)
-        context.on(
-            "console", lambda message: self._record_if_error(message.type == "error", message.text)
-        )
+        context.on("console", self._record_console_message)
         context.on("weberror", lambda web_error: self._record_if_error(True, str(web_error.error)))
         context.on(
             "request",
@@ -195,6 +193,11 @@ class Visitor:
         tests that provoke those must call this method.
         """
         self._expected_errors.append(substring)
+
+    def _record_console_message(self, message: ConsoleMessage) -> None:
+        # Dashboards poll /readyz, and the browser logs each 503 although the page handles it.
+        is_readiness_check = message.location["url"].endswith("/readyz")
+        self._record_if_error(message.type == "error" and not is_readiness_check, message.text)
 
     def _record_if_error(self, is_error: bool, text: str) -> None:
         if is_error:

@@ -1,10 +1,12 @@
 // Components shared by all dashboards, built with Preact and htm templates. Both libraries insert strings as text
 // nodes, so user data is never interpreted as HTML.
 
+import { HealthBanner, Stale } from "./kit_health.js";
 import htm from "./htm.js";
 import { Component, h, render } from "./preact.js";
 
 export { Live, describePeerError, parseUserValue } from "./live.js";
+export { Stale };
 export const html = htm.bind(h);
 export const MAX_ROWS = 100; // Maximum number of rows in a table. Users find further rows by searching.
 
@@ -100,15 +102,21 @@ export async function runAction(action, describe) {
 // The CSS color class and the label for each connection state.
 const STATES = {
   connecting: ["soft", "Connecting…"],
-  live: ["good", "Live"],
+  live: ["soft", "Live"], // Not green, because a working connection does not imply a healthy cluster.
   paused: ["soft", "Paused"],
   lost: ["bad", "Connection lost"],
   token: ["warn", "Token required"],
 };
 
-/** The header and layout of a dashboard. `live` is its connection, and `node` is the ID of the node that serves it. */
-export function Frame({ name, node, live, children }) {
-  const [color, label] = STATES[live.state];
+/**
+ * The header, health banner and layout of a dashboard.
+ *
+ * `live` is its connection, and `node` is the ID of the node that serves it. `health` is the service's assessment of
+ * what clients get right now: `{level, reason, action}`, where `level` is "healthy", "degraded" or "unavailable".
+ * `reason` and the optional `action` are text or markup. The banner overrides "healthy" while /readyz fails.
+ */
+export function Frame({ name, node, live, health, children }) {
+  const [color, label] = STATES[live.state === "live" && live.readiness.isSilent ? "lost" : live.state];
   return html`
     <header class="top"><div>
       <h1>${name}</h1>
@@ -122,9 +130,12 @@ export function Frame({ name, node, live, children }) {
           <a href="docs">API</a><a href="metrics">Metrics</a><a href="status">Status</a>
         </nav>`}
     </div></header>
-    ${[...live.warnings].map((warning) => html`<p class="node-warning warn" role="alert">Warning: ${warning}</p>`)}
     <p class="notification ${notification.bad ? "bad" : ""}" role="status">${notification.text}</p>
-    <main class=${live.state === "lost" ? "stale" : ""}>${live.state === "token" ? html`<${TokenForm} live=${live} />` : children}</main>`;
+    <main>${live.state === "token" ? html`<${TokenForm} live=${live} />` : html`
+      <${HealthBanner} live=${live} health=${health} />
+      <${Stale} when=${live.state === "lost" || live.readiness.isSilent} since=${live.readiness.respondedAtMs}
+        reason="this node is not responding">${children}<//>`}
+    </main>`;
 }
 
 /** A `ref` callback that moves the keyboard and screen reader focus to an element when it appears. */

@@ -113,7 +113,9 @@ async def test_metrics_format_follows_accept_header(accept: str, is_text: bool) 
     async with serving(Api("node", routes, Counters())) as (_, port):
         for target, expected in (("/metrics", is_text), ("/metrics?format=prometheus", True)):
             body = (await send_request(port, target, f"Accept: {accept}"))[2]
-            assert body == ("hits_total 1\n" if expected else '{"hits":1}')
+            samples = [line for line in body.splitlines() if not line.startswith("#")]
+            text_samples = ["hits_total 1", "service_node_ready 0.0"]
+            assert samples == (text_samples if expected else ['{"hits":1}'])
         assert (await send_request(port, "/metrics?format=xml"))[0] == 400
 
 
