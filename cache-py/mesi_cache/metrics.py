@@ -19,6 +19,7 @@ _GAUGES = frozenset(
         "stored_bytes",
         "view",
         "backups_in_sync",
+        "has_majority",
     }
 )
 _LABELS = {"states": ("state",), "latency_ms": ("of", "quantile")}

@@ -62,6 +62,7 @@ from mesi_cache.core.messages import (
     Relay,
     Renew,
     RenewAck,
+    Replicate,
     ToCache,
     ToHome,
 )
@@ -71,7 +72,6 @@ from mesi_cache.core.replication.controller import Replication
 from mesi_cache.core.replication.messages import (
     AnyReplicationMessage,
     Heartbeat,
-    Replicate,
     Replicated,
     ReplicationMessage,
 )
@@ -186,8 +186,10 @@ class Machine:
                 self._on_coherence_message(step, source, incarnation, message)
             return
         match message:
-            case Replicate() | Replicated():
-                self.replication.receive_write(step, source, message)
+            case Replicate():
+                self.replication.on_replicate(step, source, incarnation, message)
+            case Replicated():
+                self.replication.on_replicated(step, source, message)
             case ReplicationMessage():
                 self._on_replication_message(step, source, incarnation, message, is_direct)
             case Relay(origin, origin_incarnation, target, content):

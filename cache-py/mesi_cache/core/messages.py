@@ -21,8 +21,12 @@ from typing import Literal
 import msgspec
 
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.records import IdempotencyKey, Operation, Outcome, Record
-from mesi_cache.core.replication.messages import AnyReplicationMessage
+from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome, Record
+from mesi_cache.core.replication.messages import (
+    AnyReplicationMessage,
+    Replicated,
+    ReplicationMessage,
+)
 
 
 class GetS(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -253,8 +257,18 @@ class PageResponse(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     next_cursor: str | None  # None after the last page.
 
 
+class Replicate(ReplicationMessage, frozen=True):
+    """Home to backup or learner: log these entries, and then deliver `responses`."""
+
+    view_number: int
+    previous: int  # The batch that the receiver must have logged first, or 0 if there is none.
+    index: int  # Increases with each batch of this home, even across restarts.
+    entries: list[LogEntry]
+    responses: list[tuple[str, Grant | BackupAck]]  # (recipient, message)
+
+
 class Relay(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A message that travels through a third member, because the direct link is broken."""
+    """A message that travels through a third member: the key's backup, or around a broken link."""
 
     source: str
     incarnation: int  # Of `source`.
@@ -274,4 +288,13 @@ MembershipMessage = (
     | PageRequest
     | PageResponse
 )
-Message = ToHome | ToCache | MembershipMessage | AnyReplicationMessage | Relay | Hello
+Message = (
+    ToHome
+    | ToCache
+    | MembershipMessage
+    | AnyReplicationMessage
+    | Replicate
+    | Replicated
+    | Relay
+    | Hello
+)

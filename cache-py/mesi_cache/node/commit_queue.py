@@ -8,12 +8,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from mesi_cache.core.messages import BackupAck, Grant, MembershipMessage, Message, Relay
+from mesi_cache.core.messages import BackupAck, Grant, MembershipMessage, Message, Relay, Replicate
 from mesi_cache.core.replication.messages import (
     CopyOutcomes,
     Heartbeat,
     LeaseGrant,
-    Replicate,
     Replicated,
 )
 from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable

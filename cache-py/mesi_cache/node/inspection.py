@@ -89,14 +89,15 @@ class Inspection:
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
         lines, owned = self._machine.cache.lines, self._machine.cache.owned
-        usage = self._memory.usage
+        usage, backups = self._memory.usage, self._backup_status.state(now_ms())
         states = {**owned, "S": len(lines) - sum(owned.values())}
         return metrics.as_json(
             self._metrics, self._machine.counts, len(lines), self._config.capacity, states
         ) | {
             "bytes": self._machine.cache.bytes,
             "view": self._machine.replication.view.number,
-            "backups_in_sync": int(self._backup_status.state(now_ms()) == "in_sync"),
+            "backups_in_sync": int(backups == "in_sync"),
+            "has_majority": int(backups != "unknown"),
             **({} if usage is None else {"stored_bytes": usage.total_bytes}),
         }
 

@@ -27,14 +27,14 @@ from mesi_cache.core.messages import (
     GetM,
     GetS,
     Hello,
-    MemberList,
     Message,
     Recalled,
+    Replicate,
     ToCache,
     ToHome,
 )
 from mesi_cache.core.records import Claim, IdempotencyKey, Operation
-from mesi_cache.core.replication.messages import Replicate, Replicated
+from mesi_cache.core.replication.messages import Replicated
 from mesi_cache.core.step import (
     Found,
     Missing,
@@ -60,29 +60,19 @@ from mesi_cache.node.failover import Failover
 from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.key_listing import KeyListing
 from mesi_cache.node.membership import MembershipChanges
+from mesi_cache.node.peer_dispatch import PeerDispatcher
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.node.transition_log import TransitionLogger
+from mesi_cache.node.watchers import LineWatchers
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import (
-    Activity,
-    EntryRequest,
-    EntryResponse,
-    KeysRequest,
-    KeysResponse,
-    LinesRequest,
-    LinesResponse,
-    MembershipRequest,
-    MembershipResponse,
-    NewIncarnation,
-    StartAnnouncement,
-    StartRecord,
-    Watch,
     WireMessage,
 )
 from mesi_cache.vendor.nodekit.http.events import EventHub
+from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
 log = logging.getLogger(__name__)
 
@@ -150,7 +140,7 @@ class NodeDriver:
         self._node_ids = self.machine.names
         self._node_ids[self._me] = config.node_id
         self.conflicts: dict[str, float] = {}  # Reason not to serve -> when it was last seen.
-        self._watchers: dict[str, list[asyncio.Future[None]]] = {}
+        self._watchers = LineWatchers()
         self._stopping = False
         self._transition_log = TransitionLogger(events.publish, transition_log_level, self._node_id)
         self._inspection = Inspection(
@@ -175,6 +165,14 @@ class NodeDriver:
         self._failover = Failover(self.machine, self._memory, self, peers)
         self._directory_check = DirectoryCheck(
             self._config, self.machine, self._memory, self, peers
+        )
+        self._dispatcher = PeerDispatcher(
+            self.machine,
+            self.membership,
+            self._directory_check,
+            self._inspection,
+            self._cluster_view,
+            self._key_listing,
         )
         self.machine.suspend()
         self._memory.is_unverified = True
@@ -252,7 +250,7 @@ class NodeDriver:
         """Read `key`, from its home if necessary."""
         started_ms = now_ms()
         response = await self._submit(key, None)
-        self._metrics.miss_ms.observe(now_ms() - started_ms)
+        _observe(self._metrics.miss_ms, started_ms, (response,))
         return _as_read_response(response)
 
     async def change(
@@ -272,7 +270,7 @@ class NodeDriver:
                     )
             except TimeoutError:
                 response = Unavailable(False, "The key's home is not responding")
-        self._metrics.write_ms.observe(now_ms() - started_ms)
+        _observe(self._metrics.write_ms, started_ms, (response,))
         return _as_write_response(response)
 
     async def _write_idempotently(
@@ -299,8 +297,9 @@ class NodeDriver:
         hits = [self.lookup(key) for key in keys]
         started_ms = now_ms()
         misses = [(key, None) for key, hit in zip(keys, hits, strict=True) if hit is None]
-        responses = iter(await self._submit_many(misses) if misses else ())
-        self._metrics.miss_ms.observe(now_ms() - started_ms)
+        loaded = await self._submit_many(misses) if misses else []
+        _observe(self._metrics.miss_ms, started_ms, loaded)
+        responses = iter(loaded)
         return [hit or _as_read_response(next(responses)) for hit in hits]
 
     async def change_many(
@@ -309,7 +308,7 @@ class NodeDriver:
         """Apply several writes, with one round trip to each home."""
         started_ms = now_ms()
         responses = await self._submit_many(changes)
-        self._metrics.write_ms.observe(now_ms() - started_ms)
+        _observe(self._metrics.write_ms, started_ms, responses)
         return [_as_write_response(response) for response in responses]
 
     async def _submit(self, key: str, operation: Operation | None) -> Response:
@@ -343,18 +342,7 @@ class NodeDriver:
 
         That may never happen, so the caller must use a timeout and cancel the future.
         """
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        watchers = self._watchers.setdefault(key, [])
-        watchers.append(future)
-        future.add_done_callback(lambda _: self._unwatch(key, future))
-        return future
-
-    def _unwatch(self, key: str, future: asyncio.Future[None]) -> None:
-        watchers = self._watchers.get(key)
-        if watchers is not None and future in watchers:
-            watchers.remove(future)
-            if not watchers:
-                del self._watchers[key]
+        return self._watchers.add(key)
 
     def _rejection_reason(self, new_calls: int) -> str | None:
         if self._stopping:
@@ -484,42 +472,8 @@ class NodeDriver:
             if isinstance(message, _FREQUENT_MESSAGES) and not may_reveal_disk_loss:
                 self.machine.receive(step, hello.name, hello.incarnation, message)
             elif not (may_reveal_disk_loss and isinstance(message, GetS | GetM | Recalled)):
-                self._dispatch(step, hello, message)
+                self._dispatcher.dispatch(step, hello, message)
         self.execute(step)
-
-    def _dispatch(self, step: Step, hello: PeerHello, message: WireMessage) -> None:
-        match message:
-            case NewIncarnation(incarnation):
-                hello.incarnation = incarnation
-            case StartRecord():
-                self._directory_check.on_record(hello.name, message)
-            case StartAnnouncement():
-                self._directory_check.on_announcement(hello.name, message)
-            case MembershipRequest():
-                self.membership.on_request(hello.name, message)
-            case MembershipResponse():
-                self.membership.on_response(message)
-            case EntryRequest():
-                self._inspection.on_request(hello.name, message)
-            case EntryResponse():
-                self._inspection.on_response(message)
-            case Watch():
-                self._cluster_view.on_watch(hello.name)
-            case Activity():
-                self._cluster_view.on_activity(hello.name, message)
-            case LinesRequest():
-                self._cluster_view.on_request(hello.name, message)
-            case LinesResponse():
-                self._cluster_view.on_response(message)
-            case KeysRequest():
-                self._key_listing.on_request(hello.name, message)
-            case KeysResponse():
-                self._key_listing.on_response(message)
-            case MemberList(members):
-                self.membership.on_member_list(hello, members)
-                self.machine.receive(step, hello.name, hello.incarnation, message)
-            case _:
-                self.machine.receive(step, hello.name, hello.incarnation, message)
 
     def on_up(self, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
@@ -675,7 +629,7 @@ class NodeDriver:
                 self._require_peers().send(target, message)
         self._respond(step.responses)
         if step.transitions:
-            self._wake_watchers(step.transitions)
+            self._watchers.wake(step.transitions)
             # Log the transitions after this iteration's messages have been sent.
             asyncio.get_running_loop().call_soon(self._log_transitions, step.transitions)
         self._load(step)
@@ -683,13 +637,6 @@ class NodeDriver:
             self.membership.execute(step)
             self._failover.execute(step)
         self._drain_loopback()
-
-    def _wake_watchers(self, transitions: Sequence[Transition]) -> None:
-        if self._watchers:
-            for transition in transitions:
-                for watcher in self._watchers.pop(transition.key, ()):
-                    if not watcher.done():
-                        watcher.set_result(None)
 
     def _log_transitions(self, transitions: Sequence[Transition]) -> None:
         self._cluster_view.record(transitions)
@@ -826,6 +773,12 @@ class NodeDriver:
         if self._peers is None:
             raise RuntimeError("call start() first")
         return self._peers
+
+
+def _observe(latency: Latency, started_ms: float, responses: Sequence[Response]) -> None:
+    """Record the latency of a request, unless it failed. Fast failures would hide an outage."""
+    if not all(isinstance(response, Unavailable) for response in responses):
+        latency.observe(now_ms() - started_ms)
 
 
 def _as_read_response(response: Response) -> Found | Missing | Unavailable:

@@ -67,10 +67,9 @@ class ReplicationFile:
             stored = state = msgspec.json.decode(path.read_bytes(), type=StoredReplication)
         except FileNotFoundError:
             stored = None
-            if is_new:
-                state = StoredReplication(COPIES, ViewState(is_blank=True), epoch)
-            else:
-                state = StoredReplication(1, ViewState())  # From a release without backups.
+            # An existing directory without this file is from a release that had no backups.
+            copies, data_since = (COPIES, epoch) if is_new else (1, 0)
+            state = StoredReplication(copies, ViewState(is_blank=True), data_since)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as e:
             raise ConfigError(f"{path} is not readable: {e}") from e
         copies = 1 if config.has_origin else config.copies or state.copies

@@ -1,15 +1,7 @@
 """The SQLite file of a home (the node that stores a key).
 
 The file is either the backing store itself (`SqliteStore`) or holds the metadata and pending writes
-for an external origin (see `origin_store.py`). Its tables are:
-
-    main_memory   Values and tombstones.
-    floors        Version floors of removed keys (see `store.py`).
-    known         Version and digest of each value that is stored at the origin.
-    owed          Writes that the origin may not have yet. Their values are in main_memory.
-    applied       Outcomes by operation ID.
-    retries       Outcomes by idempotency key.
-    about         Metadata of the file, including the last marker sent to the origin.
+for an external origin (see `origin_store.py`). `sqlite_schema.py` describes its tables.
 
 A *marker* is an increasing number that a write-back can store at the origin after its values. It
 lets the home detect that the origin has lost writes.
@@ -39,6 +31,7 @@ import msgspec
 from mesi_cache.config import ConfigError
 from mesi_cache.core.directory.outcomes import outcome_filter
 from mesi_cache.core.records import Outcome, Record
+from mesi_cache.storage import sqlite_schema as sql
 from mesi_cache.storage.origin_address import is_same_origin
 from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
@@ -64,55 +57,6 @@ MAX_ORIGIN_VERSIONS = 100_000
 BUSY_TIMEOUT_MS = 50
 FILE_IS_BUSY = "another process has locked the SQLite file"
 _MAX_PARAMETERS = 500  # Per statement, to stay below SQLite's limit.
-
-# The names of tables and columns are part of the file format. Some differ from the Python names:
-# `owed.taken` is `PendingWriteBack.accepted`, `owed.again_ms` is `PendingWriteBack.retry_at_ms`,
-# and `retries.print` is the fingerprint of an idempotent write.
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS main_memory (
-    key TEXT PRIMARY KEY, value BLOB, version INTEGER NOT NULL, expires_ms INTEGER NOT NULL
-) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS tombstones ON main_memory (version) WHERE value IS NULL;
-CREATE INDEX IF NOT EXISTS deadlines ON main_memory (expires_ms) WHERE expires_ms > 0;
-CREATE TABLE IF NOT EXISTS floors (bucket INTEGER PRIMARY KEY, version INTEGER NOT NULL);
-CREATE TABLE IF NOT EXISTS known (
-    key TEXT UNIQUE NOT NULL, version INTEGER NOT NULL, digest BLOB, expires_ms INTEGER NOT NULL
-);
-CREATE INDEX IF NOT EXISTS known_deadlines ON known (expires_ms) WHERE expires_ms > 0;
-CREATE TABLE IF NOT EXISTS applied (source TEXT, floor INTEGER, operation_id INTEGER, outcome BLOB);
-CREATE TABLE IF NOT EXISTS retries (
-    name TEXT PRIMARY KEY, print TEXT NOT NULL, until_ms INTEGER NOT NULL, outcome BLOB NOT NULL
-) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS retries_until ON retries (until_ms);
-CREATE TABLE IF NOT EXISTS about (name TEXT PRIMARY KEY, value TEXT NOT NULL);
-CREATE TABLE IF NOT EXISTS owed (
-    key TEXT PRIMARY KEY, taken INTEGER NOT NULL, tries INTEGER NOT NULL, again_ms INTEGER NOT NULL,
-    sent BLOB NOT NULL
-) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS owed_again ON owed (again_ms);
-CREATE INDEX IF NOT EXISTS owed_untaken ON owed (key) WHERE taken = 0;
-"""
-_TABLES = ("main_memory", "known", "owed")  # The tables that are indexed by cache key.
-_KEY_EXISTS = "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1"
-# For each table, a query that returns a result if the import of a key must be skipped. An `owed`
-# row is imported only if its value has already arrived in `main_memory`.
-_SKIP_IMPORT = {
-    "main_memory": _KEY_EXISTS,
-    "known": _KEY_EXISTS,
-    "owed": "SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM main_memory WHERE key = ?1) "
-    "OR EXISTS (SELECT 1 FROM owed WHERE key = ?1)",
-}
-_RAISE_FLOOR = (
-    "INSERT INTO floors VALUES (?, ?) ON CONFLICT (bucket) DO UPDATE "
-    "SET version = max(version, excluded.version)"
-)
-_COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
-_COUNT_ORIGIN_VERSIONS = "SELECT count(*) FROM known"
-_COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"
-_SELECT_PENDING = (
-    "SELECT key, taken, tries, again_ms, sent, value, version, expires_ms "
-    "FROM owed JOIN main_memory USING (key)"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,14 +126,14 @@ class SqliteFile:
             # Log segments are deleted after a commit, so each commit must be durable.
             self._writer.execute("PRAGMA synchronous=FULL")
             self._writer.execute("PRAGMA fullfsync=ON")  # On macOS, fsync alone is not durable.
-            self._writer.executescript(_SCHEMA)
+            self._writer.executescript(sql.SCHEMA)
             metadata = dict(self._writer.execute("SELECT name, value FROM about"))
             if not metadata:
                 metadata = {"owner": owner, "store": store, "met": "no"}
                 self._writer.executemany("INSERT INTO about VALUES (?, ?)", metadata.items())
-            self._tombstone_count = self._count(_COUNT_TOMBSTONES)
-            self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
-            self.pending_count = self._count(_COUNT_PENDING)  # Not yet accepted by the origin.
+            self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
+            self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
+            self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
             self.next_retry_ms = self._query_next_retry_ms()
             self._version_floor = int(metadata.get("versions_from", "0"))
             self.is_registered = metadata.get("met") != "no"  # Registered with the origin.
@@ -259,11 +203,13 @@ class SqliteFile:
 
     def pending_writes(self, keys: Sequence[str]) -> dict[str, PendingWriteBack]:
         """Return the pending write-back of each key that has one."""
-        return dict(map(_decode_pending_row, self._select(f"{_SELECT_PENDING} WHERE key IN", keys)))
+        return dict(
+            map(_decode_pending_row, self._select(f"{sql.SELECT_PENDING} WHERE key IN", keys))
+        )
 
     def due_writes(self, wall_ms: float, limit: int) -> dict[str, PendingWriteBack]:
         """Return up to `limit` pending write-backs that are due for a retry or check."""
-        query = f"{_SELECT_PENDING} WHERE again_ms <= ? ORDER BY again_ms LIMIT ?"
+        query = f"{sql.SELECT_PENDING} WHERE again_ms <= ? ORDER BY again_ms LIMIT ?"
         return dict(map(_decode_pending_row, self._reader.execute(query, (int(wall_ms), limit))))
 
     def expired_at_origin(self, wall_ms: float) -> dict[str, OriginVersion]:
@@ -354,14 +300,14 @@ class SqliteFile:
             self._save_origin_versions(origin_versions)
             self._save_pending(pending)
             if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
-                self.pending_count = self._count(_COUNT_PENDING)
+                self.pending_count = self._count(sql.COUNT_PENDING)
                 self.next_retry_ms = self._query_next_retry_ms()
             for start in range(0, len(removed), _MAX_PARAMETERS):
                 chunk = removed[start : start + _MAX_PARAMETERS]
                 self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # The running count is too high after overwrites, so recount before removing rows.
-                self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
+                self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # Remove the least recently written rows.
                 oldest_query = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
@@ -427,12 +373,12 @@ class SqliteFile:
 
     def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
-        return self._reader.execute(_KEY_EXISTS, (key,)).fetchone() is not None
+        return self._reader.execute(sql.KEY_EXISTS, (key,)).fetchone() is not None
 
     def export_page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
-        """Export a page of rows. The floors come first, followed by each table in `_TABLES`.
+        """Export a page of rows. The floors come first, followed by each table in `sql.TABLES`.
 
         The cursor `after` is "" for the first page, and "table:last key" for later ones.
         """
@@ -440,14 +386,14 @@ class SqliteFile:
         if not table:
             floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
             floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
-            return msgspec.msgpack.encode(("floors", floors)), f"{_TABLES[0]}:"
+            return msgspec.msgpack.encode(("floors", floors)), f"{sql.TABLES[0]}:"
         query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
         with closing(self._reader.execute(query, (last_key,))) as cursor:
             scanned, has_more = take_page(cursor, lambda row: row[1])
         rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
         if has_more:
             return rows, f"{table}:{scanned[-1][0]}"
-        remaining_tables = _TABLES[_TABLES.index(table) + 1 :]
+        remaining_tables = sql.TABLES[sql.TABLES.index(table) + 1 :]
         return rows, f"{remaining_tables[0]}:" if remaining_tables else None
 
     def import_page(self, content: bytes) -> None:
@@ -457,10 +403,10 @@ class SqliteFile:
             if table == "floors":
                 self._import_floors(rows)
                 return
-            if table not in _TABLES:
+            if table not in sql.TABLES:
                 raise ValueError(f"cannot import a page of unknown table {table!r}")
             for row in rows:
-                if not self._writer.execute(_SKIP_IMPORT[table], row[:1]).fetchone():
+                if not self._writer.execute(sql.SKIP_IMPORT[table], row[:1]).fetchone():
                     self._writer.execute(f"REPLACE INTO {table} VALUES ({_placeholders(row)})", row)  # noqa: S608 - checked
                     if table == "main_memory":
                         self._tombstone_count += row[1] is None
@@ -475,7 +421,7 @@ class SqliteFile:
             if bucket_number < 0:
                 self._set_version_floor(version)
                 continue
-            self._writer.execute(_RAISE_FLOOR, (bucket_number, version))
+            self._writer.execute(sql.RAISE_FLOOR, (bucket_number, version))
 
     def prune_page(self, table: str, after: str, should_keep: Callable[[str], bool]) -> str | None:
         """Delete unwanted keys from one page of `table`. Return the next cursor, if any."""
@@ -517,10 +463,10 @@ class SqliteFile:
         )
 
     def _recount(self) -> None:
-        self._tombstone_count = self._count(_COUNT_TOMBSTONES)
-        self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
+        self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
+        self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
         self.pending_count, self.next_retry_ms = (
-            self._count(_COUNT_PENDING),
+            self._count(sql.COUNT_PENDING),
             self._query_next_retry_ms(),
         )
 
@@ -591,7 +537,7 @@ class SqliteFile:
         )
         if self._tombstone_count > MAX_TOMBSTONES:
             # The running count is too high after overwrites, so recount before removing rows.
-            self._tombstone_count = self._count(_COUNT_TOMBSTONES)
+            self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
         if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
             lowest_query = (
                 f"SELECT key FROM main_memory WHERE {condition} "  # noqa: S608 - constants
@@ -608,12 +554,12 @@ class SqliteFile:
             values,
         ).fetchall()
         self._writer.executemany(
-            _RAISE_FLOOR,
+            sql.RAISE_FLOOR,
             [(bucket(key), version) for key, version in rows],
         )
         self._changed_sizes += [(key, None) for key, _ in rows]
         # A key's rows in the other tables are never newer than its row in `main_memory`.
-        for affected_table in _TABLES if table == "main_memory" else (table,):
+        for affected_table in sql.TABLES if table == "main_memory" else (table,):
             self._writer.executemany(
                 f"DELETE FROM {affected_table} WHERE key = ?",  # noqa: S608 - constants
                 [row[:1] for row in rows],
@@ -765,7 +711,7 @@ class FileStore:
         self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
     ) -> None:
         """Delete every key for which `should_keep` returns False, with its idempotency keys."""
-        for table in _TABLES:
+        for table in sql.TABLES:
             after: str | None = ""
             while after is not None:
                 if not is_needed():

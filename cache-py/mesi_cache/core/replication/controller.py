@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from mesi_cache.core.directory.controller import Directory
 from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.messages import Relay
+from mesi_cache.core.messages import Relay, Replicate
 from mesi_cache.core.replication.agreement import Agreement
 from mesi_cache.core.replication.copying import KeyCopy
 from mesi_cache.core.replication.detector import FailureDetector
@@ -38,7 +38,6 @@ from mesi_cache.core.replication.messages import (
     LeaseGrant,
     Prepare,
     Promise,
-    Replicate,
     Replicated,
     ViewChosen,
 )
@@ -278,28 +277,32 @@ class Replication:
 
     # --- Messages ---
 
-    def receive_write(self, step: Step, source: str, message: Replicate | Replicated) -> None:
-        """Handle a message of log shipping."""
-        if (
-            message.view_number != self.view.number
-            or message.members_version != self._members.version
-            or not self.is_running
-        ):
+    def on_replicate(self, step: Step, home: str, incarnation: int, batch: Replicate) -> None:
+        """Log a home's writes if all of its earlier ones are logged, and confirm them."""
+        if not (self._is_for_this_view(batch) and self.is_in_view):
             return  # The home resends its batches once both sides are in the same view.
-        if isinstance(message, Replicated):
-            self.shipper.on_confirmed(step, source, message.index)
+        logged_index = self._logged_index.get(home, 0)
+        if batch.previous <= logged_index < batch.index:
+            logged_index = self._logged_index[home] = batch.index
+            self._directory.outcomes.record(step, batch.entries)
+            step.replicated += batch.entries
+            for target, response in batch.responses:
+                step.send.append((target, Relay(home, incarnation, target, response)))
+        step.send.append((home, Replicated(batch.members_version, batch.view_number, logged_index)))
+
+    def on_replicated(self, step: Step, follower: str, confirmation: Replicated) -> None:
+        """Release the responses that waited for this confirmation."""
+        if self._is_for_this_view(confirmation):
+            self.shipper.on_confirmed(step, follower, confirmation.index)
             if self._is_draining:
                 self.advance(step)
-            return
-        if not self.is_in_view:
-            return
-        logged_index = self._logged_index.get(source, 0)
-        if message.previous <= logged_index < message.index:
-            logged_index = self._logged_index[source] = message.index
-            self._directory.outcomes.record(step, message.entries)
-            step.replicated += message.entries
-        confirmation = Replicated(message.members_version, message.view_number, logged_index)
-        step.send.append((source, confirmation))
+
+    def _is_for_this_view(self, message: Replicate | Replicated) -> bool:
+        return (
+            self.is_running
+            and message.view_number == self.view.number
+            and message.members_version == self._members.version
+        )
 
     def receive(
         self,
@@ -434,6 +437,7 @@ class Replication:
         self.detector.note_running(now_ms)
         if self.view.number:
             self._relays = self.detector.relays(now_ms)
+            self.shipper.may_forward = self.detector.is_fully_connected(now_ms)
             self._advance_stage()
         is_granting = self._may_vote()
         if self._is_active:

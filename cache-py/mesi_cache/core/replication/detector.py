@@ -76,6 +76,12 @@ class FailureDetector:
         cutoff_ms = now_ms - MISSED_HEARTBEATS * self.interval_ms
         return tuple(peer for peer, at_ms in sorted(self._direct_ms.items()) if at_ms > cutoff_ms)
 
+    def is_fully_connected(self, now_ms: float) -> bool:
+        """Return whether all live members have direct links to each other."""
+        heartbeats = self.live_heartbeats(now_ms)
+        members = {*heartbeats, self._me}
+        return all(members <= {peer, *status.direct} for peer, status in heartbeats.items())
+
     def relays(self, now_ms: float) -> dict[str, str]:
         """Return a relay for each peer that this member can reach only through a third one."""
         heartbeats = self.live_heartbeats(now_ms, MISSED_HEARTBEATS * self.interval_ms)

@@ -1,14 +1,15 @@
 """The messages of failure detection, view agreement and replication.
 
 `view.py` defines the terms. As in `core/messages.py`, any message may be lost, duplicated, delayed
-or reordered, and the tags and the order of the fields are part of the peer protocol.
+or reordered, and the tags and the order of the fields are part of the peer protocol. `Replicate`
+is defined there, because it carries messages of the coherence protocol.
 """
 
 from enum import IntEnum
 
 import msgspec
 
-from mesi_cache.core.records import LogEntry, Outcome
+from mesi_cache.core.records import Outcome
 from mesi_cache.core.replication.view import View
 
 Ballot = tuple[int, str]  # A round number, and the proposer's name to break ties.
@@ -91,15 +92,6 @@ class ViewChosen(ReplicationMessage, frozen=True):
     view: View
 
 
-class Replicate(ReplicationMessage, frozen=True):
-    """Home to backup or learner: log these entries."""
-
-    view_number: int
-    previous: int  # The batch that the receiver must have logged first, or 0 if there is none.
-    index: int  # Increases with each batch of this home, even across restarts.
-    entries: list[LogEntry]
-
-
 class Replicated(ReplicationMessage, frozen=True):
     """Backup or learner to home: all batches up to `index` are logged."""
 
@@ -139,6 +131,4 @@ class CopyComplete(ReplicationMessage, frozen=True):
 
 AgreementMessage = Prepare | Promise | Accept | Accepted
 CopyMessage = CopyRequest | CopyOutcomes | CopyPage | CopyComplete
-AnyReplicationMessage = (
-    Heartbeat | LeaseGrant | ViewChosen | Replicate | Replicated | AgreementMessage | CopyMessage
-)
+AnyReplicationMessage = Heartbeat | LeaseGrant | ViewChosen | AgreementMessage | CopyMessage

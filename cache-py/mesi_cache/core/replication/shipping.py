@@ -3,14 +3,17 @@
 Together, these are the key's *followers*. A write is *confirmed* once all of them have logged it.
 Until then, the home holds back every message that reveals the write. To the coherence protocol,
 that is indistinguishable from a slow network.
+
+If a key has only one follower, the home sends the response along with the write, and the follower
+delivers it after logging the write. As in chain replication, that saves one message delay, or two
+if the follower is the requester.
 """
 
 from collections import deque
 from collections.abc import Iterator
 
-from mesi_cache.core.messages import BackupAck, Grant, Message
+from mesi_cache.core.messages import BackupAck, Grant, Message, Replicate
 from mesi_cache.core.records import LogEntry
-from mesi_cache.core.replication.messages import Replicate
 from mesi_cache.core.replication.view import ViewPlacement
 from mesi_cache.core.step import Step
 
@@ -18,18 +21,25 @@ NEVER = float("inf")
 MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with each confirmation.
 MAX_HELD_MESSAGES = 10_000  # Per batch. Further messages are dropped, and the requesters retry.
 ENTRY_OVERHEAD_BYTES = 100
+_RESPONSES = (BackupAck, Grant)  # The only messages that reveal a write.
 
 
 class _Batch:
     """The log entries of one step that have the same followers."""
 
-    __slots__ = ("entries", "held", "index", "waiting")
+    __slots__ = ("entries", "forwarded", "held", "index", "waiting")
 
     def __init__(self, index: int, entries: list[LogEntry], followers: tuple[str, ...]) -> None:
         self.index = index
         self.entries = entries
         self.waiting = len(followers)  # The number of followers that have not confirmed it.
         self.held: list[tuple[str, Message]] = []
+        self.forwarded: list[tuple[str, Grant | BackupAck]] = []  # Sent along with the entries.
+
+    def take_back_forwarded(self) -> None:
+        """Send the forwarded responses from the home too, because they may have been lost."""
+        self.held += self.forwarded
+        self.forwarded = []
 
 
 class _Stream:
@@ -54,6 +64,7 @@ class LogShipper:
         self._view_number = 0
         self.last_index = first_index
         self.learners: set[str] = set()  # The learners that have started to copy in this view.
+        self.may_forward = False  # Whether every follower can reach every requester directly.
         self._streams: dict[str, _Stream] = {}
         self._unconfirmed: dict[str, _Batch] = {}  # Key -> the batch with its latest write.
 
@@ -67,10 +78,11 @@ class LogShipper:
                 followers += tuple(name for name in learners if name in self.learners)
             if followers:
                 groups.setdefault(followers, []).append(entry)
+        first_new_index = self.last_index + 1
         for followers, entries in groups.items():
             self._add_batch(step, followers, entries)
         if self._unconfirmed:
-            self._hold_revealing_messages(step)
+            self._hold_revealing_messages(step, first_new_index)
 
     def _add_batch(self, step: Step, followers: tuple[str, ...], entries: list[LogEntry]) -> None:
         self.last_index += 1
@@ -87,20 +99,27 @@ class LogShipper:
                 previous, stream.resend_at_ms = 0, step.now_ms + self._resend_ms
             stream.batches.append((batch, entries))
             message = Replicate(
-                self._members_version, self._view_number, previous, batch.index, entries
+                self._members_version,
+                self._view_number,
+                previous,
+                batch.index,
+                entries,
+                batch.forwarded,
             )
             step.send.append((follower, message))
 
-    def _hold_revealing_messages(self, step: Step) -> None:
+    def _hold_revealing_messages(self, step: Step, first_new_index: int) -> None:
         released: list[tuple[str, Message]] = []
-        for item in step.send:
-            message = item[1]
-            is_revealing = type(message) is Grant or type(message) is BackupAck
-            batch = self._unconfirmed.get(message.key) if is_revealing else None  # type: ignore[union-attr]  # Both have a key.
-            if batch is None:
-                released.append(item)
+        for target, message in step.send:
+            if not isinstance(message, _RESPONSES) or message.key not in self._unconfirmed:
+                released.append((target, message))
+                continue
+            batch = self._unconfirmed[message.key]
+            is_unsent = batch.index >= first_new_index
+            if is_unsent and batch.waiting == 1 and target != self._me and self.may_forward:
+                batch.forwarded.append((target, message))
             elif len(batch.held) < MAX_HELD_MESSAGES:
-                batch.held.append(item)
+                batch.held.append((target, message))
         step.send = released
 
     def on_confirmed(self, step: Step, follower: str, index: int) -> None:
@@ -134,6 +153,7 @@ class LogShipper:
         for follower, stream in self._streams.items():
             batches, stream.batches = stream.batches, deque()
             for batch, entries in batches:
+                batch.take_back_forwarded()
                 if is_new_term:
                     batch.held.clear()  # These refer to the directory of the previous term.
                 roles = (self._me, follower)
@@ -156,8 +176,9 @@ class LogShipper:
                 stream.resent_index = previous
                 break
             message = Replicate(
-                self._members_version, self._view_number, previous, batch.index, entries
+                self._members_version, self._view_number, previous, batch.index, entries, []
             )
+            batch.take_back_forwarded()
             step.send.append((follower, message))
             previous, size = batch.index, size + sum(_sizes(entries))
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cache_support.replicated_cluster import LEASE_MS, ReplicatedCluster
+from mesi_cache.core.messages import Replicate
 from mesi_cache.core.records import Incr, Outcome, Write
 from mesi_cache.core.replication.controller import NO_HOLDER, NO_MAJORITY
-from mesi_cache.core.replication.messages import Replicate
 from mesi_cache.core.step import Found, Response, Unavailable, WriteResult
 
 

@@ -1,0 +1,84 @@
+"""The routing of each peer message to the part of the node that handles it."""
+
+from __future__ import annotations
+
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.messages import MemberList
+from mesi_cache.core.step import Step
+from mesi_cache.node.cluster_view import ClusterView
+from mesi_cache.node.directory_check import DirectoryCheck
+from mesi_cache.node.inspection import Inspection
+from mesi_cache.node.key_listing import KeyListing
+from mesi_cache.node.membership import MembershipChanges
+from mesi_cache.transport.peers import PeerHello
+from mesi_cache.transport.wire import (
+    Activity,
+    EntryRequest,
+    EntryResponse,
+    KeysRequest,
+    KeysResponse,
+    LinesRequest,
+    LinesResponse,
+    MembershipRequest,
+    MembershipResponse,
+    NewIncarnation,
+    StartAnnouncement,
+    StartRecord,
+    Watch,
+    WireMessage,
+)
+
+
+class PeerDispatcher:
+    """The receivers of peer messages."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        membership: MembershipChanges,
+        directory_check: DirectoryCheck,
+        inspection: Inspection,
+        cluster_view: ClusterView,
+        key_listing: KeyListing,
+    ) -> None:
+        self._machine = machine
+        self._membership = membership
+        self._directory_check = directory_check
+        self._inspection = inspection
+        self._cluster_view = cluster_view
+        self._key_listing = key_listing
+
+    def dispatch(self, step: Step, hello: PeerHello, message: WireMessage) -> None:
+        """Handle one message from the peer `hello`. The core adds its effects to `step`."""
+        match message:
+            case NewIncarnation(incarnation):
+                hello.incarnation = incarnation
+            case StartRecord():
+                self._directory_check.on_record(hello.name, message)
+            case StartAnnouncement():
+                self._directory_check.on_announcement(hello.name, message)
+            case MembershipRequest():
+                self._membership.on_request(hello.name, message)
+            case MembershipResponse():
+                self._membership.on_response(message)
+            case EntryRequest():
+                self._inspection.on_request(hello.name, message)
+            case EntryResponse():
+                self._inspection.on_response(message)
+            case Watch():
+                self._cluster_view.on_watch(hello.name)
+            case Activity():
+                self._cluster_view.on_activity(hello.name, message)
+            case LinesRequest():
+                self._cluster_view.on_request(hello.name, message)
+            case LinesResponse():
+                self._cluster_view.on_response(message)
+            case KeysRequest():
+                self._key_listing.on_request(hello.name, message)
+            case KeysResponse():
+                self._key_listing.on_response(message)
+            case MemberList(members):
+                self._membership.on_member_list(hello, members)
+                self._machine.receive(step, hello.name, hello.incarnation, message)
+            case _:
+                self._machine.receive(step, hello.name, hello.incarnation, message)

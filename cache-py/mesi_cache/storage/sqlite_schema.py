@@ -1,0 +1,61 @@
+"""The schema of a node's SQLite file, and the statements that are used in several places.
+
+The tables are:
+
+    main_memory   Values and tombstones.
+    floors        Version floors of removed keys (see `store.py`).
+    known         Version and digest of each value that is stored at the origin.
+    owed          Writes that the origin may not have yet. Their values are in main_memory.
+    applied       Outcomes by operation ID.
+    retries       Outcomes by idempotency key.
+    about         Metadata of the file, including the last marker sent to the origin.
+"""
+
+# The names of tables and columns are part of the file format. Some differ from the Python names:
+# `owed.taken` is `PendingWriteBack.accepted`, `owed.again_ms` is `PendingWriteBack.retry_at_ms`,
+# and `retries.print` is the fingerprint of an idempotent write.
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS main_memory (
+    key TEXT PRIMARY KEY, value BLOB, version INTEGER NOT NULL, expires_ms INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS tombstones ON main_memory (version) WHERE value IS NULL;
+CREATE INDEX IF NOT EXISTS deadlines ON main_memory (expires_ms) WHERE expires_ms > 0;
+CREATE TABLE IF NOT EXISTS floors (bucket INTEGER PRIMARY KEY, version INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS known (
+    key TEXT UNIQUE NOT NULL, version INTEGER NOT NULL, digest BLOB, expires_ms INTEGER NOT NULL
+);
+CREATE INDEX IF NOT EXISTS known_deadlines ON known (expires_ms) WHERE expires_ms > 0;
+CREATE TABLE IF NOT EXISTS applied (source TEXT, floor INTEGER, operation_id INTEGER, outcome BLOB);
+CREATE TABLE IF NOT EXISTS retries (
+    name TEXT PRIMARY KEY, print TEXT NOT NULL, until_ms INTEGER NOT NULL, outcome BLOB NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS retries_until ON retries (until_ms);
+CREATE TABLE IF NOT EXISTS about (name TEXT PRIMARY KEY, value TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS owed (
+    key TEXT PRIMARY KEY, taken INTEGER NOT NULL, tries INTEGER NOT NULL, again_ms INTEGER NOT NULL,
+    sent BLOB NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS owed_again ON owed (again_ms);
+CREATE INDEX IF NOT EXISTS owed_untaken ON owed (key) WHERE taken = 0;
+"""
+TABLES = ("main_memory", "known", "owed")  # The tables that are indexed by cache key.
+KEY_EXISTS = "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1"
+# For each table, a query that returns a result if the import of a key must be skipped. An `owed`
+# row is imported only if its value has already arrived in `main_memory`.
+SKIP_IMPORT = {
+    "main_memory": KEY_EXISTS,
+    "known": KEY_EXISTS,
+    "owed": "SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM main_memory WHERE key = ?1) "
+    "OR EXISTS (SELECT 1 FROM owed WHERE key = ?1)",
+}
+RAISE_FLOOR = (
+    "INSERT INTO floors VALUES (?, ?) ON CONFLICT (bucket) DO UPDATE "
+    "SET version = max(version, excluded.version)"
+)
+COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
+COUNT_ORIGIN_VERSIONS = "SELECT count(*) FROM known"
+COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"
+SELECT_PENDING = (
+    "SELECT key, taken, tries, again_ms, sent, value, version, expires_ms "
+    "FROM owed JOIN main_memory USING (key)"
+)
