@@ -24,12 +24,22 @@ Credential = Annotated[str, Meta(min_length=1, max_length=access.MAX_TOKEN_CHARA
 class AppRoleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `PUT /approles/{name}`.
 
-    A token can be renewed until `token_max_ttl_ms` after the login, by default 32 days. With
-    `token_period_ms`, it has that TTL instead and can be renewed without limit.
+    Attributes:
+        roles: The roles of its tokens, which must not grant more than the caller has. Example:
+            ["user"]
+        token_ttl_ms: The lifetime of a token after a login or a renewal. The default is one hour,
+            or `token_max_ttl_ms` if that is less. Example: 3600000
+        token_max_ttl_ms: The longest total lifetime of a token. Null means 32 days. Example:
+            86400000
+        token_period_ms: If set, tokens have this lifetime and can be renewed without limit.
+            Example: 3600000
+        token_uses: The number of requests per token. Null means unlimited. Example: 100
+        secret_id_ttl_ms: The lifetime of a secret ID. Null means unlimited. Example: 600000
+        secret_id_uses: The number of logins per secret ID. Null means unlimited. Example: 1
     """
 
     roles: RoleNames
-    token_ttl_ms: PositiveMs | None = None  # By default one hour, or `token_max_ttl_ms` if less.
+    token_ttl_ms: PositiveMs | None = None
     token_max_ttl_ms: PositiveMs | None = None
     token_period_ms: PositiveMs | None = None
     token_uses: UseLimit | None = None
@@ -38,20 +48,36 @@ class AppRoleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SecretIdBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /approles/{name}/secret-ids`. It can only lower the AppRole's limits."""
+    """The body of `POST /approles/{name}/secret-ids`. It can only lower the AppRole's limits.
+
+    Attributes:
+        ttl_ms: The lifetime in milliseconds. The default is the AppRole's setting. Example: 600000
+        uses: The number of logins. The default is the AppRole's setting. Example: 1
+    """
 
     ttl_ms: PositiveMs | None = None
     uses: UseLimit | None = None
 
 
 class DestroySecretIdBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `DELETE /approles/{name}/secret-ids`."""
+    """The body of `DELETE /approles/{name}/secret-ids`.
+
+    Attributes:
+        accessor: The public identifier of the secret ID. Example:
+            "7c1f0b52-3d0e-4c53-a5a4-2f3e6d1b9a80"
+    """
 
     accessor: Annotated[str, Meta(min_length=1, max_length=64)]
 
 
 class LoginBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /login`."""
+    """The body of `POST /login`.
+
+    Attributes:
+        role_id: The identifier of the AppRole, which acts as its user name. Example:
+            "8b71ad02-1b61-40d5-8960-da4a04316c8e"
+        secret_id: One of the AppRole's secret IDs. Example: "ssi_..."
+    """
 
     role_id: Credential
     secret_id: Credential
@@ -64,13 +90,35 @@ class _LoginMethod(msgspec.Struct, frozen=True):
 
 
 class AppRoleNames(msgspec.Struct, frozen=True):
-    """The response to `GET /approles`."""
+    """The response to `GET /approles`.
+
+    Attributes:
+        approles: The names, in sorted order. Example: ["web"]
+    """
 
     approles: list[str]
 
 
 class AppRoleInfo(msgspec.Struct, frozen=True):
-    """An AppRole. Null selects the default. `undefined_roles` lists the roles without a policy."""
+    """An AppRole.
+
+    Attributes:
+        name: The name of the AppRole. Example: "web"
+        role_id: The identifier of the AppRole, which acts as its user name. Example:
+            "8b71ad02-1b61-40d5-8960-da4a04316c8e"
+        roles: The roles of its tokens. Example: ["user"]
+        undefined_roles: The roles that have no policy, and therefore grant nothing. Example:
+            ["biling"]
+        token_ttl_ms: The lifetime of a token after a login or a renewal. Null means 32 days.
+            Example: 3600000
+        token_max_ttl_ms: The longest total lifetime of a token. Null means 32 days. Example:
+            86400000
+        token_period_ms: If set, tokens have this lifetime and can be renewed without limit.
+            Example: 3600000
+        token_uses: The number of requests per token. Null means unlimited. Example: 100
+        secret_id_ttl_ms: The lifetime of a secret ID. Null means unlimited. Example: 600000
+        secret_id_uses: The number of logins per secret ID. Null means unlimited. Example: 1
+    """
 
     name: str
     role_id: str
@@ -85,14 +133,30 @@ class AppRoleInfo(msgspec.Struct, frozen=True):
 
 
 class AppRoleChanged(msgspec.Struct, frozen=True):
-    """The response to the deletion of an AppRole or of one of its secret IDs."""
+    """The response to the deletion of an AppRole or of one of its secret IDs.
+
+    Attributes:
+        status: Always `ok`.
+        name: The name of the AppRole. Example: "web"
+    """
 
     status: Ok
     name: str
 
 
 class SecretIdCreated(msgspec.Struct, frozen=True):
-    """The response to `POST /approles/{name}/secret-ids`. The secret cannot be retrieved again."""
+    """The response to `POST /approles/{name}/secret-ids`.
+
+    Attributes:
+        status: Always `ok`.
+        role_id: The identifier of the AppRole, which acts as its user name. Example:
+            "8b71ad02-1b61-40d5-8960-da4a04316c8e"
+        secret_id: The secret, which cannot be retrieved again. Example: "ssi_..."
+        accessor: The public identifier of the secret ID. Example:
+            "7c1f0b52-3d0e-4c53-a5a4-2f3e6d1b9a80"
+        expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
+        uses_left: The number of remaining logins, or null for unlimited. Example: 1
+    """
 
     status: Ok
     role_id: str
@@ -103,7 +167,15 @@ class SecretIdCreated(msgspec.Struct, frozen=True):
 
 
 class SecretIdInfo(msgspec.Struct, frozen=True):
-    """A secret ID without its secret. Times are UTC milliseconds, and null means no limit."""
+    """A secret ID without its secret.
+
+    Attributes:
+        accessor: The public identifier of the secret ID. Example:
+            "7c1f0b52-3d0e-4c53-a5a4-2f3e6d1b9a80"
+        created_ms: The time of creation, in UTC milliseconds. Example: 1767225600000
+        expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
+        uses_left: The number of remaining logins, or null for unlimited. Example: 1
+    """
 
     accessor: str
     created_ms: Count
@@ -112,7 +184,11 @@ class SecretIdInfo(msgspec.Struct, frozen=True):
 
 
 class SecretIds(msgspec.Struct, frozen=True):
-    """The response to `GET /approles/{name}/secret-ids`, oldest first."""
+    """The response to `GET /approles/{name}/secret-ids`.
+
+    Attributes:
+        secret_ids: The secret IDs that are still valid, oldest first.
+    """
 
     secret_ids: list[SecretIdInfo]
 

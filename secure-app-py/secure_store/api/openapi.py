@@ -9,6 +9,7 @@ from typing import Any, cast
 import msgspec
 
 from secure_store import __version__
+from secure_store.api import descriptions
 from secure_store.api.request import Dialect, Handler, Stream
 from secure_store.api.responses import Problem, Refusal
 from secure_store.vendor.nodekit.http import routes as nodekit_routes
@@ -94,6 +95,9 @@ def _to_nodekit_route(route: Route) -> nodekit_routes.Route:
         route.path,
         cast("Any", route.handler),
         route.summary,
+        description=descriptions.OPERATIONS[route.action],
+        body_example=descriptions.BODY_EXAMPLES.get(route.action),
+        path_params=descriptions.PATH_PARAMETERS,
         body=route.body,
         query=route.query,
         response_types=(route.response,) if route.response else (),

@@ -28,13 +28,25 @@ class _StrictResponse(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """An error response. `error` is a stable message, and other fields vary."""
+    """An error response, which may have further fields with details.
+
+    Attributes:
+        error: A fixed string that identifies the kind of error. Example: "Invalid field"
+    """
 
     error: str
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """An error response in RFC 9457 format, sent for `Accept: application/problem+json`."""
+    """An error response in RFC 9457 format, sent for `Accept: application/problem+json`.
+
+    Attributes:
+        type: The type of the problem. Example: "about:blank"
+        title: The name of the HTTP status. Example: "Not Found"
+        status: The HTTP status. Example: 404
+        detail: The `error` of the plain JSON format. Example: "Key not found"
+        instance: The path of the request. Example: "/get"
+    """
 
     type: str
     title: str
@@ -44,14 +56,25 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class Value(_StrictResponse, frozen=True):
-    """The response to `GET /get`."""
+    """The response to `GET /get`.
+
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+        value: The value, which may be any JSON. Example: "s3cret"
+    """
 
     key: str
     value: msgspec.Raw
 
 
 class Stored(_StrictResponse, frozen=True):
-    """The response to `POST /set`."""
+    """The response to `POST /set`.
+
+    Attributes:
+        status: Always `ok`.
+        key: The name of the secret. Example: "app/password"
+        value: The value, which may be any JSON. Example: "s3cret"
+    """
 
     status: Ok
     key: str
@@ -59,21 +82,36 @@ class Stored(_StrictResponse, frozen=True):
 
 
 class Changed(_StrictResponse, frozen=True):
-    """The response to `POST /delete`, `/undelete` and `/destroy`."""
+    """The response to `POST /delete`, `/undelete` and `/destroy`.
+
+    Attributes:
+        status: Always `ok`.
+        key: The name of the secret. Example: "app/password"
+    """
 
     status: Ok
     key: str
 
 
 class Transacted(_StrictResponse, frozen=True):
-    """The response to `POST /txn`, with the resulting version of each operation."""
+    """The response to `POST /txn`.
+
+    Attributes:
+        status: Always `ok`.
+        versions: The resulting version of each operation's key. Example: [2, 1]
+    """
 
     status: Ok
     versions: tuple[Count, ...]
 
 
 class History(_StrictResponse, frozen=True):
-    """The response to `GET /history`, oldest version first."""
+    """The response to `GET /history`.
+
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+        versions: The retained versions, oldest first.
+    """
 
     key: str
     versions: tuple[VersionInfo, ...]
@@ -82,7 +120,11 @@ class History(_StrictResponse, frozen=True):
 class AuditPage(_StrictResponse, frozen=True):
     """The response to `GET /audit`.
 
-    For a search, pass `before` to get the next page. It is null if there are no older entries.
+    Attributes:
+        entries: The entries, as they are stored in the audit log. Example: [{"seq": 7, "action":
+            "get", "key": "app/password", "who": "demo:user", "outcome": "allowed"}]
+        before: For a search, the `before` of the next page, or null if there are no older entries.
+            Example: 7
     """
 
     entries: tuple[dict[str, str | int], ...]
@@ -90,7 +132,13 @@ class AuditPage(_StrictResponse, frozen=True):
 
 
 class Rights(_StrictResponse, frozen=True):
-    """Whether a token may read the audit log, the policies and the token list."""
+    """Whether a token may read the audit log, the policies and the token list.
+
+    Attributes:
+        audit: Whether the token may read the audit log.
+        policies: Whether the token may read and change policies.
+        tokens: Whether the token may list, create and revoke tokens.
+    """
 
     audit: bool
     policies: bool
@@ -98,30 +146,57 @@ class Rights(_StrictResponse, frozen=True):
 
 
 class Whoami(_StrictResponse, frozen=True):
-    """The response to `GET /whoami`. `expires_ms` is in UTC milliseconds, or null for never."""
+    """The response to `GET /whoami`.
 
-    node: str  # The node that responded.
+    Attributes:
+        node: The node that responded. Example: "nodeA"
+        name: The token's identity in the audit log. Example: "token:1f3a9c0d5e7b2468"
+        roles: The token's roles. Example: ["user"]
+        expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
+        may_see: The administrative data that the token may read.
+        may_write: Whether a rule of the token's roles allows writing any key.
+    """
+
+    node: str
     name: str
     roles: tuple[str, ...]
     expires_ms: Count | None
     may_see: Rights
-    may_write: bool  # Whether a rule of the token's roles allows writing any key.
+    may_write: bool
 
 
 class TokenInfo(_StrictResponse, frozen=True):
-    """A token without its secret. Times are UTC milliseconds, and null means never."""
+    """A token without its secret.
+
+    Attributes:
+        accessor: The public identifier of the token. Example: "1f3a9c0d5e7b2468"
+        name: A label for the token list and the audit log. Example: "ci"
+        roles: The token's roles. Example: ["user"]
+        created_ms: The time of creation, in UTC milliseconds. Example: 1767225600000
+        expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
+        uses_left: The number of remaining requests, or null for unlimited. Example: 100
+        parent: The accessor of the token that created it, or the name of a static token or an
+            AppRole. Example: "file:ops"
+    """
 
     accessor: str
     name: str
     roles: tuple[str, ...]
     created_ms: Count
     expires_ms: Count | None
-    uses_left: Count | None  # Null means unlimited.
+    uses_left: Count | None
     parent: str | None
 
 
 class Tokens(_StrictResponse, frozen=True):
-    """The response to `GET /tokens`. `total` and `next` are present if `limit` was given."""
+    """The response to `GET /tokens`.
+
+    Attributes:
+        tokens: The tokens.
+        total: The number of all tokens. It is present if `limit` was given. Example: 250
+        next: Pass this as `after` to get the next page. It is null at the end. Example:
+            "1f3a9c0d5e7b2468"
+    """
 
     tokens: tuple[TokenInfo, ...]
     total: Count | None = None
@@ -129,9 +204,15 @@ class Tokens(_StrictResponse, frozen=True):
 
 
 class TokenMade(_StrictResponse, frozen=True):
-    """A new token, which cannot be retrieved again.
+    """A new token.
 
-    `undefined_roles` is present if some of the token's roles have no policy.
+    Attributes:
+        status: Always `ok`.
+        token: The secret, which cannot be retrieved again. Example: "sst_..."
+        accessor: The public identifier of the token. Example: "1f3a9c0d5e7b2468"
+        expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
+        undefined_roles: Present if some of the roles have no policy, and therefore grant nothing.
+            Example: ["biling"]
     """
 
     status: Ok
@@ -142,48 +223,85 @@ class TokenMade(_StrictResponse, frozen=True):
 
 
 class TokenRenewed(_StrictResponse, frozen=True):
-    """The response to `POST /tokens/self/renew`. `expires_ms` is null for never."""
+    """The response to `POST /tokens/self/renew`.
+
+    Attributes:
+        status: Always `ok`.
+        expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
+    """
 
     status: Ok
     expires_ms: Count | None
 
 
 class Capabilities(_StrictResponse, frozen=True):
-    """The response to `GET /capabilities`: what the caller may do with a key."""
+    """The response to `GET /capabilities`.
+
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+        verbs: What the caller may do with the key. Example: ["read", "list"]
+    """
 
     key: str
     verbs: list[Verb]
 
 
 class TokenRevoked(_StrictResponse, frozen=True):
-    """The response to `DELETE /tokens` and `DELETE /tokens/self`."""
+    """The response to `DELETE /tokens` and `DELETE /tokens/self`.
+
+    Attributes:
+        status: Always `ok`.
+        accessor: The public identifier of the token. Example: "1f3a9c0d5e7b2468"
+    """
 
     status: Ok
     accessor: str
 
 
 class Policies(_StrictResponse, frozen=True):
-    """The response to `GET /policies`."""
+    """The response to `GET /policies`.
+
+    Attributes:
+        roles: The rules of each role.
+    """
 
     roles: dict[str, tuple[Rule, ...]]
 
 
 class Policy(_StrictResponse, frozen=True):
-    """The response to `GET /policies/{role}`."""
+    """The response to `GET /policies/{role}`.
+
+    Attributes:
+        role: The name of the role. Example: "billing"
+        rules: The rules of the role. The most specific rule that matches a request decides.
+    """
 
     role: str
     rules: tuple[Rule, ...]
 
 
 class PolicyPut(_StrictResponse, frozen=True):
-    """The response to `PUT /policies/{role}`."""
+    """The response to `PUT /policies/{role}`.
+
+    Attributes:
+        status: Always `ok`.
+        role: The name of the role. Example: "billing"
+    """
 
     status: Ok
     role: str
 
 
 class PolicyVerdict(_StrictResponse, frozen=True):
-    """The response to `GET /policies/{role}/check`. `rule` is null if no rule matches."""
+    """The response to `GET /policies/{role}/check`.
+
+    Attributes:
+        role: The name of the role. Example: "billing"
+        verb: The operation. Example: "read"
+        key: The key that was tested. Example: "billing/db"
+        allowed: Whether the role allows the operation.
+        rule: The rule that decides, or null if no rule matches.
+    """
 
     role: str
     verb: Verb
@@ -193,7 +311,14 @@ class PolicyVerdict(_StrictResponse, frozen=True):
 
 
 class Promoted(_StrictResponse, frozen=True):
-    """The response to `POST /admin/promote`."""
+    """The response to `POST /admin/promote`.
+
+    Attributes:
+        status: Always `ok`.
+        epoch: The epoch, which increases with every promotion. Example: 2
+        seq: The last record of the previous epoch. Example: 42
+        forced: Whether the promotion needed `force`.
+    """
 
     status: Ok
     epoch: Count
@@ -202,7 +327,14 @@ class Promoted(_StrictResponse, frozen=True):
 
 
 class Rotated(_StrictResponse, frozen=True):
-    """The response to `POST /admin/rotate`."""
+    """The response to `POST /admin/rotate`.
+
+    Attributes:
+        status: Always `ok`.
+        data_key: The ID of the new data key. Example: 2
+        node: The node whose keys were rotated. Example: "nodeA"
+        master: Whether the master key was replaced too.
+    """
 
     status: Ok
     data_key: Count
@@ -211,26 +343,59 @@ class Rotated(_StrictResponse, frozen=True):
 
 
 class Peer(_StrictResponse, frozen=True):
-    """The name and URL of the peer. They are empty if unknown."""
+    """The other node of the pair.
+
+    Attributes:
+        id: Its name, which is empty if unknown. Example: "nodeB"
+        url: Its URL, which is empty if unknown. Example: "https://127.0.0.1:8001"
+    """
 
     id: str
     url: str
 
 
 class WitnessStatus(_StrictResponse, frozen=True):
-    """The node's view of the witness. `reason` explains why `failover_ready` is false."""
+    """The node's view of the witness.
+
+    Attributes:
+        url: The URL of the witness. Example: "https://127.0.0.1:8002"
+        reachable: Whether the witness responds to this node.
+        failover_ready: Whether the replica would take over if the primary failed now.
+        reason: Why `failover_ready` is false, or null. Example: null
+    """
 
     url: str
     reachable: bool
-    failover_ready: bool  # Whether the replica would take over if the primary failed now.
+    failover_ready: bool
     reason: str | None
 
 
 class Replication(_StrictResponse, frozen=True, kw_only=True):
     """The response to `GET /replication`.
 
-    `in_step` is true while a write must reach both nodes before it is acknowledged. `replica_lag`
-    is present only on a connected primary. It counts records, and is null if unknown.
+    Attributes:
+        role: The role of this node. Example: "primary"
+        cluster_id: The ID of the cluster, which is empty until the node has joined one. Example:
+            "e0dc74e8535d3c6df886b5b5b301e831"
+        epoch: The epoch, which increases with every promotion. Example: 2
+        mode: Whether the primary continues alone (`available`) or rejects writes (`strict`) while
+            the replica is unreachable.
+        in_step: Whether a write must reach both nodes before it is acknowledged.
+        degraded: Whether this is a primary whose replica is not in step. Example: false
+        last_seq: The last record in this node's log. Example: 42
+        durable_seq: The last record that is on this node's disk. Example: 42
+        shown_seq: The last record that is visible to reads. Example: 42
+        link: The phase of the link to the peer: `down`, `live` on a primary whose replica is in
+            step, `following` on a replica, or a step in between. Example: "live"
+        last_contact_ms_ago: The time since the peer's last message, or null if there was none.
+            Example: 87
+        peer: The other node.
+        refused: Why the nodes are incompatible, or null if they are not. Example: null
+        apart: Why the nodes are disconnected, or null while they are connected. Example: null
+        sealed: Whether the primary has stopped writing for a handover. Example: false
+        replica_lag: The number of records that the replica lacks, or null if unknown. It is present
+            only on a connected primary. Example: 0
+        witness: The state of the witness. It is present only with `--witness`.
     """
 
     role: Role
@@ -241,19 +406,26 @@ class Replication(_StrictResponse, frozen=True, kw_only=True):
     degraded: bool
     last_seq: Count
     durable_seq: Count
-    shown_seq: Count  # The last record that is visible to reads.
-    link: str  # A value of `core.pair.Phase`, or "down".
+    shown_seq: Count
+    link: str
     last_contact_ms_ago: Count | None
     peer: Peer
-    refused: str | None  # Why the nodes are incompatible, or null if they are not.
-    apart: str | None  # Why the nodes are disconnected, or null while they are connected.
-    sealed: bool  # Whether the primary has stopped writing for a handover.
+    refused: str | None
+    apart: str | None
+    sealed: bool
     replica_lag: int | msgspec.UnsetType | None = msgspec.UNSET
-    witness: WitnessStatus | msgspec.UnsetType = msgspec.UNSET  # Present only with --witness.
+    witness: WitnessStatus | msgspec.UnsetType = msgspec.UNSET
 
 
 class AuditState(_StrictResponse, frozen=True):
-    """The state of this node's audit log, and of the peer's checkpoints that this node stores."""
+    """The state of this node's audit log, and of the peer's checkpoints that this node stores.
+
+    Attributes:
+        seq: The last durable entry of this node's audit log. Example: 120
+        failure: Why the log cannot be written, or null. Example: null
+        peer_anchor_seq: The last entry of the peer's log that a stored checkpoint covers, or null.
+            Example: 32
+    """
 
     seq: Count
     failure: str | None
@@ -261,31 +433,65 @@ class AuditState(_StrictResponse, frozen=True):
 
 
 class Status(Replication, frozen=True, kw_only=True):
-    """The response to `GET /status`."""
+    """The response to `GET /status`.
+
+    Attributes:
+        id: The name of this node. Example: "nodeA"
+        url: The URL of this node. Example: "https://127.0.0.1:8000"
+        audit: The state of the audit log.
+        data_key: The ID of the data key that encrypts new rows. Example: 1
+        data_keys: The IDs of all data keys in the keyring. Example: [1]
+        resealing: Whether rows are being re-encrypted after a key rotation. Example: false
+        demo_tokens: Whether the public demo tokens are accepted.
+    """
 
     id: str
     url: str
     audit: AuditState
     data_key: Count
     data_keys: Annotated[tuple[Count, ...], Meta(min_length=1)]
-    resealing: bool  # Whether rows are being re-encrypted after a key rotation.
+    resealing: bool
     demo_tokens: bool
 
 
 class Alive(_StrictResponse, frozen=True):
-    """The response to `GET /healthz`."""
+    """The response to `GET /healthz`.
+
+    Attributes:
+        status: Always `alive`.
+    """
 
     status: Literal["alive"]
 
 
 class Ready(_StrictResponse, frozen=True):
-    """The response to `GET /readyz`."""
+    """The response to `GET /readyz`.
+
+    Attributes:
+        status: Always `ready`.
+    """
 
     status: Literal["ready"]
 
 
 class Counters(msgspec.Struct, frozen=True):
-    """The response to `GET /metrics`: counters, gauges and recent latencies in milliseconds."""
+    """The response to `GET /metrics`, which also has further counters and gauges.
+
+    Attributes:
+        requests: The number of responses since the node started. Example: 1200
+        latency_ms: Percentiles of recent request latencies, in milliseconds. Example: {"request":
+            {"p50": 0.2, "p99": 1.5}}
+    """
 
     requests: Count
     latency_ms: dict[str, dict[str, float]]
+
+
+class OpenApiDocument(msgspec.Struct, frozen=True):
+    """The response to `GET /openapi.json`, which has the usual further fields.
+
+    Attributes:
+        openapi: The version of the OpenAPI specification. Example: "3.1.0"
+    """
+
+    openapi: str

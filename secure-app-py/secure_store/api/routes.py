@@ -33,7 +33,7 @@ from secure_store.api.schemas import (
     read_query,
 )
 from secure_store.vendor.nodekit.http import health
-from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, StaticFiles
+from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, DOCS_HEADERS, StaticFiles
 
 _DASHBOARD_FILES = StaticFiles("secure_store.dashboard")
 
@@ -87,6 +87,12 @@ async def events(context: RequestContext, request: web.BaseRequest) -> web.Strea
 def openapi(context: RequestContext) -> Response:
     """Return the OpenAPI document."""
     return Response(_DOCUMENT)
+
+
+def docs(context: RequestContext) -> Response:
+    """Return the HTML page of the interactive API documentation."""
+    body, content_type = _DASHBOARD_FILES.find("docs.html")
+    return Response(body, headers=DOCS_HEADERS, content_type=content_type)
 
 
 def dashboard(context: RequestContext) -> Response:
@@ -398,7 +404,23 @@ ROUTES = (
         media_types=_SSE,
         streams=True,
     ),
-    Route("GET", "/openapi.json", openapi, "Get this OpenAPI document"),
+    Route(
+        "GET",
+        "/openapi.json",
+        openapi,
+        "Get this OpenAPI document",
+        response=responses.OpenApiDocument,
+        is_public=True,
+    ),
+    Route(
+        "GET",
+        "/docs",
+        docs,
+        "Interactive API documentation",
+        media_types=("text/html",),
+        is_public=True,
+        is_probe=True,
+    ),
     Route(
         "GET",
         "/",

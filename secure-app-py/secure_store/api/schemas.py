@@ -48,7 +48,15 @@ TokenName = Annotated[str, Meta(max_length=64)]
 
 
 class SetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /set`. An `expected_version` of 0 requires that the key has no value."""
+    """The body of `POST /set`.
+
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+        value: The value, which may be any JSON. Example: "s3cret"
+        expected_version: Fail with 409 unless this is the current version. 0 requires that the key
+            has no value. Example: 0
+        ttl_ms: The lifetime of the value, in milliseconds. Example: 3600000
+    """
 
     key: Key
     value: msgspec.Raw
@@ -57,7 +65,12 @@ class SetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DeleteBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /delete`."""
+    """The body of `POST /delete`.
+
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+        expected_version: Fail with 409 unless this is the current version. Example: 1
+    """
 
     key: Key
     expected_version: ExpectedVersion | None = None
@@ -66,7 +79,10 @@ class DeleteBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class VersionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /undelete` and `POST /destroy`.
 
-    Without `version`, undelete restores the newest version and destroy removes the whole key.
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+        version: The version. Without it, undelete restores the newest version and destroy removes
+            the whole key. Example: 1
     """
 
     key: Key
@@ -76,7 +92,14 @@ class VersionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class TxnOp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One operation of a transaction.
 
-    `set` requires `value`. `check` requires `expected_version`.
+    Attributes:
+        op: The operation. `set` requires `value`, and `check` requires `expected_version`. Example:
+            "set"
+        key: The name of the secret. Example: "app/password"
+        value: The value, which may be any JSON. Example: "s3cret"
+        expected_version: Fail with 409 unless this is the current version. 0 requires that the key
+            has no value. Example: 0
+        ttl_ms: The lifetime of the value, in milliseconds. Example: 3600000
     """
 
     op: Literal["set", "delete", "check"]
@@ -87,7 +110,11 @@ class TxnOp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TxnBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /txn`."""
+    """The body of `POST /txn`.
+
+    Attributes:
+        ops: The operations. Each one sees the effects of those before it.
+    """
 
     ops: Annotated[tuple[TxnOp, ...], Meta(min_length=1, max_length=MAX_TXN_OPS)]
 
@@ -95,7 +122,15 @@ class TxnBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /tokens`.
 
-    A renewable token needs `ttl_ms`. Without `max_ttl_ms`, it can be renewed without limit.
+    Attributes:
+        roles: The roles, which must not grant more than the caller has. Example: ["user"]
+        ttl_ms: The lifetime in milliseconds. A token never outlives its parent. Example: 3600000
+        uses: The number of requests that the token may make. By default, there is no limit.
+            Example: 100
+        name: A label for the token list and the audit log. Example: "ci"
+        renewable: Whether the token may extend its lifetime. This requires `ttl_ms`.
+        max_ttl_ms: The longest total lifetime, including renewals. By default, there is no limit.
+            Example: 86400000
     """
 
     roles: RoleNames
@@ -107,7 +142,19 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ChildTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /tokens/self/children`. `roles` defaults to the caller's roles."""
+    """The body of `POST /tokens/self/children`.
+
+    Attributes:
+        roles: The roles, which must not grant more than the caller has. The default is the caller's
+            roles. Example: ["user"]
+        ttl_ms: The lifetime in milliseconds. A token never outlives its parent. Example: 3600000
+        uses: The number of requests that the token may make. By default, there is no limit.
+            Example: 100
+        name: A label for the token list and the audit log. Example: "ci"
+        renewable: Whether the token may extend its lifetime. This requires `ttl_ms`.
+        max_ttl_ms: The longest total lifetime, including renewals. By default, there is no limit.
+            Example: 86400000
+    """
 
     roles: RoleNames | None = None
     ttl_ms: PositiveMs | None = None
@@ -118,50 +165,87 @@ class ChildTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RenewBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /tokens/self/renew`. `ttl_ms` defaults to the token's original TTL."""
+    """The body of `POST /tokens/self/renew`.
+
+    Attributes:
+        ttl_ms: The new lifetime from now, in milliseconds. The default is the token's original
+            lifetime. Example: 3600000
+    """
 
     ttl_ms: PositiveMs | None = None
 
 
 class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `DELETE /tokens`."""
+    """The body of `DELETE /tokens`.
+
+    Attributes:
+        accessor: The accessor of the token. The name of a static token, such as `file:ops`, selects
+            its descendants. Example: "1f3a9c0d5e7b2468"
+    """
 
     accessor: Annotated[str, Meta(min_length=1, max_length=64)]
 
 
 class PolicyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `PUT /policies/{role}`."""
+    """The body of `PUT /policies/{role}`.
+
+    Attributes:
+        rules: The rules of the role. The most specific rule that matches a request decides.
+    """
 
     rules: tuple[Rule, ...]
 
 
 class PromoteBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/promote`. Set `force` only if the old primary is stopped."""
+    """The body of `POST /admin/promote`.
+
+    Attributes:
+        force: Promote even if writes may be lost. Set this only if the old primary is stopped.
+    """
 
     force: bool = False
 
 
 class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/rotate`. If `master` is true, the master key is rotated too."""
+    """The body of `POST /admin/rotate`.
+
+    Attributes:
+        master: Whether to replace the master key too.
+    """
 
     master: bool = False
 
 
 class GetQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /get`."""
+    """The query of `GET /get`.
+
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+        version: The version to read. The default is the current one. Example: 1
+    """
 
     key: Key
     version: VersionNumber | None = None
 
 
 class KeyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /history` and `GET /capabilities`."""
+    """The query of `GET /history` and `GET /capabilities`.
+
+    Attributes:
+        key: The name of the secret. Example: "app/password"
+    """
 
     key: Key
 
 
 class ListQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /list`."""
+    """The query of `GET /list`.
+
+    Attributes:
+        prefix: Include only keys that start with this text. Example: "app/"
+        limit: The maximum number of keys in the response. Example: 100
+        after: The `next` of the previous page. Example: ""
+    """
 
     prefix: Annotated[str, Meta(max_length=256)] = ""
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -171,7 +255,10 @@ class ListQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class TokensQuery(msgspec.Struct, frozen=True):
     """The query of `GET /tokens`.
 
-    Without `limit`, all tokens are listed, oldest first. With it, they are paged by accessor.
+    Attributes:
+        limit: The size of a page, which is sorted by accessor. Without it, all tokens are listed.
+            Example: 100
+        after: The `next` of the previous page. Example: ""
     """
 
     limit: Annotated[int, Meta(ge=1, le=1000)] | None = None
@@ -179,14 +266,23 @@ class TokensQuery(msgspec.Struct, frozen=True):
 
 
 class CheckQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /policies/{role}/check`."""
+    """The query of `GET /policies/{role}/check`.
+
+    Attributes:
+        verb: The operation. Example: "read"
+        key: The key to test. Example: "billing/db"
+    """
 
     verb: Verb
     key: Key
 
 
 class WatchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /watch`."""
+    """The query of `GET /watch`.
+
+    Attributes:
+        prefix: Include only keys that start with this text. Example: "app/"
+    """
 
     prefix: Annotated[str, Meta(max_length=256)] = ""
 
@@ -194,9 +290,13 @@ class WatchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query of `GET /audit`.
 
-    Without `search`, the response contains the entries that follow sequence number `after`. With
-    `search`, it contains the newest matching entries that precede sequence number `before`, or the
-    end of the log if that is 0. `node` selects the peer's log by name.
+    Attributes:
+        after: Without `search`, return the entries after this sequence number. Example: 0
+        limit: The maximum number of entries in the response. Example: 100
+        search: Return the newest entries that contain this text, ignoring case. Example: "denied"
+        before: With `search`, start before this sequence number. 0 means the end of the log.
+            Example: 0
+        node: The name of the node whose log to read. The default is this node. Example: ""
     """
 
     after: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
@@ -209,8 +309,10 @@ class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class EventsQuery(msgspec.Struct, frozen=True):
     """The query of `GET /events`.
 
-    `kinds` is a comma-separated list of event kinds. If it is set, the stream also includes the
-    peer's state and audit entries. `here=true` limits the stream to this node's events.
+    Attributes:
+        kinds: The kinds of events, separated by commas. If it is set, the stream also includes the
+            peer's state and audit entries. Example: "pair,state"
+        here: Whether to leave out the peer's events.
     """
 
     kinds: Annotated[str, Meta(max_length=256)] = ""

@@ -44,7 +44,14 @@ class Effect(Enum):
 
 
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A policy rule, which allows or denies `verbs` on the keys that match `pattern`."""
+    """A policy rule, which allows or denies `verbs` on the keys that match `pattern`.
+
+    Attributes:
+        pattern: A key, in which `+` matches one segment and a final `*` matches the rest. Example:
+            "billing/*"
+        verbs: The operations that the rule applies to. Example: ["read", "list"]
+        effect: Whether the rule allows or denies them.
+    """
 
     pattern: str
     verbs: tuple[Verb, ...]
