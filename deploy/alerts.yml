@@ -61,7 +61,7 @@ groups:
   - name: mesi-cache
     rules:
       - alert: CacheQuorumLost
-        expr: (max by (job) (mesi_cache_has_majority) or max by (job) (up{job=~"mesi-cache"} * 0)) == 0
+        expr: (max by (job) (mesi_cache_has_majority) or max by (job) (up{job=~"mesi-cache"})) == 0
         for: 30s
         annotations:
           summary: "No cache node is connected to a majority of the members, so requests fail with 503. Restart or reconnect the missing nodes."
