@@ -48,7 +48,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class AppRoleSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """What an administrator configures for an AppRole. 0 selects the default, or no limit."""
+    """The settings of an AppRole. 0 selects the default, or no limit."""
 
     roles: tuple[str, ...] = ()
     token_ttl_ms: int = 0
@@ -342,7 +342,11 @@ async def create_secret_id(
         key = _secret_id_key(service, approle, secret)
         # Destroying the key first restarts its version numbers, which count the uses.
         removals = [DestroyOp(old_key, None) for old_key in (key, *_make_room(service, approle))]
-        ops = (CheckOp(approle.key, version), *removals, SetOp(key, _encode(secret_id)))
+        ops: tuple[Op, ...] = (
+            CheckOp(approle.key, version),
+            *removals,
+            SetOp(key, _encode(secret_id)),
+        )
         context.detail = f"secret_id_accessor={secret_id.accessor}"
         _, headers = await submit_write(context, ops, cache_response=False, ignore_missing=True)
         return IssuedSecretId(approle.role_id, secret, secret_id, headers)

@@ -25,7 +25,7 @@ async def log_in(context: RequestContext, role_id: str, secret: str) -> IssuedTo
     """Exchange a role ID and a secret ID for a token.
 
     The rate limits apply to each pair of client address and role ID. They are checked before the
-    secret ID, so a client that is over a limit cannot tell whether a guess was right.
+    secret ID, so a client that is over a limit cannot find out whether a guess was right.
 
     Raises:
         ApiError: 401 for wrong credentials, 421 on a replica, or 429.

@@ -120,7 +120,7 @@ def list_roles(request: RequestContext) -> Response:
 def read_role(request: RequestContext) -> Response:
     """Return an AppRole's settings."""
     settings = _read_approle(request).settings
-    data = {
+    data: dict[str, object] = {
         "bind_secret_id": True,
         "local_secret_ids": False,
         "secret_id_bound_cidrs": None,

@@ -45,7 +45,8 @@ def reject_unsupported_headers(request: RequestContext) -> None:
 def read_body(request: RequestContext, struct: type[T]) -> T:
     """Check the headers and decode the body, which may be empty or null. Raise ApiError 400."""
     reject_unsupported_headers(request)
-    body = read_json(request, _lenient_decoder(struct), allow_empty=True, check_nested_keys=True)
+    decoder = _lenient_decoder(cast("Any", struct))
+    body = read_json(request, decoder, allow_empty=True, check_nested_keys=True)
     return cast("T", body or struct())
 
 
