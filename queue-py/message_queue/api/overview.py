@@ -37,8 +37,11 @@ PEER_TIMEOUT_S = 5.0  # Long enough for a node with very many queues.
 class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
     """Query parameters of `GET /overview`.
 
-    `search` filters by a substring of the name, `by` selects the sort order, and `most` limits the
-    number of results. With `here`, only the queues that this node leads are considered.
+    Attributes:
+        search: Consider only the queues whose name contains this text. Example: "job"
+        by: The sort order.
+        most: The maximum number of queues. Example: 100
+        here: Whether to consider only the queues that this node leads.
     """
 
     search: Annotated[str, Meta(max_length=256)] = ""
@@ -48,7 +51,17 @@ class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class QueueSummary(Struct, forbid_unknown_fields=True):
-    """The main statistics of a queue. `stored_per_s` is null until it has been measured."""
+    """The main statistics of a queue.
+
+    Attributes:
+        queue: The name of the queue. Example: "jobs"
+        ready: The number of messages that wait for a consumer. Example: 12
+        in_flight: The number of leased messages. Example: 2
+        delayed: The number of messages whose delay has not ended. Example: 0
+        oldest_age_ms: The age of the oldest message, or null if the queue is empty. Example: 4200
+        stored_per_s: The rate of new messages, or null until it has been measured. Example: 2.5
+        leader: The ID of the node that leads the queue. Example: "nodeA"
+    """
 
     queue: str
     ready: Size
@@ -62,9 +75,13 @@ class QueueSummary(Struct, forbid_unknown_fields=True):
 class Overview(Struct, forbid_unknown_fields=True):
     """The top queues, with totals for all queues that match the search.
 
-    `matching` is the number of such queues, and `messages` is the number of messages in them.
-    `missing` maps each node that did not respond to the reason. `cpu_ms` is the most CPU time that
-    any one node spent on the request.
+    Attributes:
+        queues: The top queues, in the requested order.
+        matching: The number of queues that match the search. Example: 3
+        messages: The number of messages in those queues. Example: 14
+        missing: The reason for each node that did not respond, by its ID. Example: {"nodeB": "no
+            answer in time"}
+        cpu_ms: The most CPU time that any one node spent on the request. Example: 0.4
     """
 
     queues: list[QueueSummary]
@@ -118,6 +135,8 @@ class OverviewHandler:
             "/overview",
             self.answer,
             "List the top queues by depth, age, rate or name",
+            description="Ranks the queues of all nodes, and is cheaper than `GET /queues` if there "
+            "are many. The dashboard uses this route.",
             query=OverviewQuery,
             response_types=(Overview,),
             responses={200: "OK", 400: "Invalid request"},

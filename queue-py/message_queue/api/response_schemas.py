@@ -17,7 +17,15 @@ Size = Annotated[int, Meta(ge=0)]
 
 
 class Created(Struct, forbid_unknown_fields=True):
-    """A stored message. If `duplicate` is true, `id` is the ID of the earlier message."""
+    """A stored message.
+
+    Attributes:
+        id: The ID of the message. For a duplicate, it is the ID of the earlier message. Example:
+            "b-1a2b3c4d000400-1-1604"
+        queue: The name of the queue. Example: "jobs"
+        status: The result of the request.
+        duplicate: Present and true if the `dedupe_id` had been used, so that nothing was stored.
+    """
 
     id: str
     queue: str
@@ -28,8 +36,13 @@ class Created(Struct, forbid_unknown_fields=True):
 class CreatedBatch(Struct, forbid_unknown_fields=True):
     """A stored batch.
 
-    `duplicates` lists the indexes of the messages that were deduplicated. `duplicate` is true if
-    all of them were.
+    Attributes:
+        ids: The IDs of the messages, in the order of the request. Example:
+            ["b-1a2b3c4d000400-1-1604"]
+        queue: The name of the queue. Example: "jobs"
+        status: The result of the request.
+        duplicates: The indexes of the messages that were deduplicated. Example: [0]
+        duplicate: Whether all messages were deduplicated.
     """
 
     ids: list[str]
@@ -42,7 +55,21 @@ class CreatedBatch(Struct, forbid_unknown_fields=True):
 class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
     """A message without a lease.
 
-    A dead letter also has fields that describe its source, and a published message has its `topic`.
+    Attributes:
+        id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
+        queue: The name of the queue. Example: "jobs"
+        body: The content, exactly as it was produced. Example: {"resize": "cat.png"}
+        headers: The metadata that the producer set. Example: {"kind": "image"}
+        attempt: The number of deliveries that count toward `max_deliveries`. Example: 1
+        enqueued_at: The time at which the message was stored. Example: "2026-01-31T12:00:00.000Z"
+        source_id: For a dead letter, the ID of the original message. Example:
+            "b-1a2b3c4d000400-1-1604"
+        source: For a dead letter, the queue that it came from. Example: "jobs"
+        reason: For a dead letter, why it was moved. Example: "max_deliveries"
+        deliveries: For a dead letter, the number of deliveries in its source queue. Example: 5
+        priority: For a dead letter, its priority in its source queue. Example: 0
+        group_id: The group, if the message has one. Example: "customer-4"
+        topic: The topic to which the message was published, if any. Example: "events"
     """
 
     id: str
@@ -61,7 +88,14 @@ class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class Delivery(PeekedMessage, forbid_unknown_fields=True, kw_only=True):
-    """A leased message."""
+    """A leased message.
+
+    Attributes:
+        receipt: The token that identifies this delivery in an ack, nack or extend. Example:
+            "1024.1"
+        suspect: Whether this is the last attempt at a message that may have crashed an earlier
+            consumer.
+    """
 
     attempt: Annotated[int, Meta(ge=1)]
     receipt: str
@@ -69,50 +103,93 @@ class Delivery(PeekedMessage, forbid_unknown_fields=True, kw_only=True):
 
 
 class Deliveries(Struct, forbid_unknown_fields=True):
-    """A list of leased messages, returned when the request specifies `max`."""
+    """A list of leased messages, returned when the request specifies `max`.
+
+    Attributes:
+        messages: The messages, in delivery order.
+    """
 
     messages: list[Delivery]
 
 
 class PeekedMessages(Struct, forbid_unknown_fields=True):
-    """Messages in the requested state. Ready messages are listed in delivery order."""
+    """Messages in the requested state. Ready messages are listed in delivery order.
+
+    Attributes:
+        messages: The messages.
+    """
 
     messages: list[PeekedMessage]
 
 
 class Acknowledged(Struct, forbid_unknown_fields=True):
-    """Confirmation that a message has been removed permanently."""
+    """Confirmation that a message has been removed permanently.
+
+    Attributes:
+        status: The result of the request.
+    """
 
     status: Literal["acknowledged"]
 
 
 class Settled(Struct, forbid_unknown_fields=True):
-    """The result for one message ID in a batch ack."""
+    """The result for one message ID in a batch ack.
+
+    Attributes:
+        message_id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
+        status: The result. `overtaken` means that the message was delivered again or became a dead
+            letter.
+    """
 
     message_id: str
     status: Literal["acknowledged", "not found", "overtaken"]
 
 
 class SettledBatch(Struct, forbid_unknown_fields=True):
-    """The results of a batch ack, in the order of `message_ids`."""
+    """The results of a batch ack, in the order of `message_ids`.
+
+    Attributes:
+        results: The result for each ID.
+    """
 
     results: list[Settled]
 
 
 class Returned(Struct, forbid_unknown_fields=True):
-    """Confirmation that a message has been returned to its queue."""
+    """Confirmation that a message has been returned to its queue.
+
+    Attributes:
+        status: The result of the request.
+    """
 
     status: Literal["returned"]
 
 
 class Extended(Struct, forbid_unknown_fields=True):
-    """Confirmation that a lease has been extended."""
+    """Confirmation that a lease has been extended.
+
+    Attributes:
+        status: The result of the request.
+    """
 
     status: Literal["extended"]
 
 
 class QueueSettings(Struct, forbid_unknown_fields=True):
-    """The settings of a queue. Null means no limit, or no dead-letter queue."""
+    """The settings of a queue.
+
+    Attributes:
+        visibility_ms: How long a delivered message is hidden from other consumers. Example: 30000
+        max_deliveries: The number of deliveries after which a message becomes a dead letter, or
+            null for no limit. Example: 5
+        dead_letter: The queue that receives the dead letters, or null to keep delivering them.
+            Example: "jobs.dead"
+        retention_ms: The age at which messages are removed, or null for no limit. Example: 86400000
+        max_length: The number of messages at which the queue rejects new ones, or null for no
+            limit. Example: 100000
+        sqs: The attributes and tags that were set through the SQS API. Example: {"DelaySeconds":
+            "5"}
+    """
 
     visibility_ms: Size
     max_deliveries: Size | None
@@ -123,7 +200,12 @@ class QueueSettings(Struct, forbid_unknown_fields=True):
 
 
 class Configured(Struct, forbid_unknown_fields=True):
-    """The settings of a queue after a change."""
+    """The settings of a queue after a change.
+
+    Attributes:
+        queue: The name of the queue. Example: "jobs"
+        settings: All settings, including the unchanged ones.
+    """
 
     queue: str
     settings: QueueSettings
@@ -132,8 +214,24 @@ class Configured(Struct, forbid_unknown_fields=True):
 class QueueStats(Struct, forbid_unknown_fields=True):
     """The statistics, settings and placement of a queue.
 
-    `dead` is the number of messages in its dead-letter queue. `oldest_age_ms` is null if the queue
-    is empty. `arrived` counts the messages stored since the current leader took over.
+    Attributes:
+        queue: The name of the queue. Example: "jobs"
+        ready: The number of messages that wait for a consumer. Example: 12
+        in_flight: The number of leased messages. Example: 2
+        delayed: The number of messages whose delay has not ended. Example: 0
+        oldest_age_ms: The age of the oldest message, or null if the queue is empty. Example: 4200
+        dead: The number of messages in the queue's dead-letter queue. Example: 0
+        bytes: The total size of the message bodies. Example: 3584
+        waiting_consumers: The number of long polls and subscriptions that wait for a message.
+            Example: 0
+        arrived: The number of messages stored since the current owner took over. Example: 950
+        settings: The queue's settings.
+        partition: The number of the partition, from 0 to 63. Example: 11
+        owner: The address of the node that leads the partition, or null during an election.
+            Example: "127.0.0.1:8000"
+        replicas: The addresses of the nodes that store the partition. Example: ["127.0.0.1:8000",
+            "127.0.0.1:8001"]
+        epoch: A number that increases with each new owner. Example: 1024
     """
 
     queue: str
@@ -155,8 +253,10 @@ class QueueStats(Struct, forbid_unknown_fields=True):
 class QueueList(Struct, forbid_unknown_fields=True):
     """One page of queues.
 
-    `complete` is false if an owner could not be reached. `next` is present if there is another
-    page.
+    Attributes:
+        queues: The queues, sorted by name.
+        complete: False if some entries are missing, because their owner could not be reached.
+        next: The `after` value for the next page. It is absent on the last page. Example: "jobs"
     """
 
     queues: list[QueueStats]
@@ -165,7 +265,13 @@ class QueueList(Struct, forbid_unknown_fields=True):
 
 
 class Purged(Struct, forbid_unknown_fields=True):
-    """The result of a purge or a delete. `messages` is the number of messages removed."""
+    """The result of a purge or a delete.
+
+    Attributes:
+        status: The result of the request.
+        queue: The name of the queue. Example: "jobs"
+        messages: The number of messages that were removed. Example: 12
+    """
 
     status: Literal["purged", "deleted"]
     queue: str
@@ -175,8 +281,13 @@ class Purged(Struct, forbid_unknown_fields=True):
 class Redriven(Struct, forbid_unknown_fields=True):
     """The result of a redrive.
 
-    `queue` is the dead-letter queue. The status `redriving` means that the move continues in the
-    background.
+    Attributes:
+        status: `redriving` means that the move continues in the background.
+        queue: The dead-letter queue. Example: "jobs.dead"
+        messages: The number of messages moved so far. Example: 3
+        remaining: The number of messages that are still in the dead-letter queue. Example: 0
+        missing: The deleted source queues whose dead letters were left in place. Example:
+            ["old-jobs"]
     """
 
     status: Literal["redriven", "redriving"]
@@ -189,8 +300,12 @@ class Redriven(Struct, forbid_unknown_fields=True):
 class Published(Struct, forbid_unknown_fields=True):
     """The result of a publish.
 
-    `messages` is the number of messages in the request, and `copies` is the number of copies that
-    the subscribed queues receive. `duplicate` is true if all messages were deduplicated.
+    Attributes:
+        status: The result of the request.
+        topic: The name of the topic. Example: "events"
+        messages: The number of messages that were published. Example: 1
+        copies: The total number of copies that the subscribed queues receive. Example: 2
+        duplicate: Whether all messages were deduplicated.
     """
 
     status: Literal["published"]
@@ -203,8 +318,17 @@ class Published(Struct, forbid_unknown_fields=True):
 class TopicSubscription(Struct, forbid_unknown_fields=True):
     """A queue's subscription to a topic.
 
-    `pending` is the number of messages that have not reached the queue yet, for example because it
-    is full. `must_exist` and `attributes` are set by the SNS API.
+    Attributes:
+        queue: The name of the queue. Example: "jobs"
+        filter: The headers that a message must have, in the syntax of an SNS filter policy, or null
+            to accept every message. Example: {"kind": ["image", {"prefix": "video."}]}
+        envelope: Whether a message that was published through the SNS API arrives in SNS's JSON
+            envelope.
+        must_exist: Whether copies are dropped if the queue was deleted, as they are for an SNS
+            subscription. Otherwise the queue is created again.
+        attributes: Further attributes that were set through the SNS API. Example: {}
+        pending: The number of published messages that have not been examined for this queue yet,
+            for example because it is full. Example: 0
     """
 
     queue: str
@@ -216,7 +340,14 @@ class TopicSubscription(Struct, forbid_unknown_fields=True):
 
 
 class Topic(Struct, forbid_unknown_fields=True):
-    """A topic and its subscriptions. `attributes` are set by the SNS API."""
+    """A topic and its subscriptions.
+
+    Attributes:
+        topic: The name of the topic. Example: "events"
+        attributes: The attributes and tags that were set through the SNS API. Example:
+            {"DisplayName": "Events"}
+        subscriptions: The subscriptions, one for each queue.
+    """
 
     topic: str
     attributes: dict[str, str]
@@ -224,7 +355,13 @@ class Topic(Struct, forbid_unknown_fields=True):
 
 
 class TopicList(Struct, forbid_unknown_fields=True):
-    """One page of topics, with the same `complete` and `next` as a page of queues."""
+    """One page of topics.
+
+    Attributes:
+        topics: The topics, sorted by name.
+        complete: False if some entries are missing, because their owner could not be reached.
+        next: The `after` value for the next page. It is absent on the last page. Example: "jobs"
+    """
 
     topics: list[Topic]
     complete: bool
@@ -232,14 +369,25 @@ class TopicList(Struct, forbid_unknown_fields=True):
 
 
 class DeletedTopic(Struct, forbid_unknown_fields=True):
-    """Confirmation that a topic does not exist anymore."""
+    """Confirmation that a topic does not exist anymore.
+
+    Attributes:
+        status: The result of the request.
+        topic: The name of the topic. Example: "events"
+    """
 
     status: Literal["deleted"]
     topic: str
 
 
 class SubscriptionChange(Struct, forbid_unknown_fields=True):
-    """Confirmation that a subscription has been stored or removed."""
+    """Confirmation that a subscription has been stored or removed.
+
+    Attributes:
+        status: The result of the request.
+        topic: The name of the topic. Example: "events"
+        queue: The name of the queue. Example: "jobs"
+    """
 
     status: Literal["subscribed", "unsubscribed"]
     topic: str
@@ -247,7 +395,15 @@ class SubscriptionChange(Struct, forbid_unknown_fields=True):
 
 
 class RingChange(Struct, forbid_unknown_fields=True):
-    """A ring change in progress, in which `moved` out of `partitions` have moved so far."""
+    """A ring change in progress.
+
+    Attributes:
+        kind: Whether the node is joining or leaving.
+        position: The number that identifies the node in the ring. Example: 0
+        addr: The address of the node. Example: "127.0.0.1:8000"
+        moved: The number of partitions that have moved so far. Example: 12
+        partitions: The number of partitions that have to move. Example: 48
+    """
 
     kind: Literal["join", "leave"]
     position: Size
@@ -257,7 +413,15 @@ class RingChange(Struct, forbid_unknown_fields=True):
 
 
 class RingNode(Struct, forbid_unknown_fields=True):
-    """A member of the ring. `owned` is the number of partitions that it leads."""
+    """A member of the ring.
+
+    Attributes:
+        position: The number that identifies the node in the ring. Example: 0
+        addr: The address of the node. Example: "127.0.0.1:8000"
+        id: The `--id` of the node, or null if it is not known yet. Example: "nodeA"
+        state: Whether the node is part of a ring change.
+        owned: The number of partitions that the node leads. Example: 21
+    """
 
     position: Size
     id: str | None
@@ -267,7 +431,16 @@ class RingNode(Struct, forbid_unknown_fields=True):
 
 
 class Placement(Struct, forbid_unknown_fields=True):
-    """The replicas of a partition. `owner` is null while the partition has no leader."""
+    """The replicas of a partition.
+
+    Attributes:
+        partition: The number of the partition, from 0 to 63. Example: 11
+        owner: The address of the node that leads the partition, or null during an election.
+            Example: "127.0.0.1:8000"
+        replicas: The addresses of the nodes that store the partition. Example: ["127.0.0.1:8000",
+            "127.0.0.1:8001"]
+        epoch: A number that increases with each new owner. Example: 1024
+    """
 
     partition: Size
     owner: str | None
@@ -276,7 +449,17 @@ class Placement(Struct, forbid_unknown_fields=True):
 
 
 class Ring(Struct, forbid_unknown_fields=True):
-    """The ring. `partitions` lists all 64 partitions, or only the one that holds `queue`."""
+    """The members of the cluster, and the placement of the partitions.
+
+    Attributes:
+        version: A number that increases with each step of a ring change. Example: 1
+        virtual_nodes: The number of points that each node has on the hash ring. Example: 128
+        replication_factor: The number of nodes that store each message. Example: 3
+        change: The join or leave in progress, or null.
+        nodes: The members.
+        partitions: All 64 partitions, or only the one that holds `queue`.
+        queue: The queue from the request, if it named one. Example: "jobs"
+    """
 
     version: Size
     virtual_nodes: Size
@@ -290,8 +473,13 @@ class Ring(Struct, forbid_unknown_fields=True):
 class RingChangeResponse(Struct, forbid_unknown_fields=True):
     """The result of a join or leave request.
 
-    `version` is the ring version that started the change. The change is complete when the ring has
-    a higher version.
+    Attributes:
+        status: The state of the node.
+        addr: The address of the node. Example: "127.0.0.1:8000"
+        position: The number that identifies the node in the ring, or null if it has none. Example:
+            3
+        version: The ring version that started the change. The change is complete when the ring has
+            a higher version. Example: 2
     """
 
     status: Literal["joining", "leaving", "member", "left"]

@@ -1,4 +1,4 @@
-"""The HTTP routes and their handlers, which decode a request and pass it to the service."""
+"""The handlers of the HTTP routes, and the assembly of the node's API."""
 
 from __future__ import annotations
 
@@ -14,44 +14,19 @@ from message_queue import __version__
 from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import PendingAck, settle
 from message_queue.api.backup import BackupHandlers, backup_routes
-from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import OverviewHandler
 from message_queue.api.polling import poll
 from message_queue.api.rendering import encode_json_list
-from message_queue.api.response_schemas import (
-    Acknowledged,
-    Configured,
-    Created,
-    CreatedBatch,
-    Deliveries,
-    Delivery,
-    Extended,
-    PeekedMessages,
-    Purged,
-    QueueList,
-    QueueStats,
-    Redriven,
-    Returned,
-    Ring,
-    RingChangeResponse,
-    SettledBatch,
-)
+from message_queue.api.route_table import route_table
 from message_queue.api.schemas import (
-    ONE_ID_OR_MANY,
-    ONE_OR_MANY,
-    AckBody,
     ConsumeQuery,
-    ExtendBody,
-    NackBody,
     NoQuery,
     PeekQuery,
-    ProduceBody,
     QueuesQuery,
     RedriveBody,
     RedriveQuery,
     RingBody,
     RingQuery,
-    RouteQuery,
     SettingsBody,
     check_name,
     decode_json,
@@ -68,6 +43,7 @@ from message_queue.api.schemas import (
     select_page,
 )
 from message_queue.api.service import Delivered, Service
+from message_queue.api.status_schemas import NodeMetrics, NodeStatus
 from message_queue.api.stream import Streams
 from message_queue.api.topics import TopicHandlers, topic_routes
 from message_queue.config import Config
@@ -301,29 +277,6 @@ def _deliver(delivered: Delivered, request: Request) -> None:
     respond(delivered.response, request)
 
 
-_SETTLE_STATUSES = {
-    200: "OK",
-    400: "Invalid request",
-    404: "The message ID was never issued",
-    409: "The receipt is wrong or superseded",
-    421: "Wrong node (forward=false)",
-    503: "No quorum",
-}
-_ROUTED_STATUSES = {
-    200: "OK",
-    400: "Invalid request",
-    421: "Wrong node (forward=false)",
-    503: "No quorum",
-}
-_RING_CHANGE_STATUSES = {
-    202: "Accepted: partitions are starting to move",
-    200: "The ring is already in the requested state",
-    400: "Invalid request",
-    409: "Another change is in progress, or too few nodes would be left",
-    503: "No quorum",
-}
-
-
 def build_api(
     service: Service,
     config: Config,
@@ -349,7 +302,7 @@ def build_api(
         create_api: `Api`, or a subclass that adds another protocol.
     """
     access = Access(tokens)
-    queue_routes = _route_table(Handlers(service, metrics, streams, access))
+    queue_routes = route_table(Handlers(service, metrics, streams, access))
     queue_routes += topic_routes(TopicHandlers(service, access))
     queue_routes += backup_routes(BackupHandlers(service))
     if peers is not None:
@@ -367,6 +320,8 @@ def build_api(
         "Message queue",
         __version__,
         warnings=config.token_warnings(config.addr),
+        status_types=(NodeStatus,),
+        metrics_types=(NodeMetrics,),
     )
     # The metrics name queues, and the routes under /admin affect all queues.
     public_routes = tuple(
@@ -381,186 +336,4 @@ def build_api(
         origins=origins,
         tokens=tokens,
         max_body_bytes=config.max_body_bytes,
-    )
-
-
-def _route_table(handlers: Handlers) -> tuple[Route, ...]:
-    return (
-        Route(
-            "POST",
-            "/produce",
-            handlers.produce,
-            "Store a message or a batch of messages",
-            "write",
-            body=ProduceBody,
-            body_variants=ONE_OR_MANY,
-            query=RouteQuery,
-            response_types=(Created, CreatedBatch),
-            responses={
-                201: "Stored on a majority",
-                200: "Deduplicated",
-                429: "Queue or node is full",
-                507: "Disk full",
-                **_ROUTED_STATUSES,
-            },
-        ),
-        Route(
-            "GET",
-            "/consume",
-            handlers.consume,
-            "Lease messages",
-            "write",
-            query=ConsumeQuery,
-            response_types=(Delivery, Deliveries),
-            responses={204: "Nothing to deliver", **_ROUTED_STATUSES},
-            is_safe=False,
-        ),
-        Route(
-            "POST",
-            "/ack",
-            handlers.ack,
-            "Acknowledge messages and remove them permanently",
-            "write",
-            body=AckBody,
-            body_variants=ONE_ID_OR_MANY,
-            query=RouteQuery,
-            response_types=(Acknowledged, SettledBatch, Delivery, Deliveries),
-            responses={204: "Acknowledged, and no next message is ready", **_SETTLE_STATUSES},
-        ),
-        Route(
-            "POST",
-            "/nack",
-            handlers.nack,
-            "Return a message to its queue",
-            "write",
-            body=NackBody,
-            query=RouteQuery,
-            response_types=(Returned,),
-            responses=_SETTLE_STATUSES,
-        ),
-        Route(
-            "POST",
-            "/extend",
-            handlers.extend,
-            "Extend a lease",
-            "write",
-            body=ExtendBody,
-            query=RouteQuery,
-            response_types=(Extended,),
-            responses=_SETTLE_STATUSES,
-        ),
-        Route(
-            "GET",
-            "/queues",
-            handlers.queues,
-            "List queues",
-            query=QueuesQuery,
-            response_types=(QueueList,),
-            responses={200: "OK", 400: "Invalid request"},
-        ),
-        Route(
-            "GET",
-            "/queues/{queue}",
-            handlers.queue,
-            "Get a queue's statistics and settings",
-            response_types=(QueueStats,),
-            responses={200: "OK", 400: "Invalid request", 404: "No such queue", 503: "No quorum"},
-        ),
-        Route(
-            "PUT",
-            "/queues/{queue}",
-            handlers.configure,
-            "Create or change a queue",
-            "admin",
-            body=SettingsBody,
-            query=RouteQuery,
-            response_types=(Configured,),
-            responses=_ROUTED_STATUSES,
-        ),
-        Route(
-            "DELETE",
-            "/queues/{queue}",
-            handlers.delete,
-            "Delete a queue with its messages",
-            "admin",
-            query=RouteQuery,
-            response_types=(Purged,),
-            responses=_ROUTED_STATUSES,
-        ),
-        Route(
-            "GET",
-            "/queues/{queue}/peek",
-            handlers.peek,
-            "List messages without leasing them",
-            query=PeekQuery,
-            response_types=(PeekedMessages,),
-            responses=_ROUTED_STATUSES,
-        ),
-        Route(
-            "DELETE",
-            "/queues/{queue}/messages",
-            handlers.purge,
-            "Remove every message",
-            "admin",
-            query=RouteQuery,
-            response_types=(Purged,),
-            responses=_ROUTED_STATUSES,
-        ),
-        Route(
-            "POST",
-            "/queues/{queue}/redrive",
-            handlers.redrive,
-            "Move dead letters back to their source queue",
-            "admin",
-            body=RedriveBody,
-            body_is_optional=True,
-            query=RedriveQuery,
-            response_types=(Redriven,),
-            responses={409: "A redrive is already in progress", **_ROUTED_STATUSES},
-        ),
-        Route(
-            "GET",
-            "/ring",
-            handlers.ring,
-            "Get the placement of queues and partitions",
-            query=RingQuery,
-            response_types=(Ring,),
-            responses={200: "OK", 400: "Invalid request"},
-        ),
-        Route(
-            "POST",
-            "/admin/join",
-            handlers.join,
-            "Add a node to the ring (see /events and /ring for progress)",
-            "admin",
-            body=RingBody,
-            response_types=(RingChangeResponse,),
-            responses=_RING_CHANGE_STATUSES,
-        ),
-        Route(
-            "POST",
-            "/admin/leave",
-            handlers.leave,
-            "Move a node's partitions away and remove it from the ring",
-            "admin",
-            body=RingBody,
-            response_types=(RingChangeResponse,),
-            responses={404: "No such node", **_RING_CHANGE_STATUSES},
-        ),
-        Route(
-            "GET",
-            "/stream",
-            handlers.stream,
-            "Produce and consume over a WebSocket",
-            "write",
-            responses={
-                101: "Switching to the WebSocket protocol",
-                400: "Bad handshake",
-                426: "WebSocket upgrade required",
-                503: "Too many streams",
-            },
-            description=STREAM_PROTOCOL,
-            streams=True,
-            is_safe=False,
-        ),
     )

@@ -65,7 +65,20 @@ Alternatives = Sequence[Mapping[str, object]]
 
 
 class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One message of a batch produce."""
+    """One message of a batch.
+
+    Attributes:
+        body: The content, which can be any JSON value. Example: {"resize": "cat.png"}
+        headers: Metadata for consumers and for the filters of topics. The values must be JSON
+            scalars. Example: {"kind": "image"}
+        delay_ms: How long the message stays invisible to consumers. Example: 0
+        priority: Messages with a higher priority are delivered first. Example: 0
+        ttl_ms: How long the message is kept before it expires. Example: 3600000
+        dedupe_id: An idempotency key. A message that repeats it within 5 minutes is not stored.
+            Example: "order-17"
+        group_id: Messages with the same group ID are delivered in order, to one consumer at a time.
+            Example: "customer-4"
+    """
 
     body: msgspec.Raw
     headers: Headers | None = None
@@ -77,7 +90,22 @@ class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class MessagesBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The fields for new messages, with either `body` for one message or `messages` for a batch."""
+    """The fields for new messages, with either `body` for one message or `messages` for a batch.
+
+    Attributes:
+        body: The content, which can be any JSON value. Example: {"resize": "cat.png"}
+        headers: Metadata for consumers and for the filters of topics. The values must be JSON
+            scalars. Example: {"kind": "image"}
+        delay_ms: How long the message stays invisible to consumers. Example: 0
+        priority: Messages with a higher priority are delivered first. Example: 0
+        ttl_ms: How long the message is kept before it expires. Example: 3600000
+        dedupe_id: An idempotency key. A message that repeats it within 5 minutes is not stored.
+            Example: "order-17"
+        group_id: Messages with the same group ID are delivered in order, to one consumer at a time.
+            Example: "customer-4"
+        messages: A batch that is stored atomically, in place of all the fields for a single
+            message.
+    """
 
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     headers: Headers | None = None
@@ -92,13 +120,21 @@ class MessagesBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 class ProduceBody(MessagesBody, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /produce`, with either `body` for one message or `messages` for a batch."""
+    """The body of `POST /produce`, with either `body` for one message or `messages` for a batch.
+
+    Attributes:
+        queue: The name of the queue. It is created if it does not exist. Example: "jobs"
+    """
 
     queue: Name
 
 
 class PublishBody(MessagesBody, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /publish`, with either `body` for one message or `messages` for a batch."""
+    """The body of `POST /publish`, with either `body` for one message or `messages` for a batch.
+
+    Attributes:
+        topic: The name of the topic, which must exist. Example: "events"
+    """
 
     topic: Name
 
@@ -122,7 +158,19 @@ ONE_OR_MANY: Alternatives = [
 
 
 class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query parameters of `GET /consume`."""
+    """Query parameters of `GET /consume`.
+
+    Attributes:
+        queue: The name of the queue. Example: "jobs"
+        max: The maximum number of messages. With this field, the response is a list. Example: 10
+        wait_ms: How long to wait if no message is ready. Example: 1000
+        visibility_ms: How long the messages are leased. The default is the queue's setting.
+            Example: 30000
+        whole_groups: Whether the response may hold several messages of one group, which are then in
+            order.
+        forward: Whether a node that is not the owner forwards the request. Otherwise it responds
+            with 421.
+    """
 
     queue: Name
     max: BatchLimit | None = None
@@ -133,7 +181,17 @@ class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A consume to perform after a successful ack."""
+    """A consume to perform after a successful ack.
+
+    Attributes:
+        queue: The name of the queue. Example: "jobs"
+        max: The maximum number of messages. With this field, the response is a list. Example: 10
+        wait_ms: How long to wait if no message is ready. Example: 1000
+        visibility_ms: How long the messages are leased. The default is the queue's setting.
+            Example: 30000
+        whole_groups: Whether the response may hold several messages of one group, which are then in
+            order.
+    """
 
     queue: Name
     max: BatchLimit | None = None
@@ -143,7 +201,16 @@ class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AckBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /ack`, with either `message_id` or `message_ids`."""
+    """The body of `POST /ack`, with either `message_id` or `message_ids`.
+
+    Attributes:
+        message_id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
+        message_ids: The IDs of several messages, from any queues. Example:
+            ["b-1a2b3c4d000400-1-1604"]
+        receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
+            another consumer. Example: "1024.1"
+        next: A consume to perform if the ack succeeds. The response is then that of the consume.
+    """
 
     message_id: IdText | None = None
     message_ids: Annotated[list[IdText], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
@@ -169,7 +236,14 @@ ONE_ID_OR_MANY: Alternatives = [
 
 
 class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /nack`."""
+    """The body of `POST /nack`.
+
+    Attributes:
+        message_id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
+        receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
+            another consumer. Example: "1024.1"
+        delay_ms: How long to wait before the message is delivered again. Example: 5000
+    """
 
     message_id: IdText
     receipt: ReceiptText | None = None
@@ -177,7 +251,14 @@ class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ExtendBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /extend`."""
+    """The body of `POST /extend`.
+
+    Attributes:
+        message_id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
+        receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
+            another consumer. Example: "1024.1"
+        visibility_ms: The new duration of the lease, counted from now. 0 ends it. Example: 60000
+    """
 
     message_id: IdText
     visibility_ms: Visibility
@@ -185,7 +266,18 @@ class ExtendBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `PUT /queues/{queue}`. Omitted settings stay unchanged."""
+    """The body of `PUT /queues/{queue}`. Omitted settings stay unchanged.
+
+    Attributes:
+        visibility_ms: How long a delivered message is hidden from other consumers. Example: 30000
+        max_deliveries: The number of deliveries after which a message becomes a dead letter, or
+            null for no limit. Example: 5
+        dead_letter: The queue that receives the dead letters, or null to keep delivering them.
+            Example: "jobs.dead"
+        retention_ms: The age at which messages are removed, or null for no limit. Example: 86400000
+        max_length: The number of messages at which the queue rejects new ones, or null for no
+            limit. Example: 100000
+    """
 
     visibility_ms: Visibility | msgspec.UnsetType = msgspec.UNSET
     max_deliveries: Annotated[int, Meta(ge=1, le=1000000)] | msgspec.UnsetType | None = (
@@ -199,9 +291,11 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SubscriptionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The options of a queue's subscription to a topic.
 
-    `filter` maps header names to the values that the queue accepts, in the syntax of an SNS filter
-    policy. With `envelope`, a message that was published through the SNS API arrives in SNS's JSON
-    envelope.
+    Attributes:
+        filter: The headers that a message must have, in the syntax of an SNS filter policy, or null
+            to accept every message. Example: {"kind": ["image", {"prefix": "video."}]}
+        envelope: Whether a message that was published through the SNS API arrives in SNS's JSON
+            envelope.
     """
 
     filter: dict[str, Any] | None = None
@@ -209,20 +303,37 @@ class SubscriptionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RouteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query parameter that controls whether a request may be forwarded to the owner."""
+    """The query parameter that controls whether a request may be forwarded to the owner.
+
+    Attributes:
+        forward: Whether a node that is not the owner forwards the request. Otherwise it responds
+            with 421.
+    """
 
     forward: bool = True
 
 
 class QueuesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query parameters of a listing. `after` is the `next` value of the previous page."""
+    """Query parameters of a listing.
+
+    Attributes:
+        most: The maximum number of entries. By default, all are returned. Example: 100
+        after: The `next` value of the previous page. Example: ""
+    """
 
     most: BatchLimit | None = None
     after: Annotated[str, Meta(max_length=256)] = ""
 
 
 class PeekQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query parameters of `GET /queues/{queue}/peek`."""
+    """Query parameters of `GET /queues/{queue}/peek`.
+
+    Attributes:
+        max: The maximum number of messages. Example: 10
+        state: Which messages to return.
+        forward: Whether a node that is not the owner forwards the request. Otherwise it responds
+            with 421.
+    """
 
     max: BatchLimit = 1
     state: Literal["ready", "in_flight", "delayed"] = "ready"
@@ -230,7 +341,12 @@ class PeekQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RedriveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The optional body of a redrive request, an alternative to the `max` query parameter."""
+    """The optional body of a redrive request, an alternative to the `max` query parameter.
+
+    Attributes:
+        max: The maximum number of dead letters to move. By default, all current ones are moved.
+            Example: 100
+    """
 
     max: Annotated[int, msgspec.Meta(ge=1, le=2**53)] | None = None
 
@@ -238,8 +354,11 @@ class RedriveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class RedriveQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Query parameters of `POST /queues/{queue}/redrive`.
 
-    The queue in the path is either the source queue or the dead-letter queue itself. Without `max`,
-    all current dead letters are moved.
+    Attributes:
+        max: The maximum number of dead letters to move. By default, all current ones are moved.
+            Example: 100
+        forward: Whether a node that is not the owner forwards the request. Otherwise it responds
+            with 421.
     """
 
     max: Annotated[int, msgspec.Meta(ge=1, le=2**53)] | None = None
@@ -247,13 +366,21 @@ class RedriveQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RingQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query parameters of `GET /ring`."""
+    """Query parameters of `GET /ring`.
+
+    Attributes:
+        queue: Describe only the partition of this queue. Example: "jobs"
+    """
 
     queue: Name | None = None
 
 
 class RingBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/join` and `POST /admin/leave`: a node's `host:port` address."""
+    """The body of `POST /admin/join` and `POST /admin/leave`.
+
+    Attributes:
+        addr: The address of the node, as `host:port`. Example: "127.0.0.1:8003"
+    """
 
     addr: Annotated[str, msgspec.Meta(min_length=3, max_length=300)]
 

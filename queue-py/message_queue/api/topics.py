@@ -49,6 +49,8 @@ _subscription_decoder: msgspec.json.Decoder[SubscriptionBody | None] = msgspec.j
     SubscriptionBody | None
 )
 _encode = msgspec.json.Encoder().encode
+_TOPIC_PARAMETER = {"topic": 'The name of the topic. Example: "events"'}
+_SUBSCRIPTION_PARAMETERS = _TOPIC_PARAMETER | {"queue": 'The name of the queue. Example: "jobs"'}
 _STATUSES = {200: "OK", 400: "Invalid request", 421: "Wrong node (forward=false)", 503: "No quorum"}
 
 
@@ -142,10 +144,13 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
                 201: "Stored on a majority",
                 200: "Deduplicated",
                 404: "No such topic",
-                413: "The request or its copies are too large",
                 429: "Node is full",
                 507: "Disk full",
             },
+            description="Responds when the message is stored durably. It then reaches every "
+            "matching queue, even if nodes crash. A full queue receives its copy "
+            "later, and does not delay the others.",
+            body_example={"topic": "events", "body": "cat.png", "headers": {"kind": "image"}},
         ),
         Route(
             "GET",
@@ -155,6 +160,7 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=QueuesQuery,
             response_types=(TopicList,),
             responses={200: "OK", 400: "Invalid request"},
+            description="Collects the topics and their subscriptions from all nodes.",
         ),
         Route(
             "GET",
@@ -163,6 +169,8 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             "Get a topic's subscriptions",
             response_types=(Topic,),
             responses={200: "OK", 400: "Invalid request", 404: "No such topic", 503: "No quorum"},
+            description="Includes the number of messages that have not reached each queue yet.",
+            path_params=_TOPIC_PARAMETER,
         ),
         Route(
             "PUT",
@@ -173,6 +181,8 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(Topic,),
             responses=_STATUSES,
+            description="A topic without subscriptions accepts messages and discards them.",
+            path_params=_TOPIC_PARAMETER,
         ),
         Route(
             "DELETE",
@@ -183,6 +193,9 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(DeletedTopic,),
             responses=_STATUSES,
+            description="Discards the messages that have not reached their queues yet. The "
+            "queues remain.",
+            path_params=_TOPIC_PARAMETER,
         ),
         Route(
             "PUT",
@@ -195,6 +208,10 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(SubscriptionChange,),
             responses={**_STATUSES, 409: "The topic has too many subscriptions"},
+            description="The queue receives a copy of each later message that matches the "
+            "filter. The topic is created if it does not exist.",
+            path_params=_SUBSCRIPTION_PARAMETERS,
+            body_example={"filter": {"kind": ["image", "video"]}},
         ),
         Route(
             "DELETE",
@@ -205,5 +222,8 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(SubscriptionChange,),
             responses=_STATUSES,
+            description="The queue keeps the messages that it has received. Repeating the "
+            "request is safe.",
+            path_params=_SUBSCRIPTION_PARAMETERS,
         ),
     )

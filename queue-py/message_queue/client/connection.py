@@ -9,7 +9,8 @@ A route changes its link in two ways:
 * If the old link is responsive, new requests wait until the requests in flight have their
   responses. A producer's messages therefore stay in order.
 * If the old link is late or lost, the requests that are safe to repeat are resent on the new link,
-  in their original order. A request that is not safe to repeat stays with a late link.
+  in their original order. A request that is not safe to repeat waits for a late link until
+  `GIVE_UP_SILENCE_S` has passed, and then fails with an unknown outcome.
 
 A late link is given up only when another one is responsive, so a slow cluster causes no failover.
 """
@@ -44,6 +45,8 @@ MIN_RETRY_DELAY_S = 0.02
 MAX_RETRY_DELAY_S = 0.25
 AVOID_S = 2.0
 """How long a route prefers other links after a node has responded with 503."""
+GIVE_UP_SILENCE_S = 2.0
+"""How long a silent link is kept while another link is responsive."""
 MAX_IN_FLIGHT = 2048
 """The limit on the requests per link, which keeps the client below the server's limit."""
 _TEMPORARY_STATUSES = (429, 503, 507)
@@ -452,6 +455,9 @@ class StreamConnection:
             elapsed_s = min(now_s - self._last_tick_s, 1.5 * TICK_S)
             for link in list(self._links):
                 link.tick(elapsed_s)
+                if link.silent_s >= GIVE_UP_SILENCE_S and self.connected and not link.is_lost:
+                    link.close()
+                    self._remove_link(link)
             if now_s >= self._next_deadline_s:
                 self._expire_requests(now_s)
             self._update_all()

@@ -376,6 +376,11 @@ class Link(asyncio.Protocol):
         """Whether the client expects anything from the node, so that `tick` must be called."""
         return bool(self.pending or self.subscriptions) or self._ping_sent_s is not None
 
+    @property
+    def silent_s(self) -> float:
+        """For how long a ping has had no response, or 0 if none is outstanding."""
+        return 0.0 if self._ping_sent_s is None else self._quiet_s
+
     def tick(self, elapsed_s: float) -> None:
         """Ping a quiet node, and detect a late or a dead one.
 

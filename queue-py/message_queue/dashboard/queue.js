@@ -1,10 +1,12 @@
-// The queue's dashboard. It shows the ring and the list of queues, or the details of the queue named in the URL fragment.
+// The queue's dashboard. It shows the ring, the queues and the topics, or the details of the queue named in the URL fragment.
 
 import {
-  Frame, Live, Loader, MAX_ROWS, Spark, Table, confirmDialog, describePeerError, draw, focus, formatBytes,
+  Frame, Live, Loader, MAX_ROWS, Spark, Stale, Table, confirmDialog, describePeerError, draw, focus, formatBytes,
   formatDuration, formatNumber, formatTimestamp, html, parseUserValue, pluralize, redraw, runAction,
 } from "./kit.js";
+import { assessHealth } from "./health.js";
 import { Ring, colorOf } from "./ring.js";
+import { Topics } from "./topics.js";
 
 const HISTORY_LENGTH = 60; // number of depth samples kept per queue
 const INITIAL_PEEK_LIMIT = 20; // number of messages shown initially
@@ -46,6 +48,8 @@ const live = new Live({
   changed: redraw,
 });
 
+const topics = new Topics(live, () => queuesLoader.now());
+
 // Each loader's function returns the minimum delay, in milliseconds, before it may run again.
 const ringLoader = new Loader(async () => {
   ring = await live.request("ring");
@@ -59,6 +63,7 @@ const nodesLoader = new Loader(async () => {
   const activeLoader = name ? detailLoader : queuesLoader;
   if (!changes) await activeLoader.now();
   else if (counters !== changes) activeLoader.soon();
+  if (!name && counters !== changes) topics.loader.soon();
   changes = counters;
   const rows = name ? (detail ? [detail] : []) : queues.queues;
   depths = new Map(rows.map((queue) => [queue.queue, depthHistory(queue).slice(-HISTORY_LENGTH)]));
@@ -100,6 +105,7 @@ const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
 const depth = (queue) => queue.ready + queue.in_flight + queue.delayed;
 const depthHistory = (queue) => [...(depths.get(queue.queue) ?? []), depth(queue)];
 const age = (queue, at) => (queue.oldest_age_ms === null ? "" : formatDuration(queue.oldest_age_ms + performance.now() - at));
+const countLeaderless = () => ring?.partitions.filter((partition) => !partition.owner).length ?? 0;
 const nameOf = (addr) => ring?.nodes.find((node) => node.addr === addr)?.id ?? addr;
 
 /** Show the queue named in the URL fragment, or the list view if the fragment is empty. */
@@ -112,6 +118,7 @@ function openFromUrl() {
   }
   [detail, detailError, state, messages, peekLimit] = [null, "", "ready", [], INITIAL_PEEK_LIMIT];
   if (live.state === "live") (name ? detailLoader : queuesLoader).now();
+  if (live.state === "live" && !name) topics.loader.now();
   scrollTo(0, 0);
   redraw();
 }
@@ -129,14 +136,14 @@ function RingAndNodes() {
   };
   const { change } = ring;
   const copies = Math.min(ring.replication_factor, ring.nodes.length);
-  const leaderless = ring.partitions.filter((partition) => !partition.owner).length;
+  const leaderless = countLeaderless();
   return html`
     <section aria-labelledby="ring">
       <div class="head"><h2 id="ring">Ring</h2>
         <span role="status" class=${leaderless ? "bad" : "soft"}>
           ${change
             ? `${nameOf(change.addr)} ${change.kind === "join" ? "is joining" : "is leaving"}: ${change.moved} of ${change.partitions} partitions have moved`
-            : leaderless ? `${leaderless} partitions have no leader, so their queues are unavailable` : `${copies} ${copies === 1 ? "replica" : "replicas"} of each partition`}
+            : leaderless ? `${leaderless} of ${ring.partitions.length} partitions have no owner` : `${copies} ${copies === 1 ? "replica" : "replicas"} of each partition`}
         </span>
       </div>
       <div class="ring-and-nodes">
@@ -166,6 +173,7 @@ const Queues = () => html`
       <span class="soft">${pluralize(queues.messages, "message")} in ${pluralize(queues.matching, "queue")}</span>
       <span class="right"><button onClick=${() => send("")}>Send a message…</button></span>
     </div>
+    ${countLeaderless() > 0 && html`<p class="warn">The queues of partitions without an owner are missing from this list. Their messages remain on disk.</p>`}
     ${Object.entries(queues.missing ?? {}).map(([node, reason]) => html`<p class="warn">Cannot list the queues of ${node}: ${describePeerError(reason)}</p>`)}
     <${Table} label="queues" rows=${queues.queues} keyOf=${(queue) => queue.queue} total=${queues.matching} empty="No queues yet. Sending a message creates one."
       search=${(search) => { listQuery = { ...listQuery, search }; queuesLoader.now(); }} columns=${[
@@ -294,6 +302,8 @@ const Messages = ({ total }) => html`
 
 openFromUrl();
 draw(() => html`
-  <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live}>
-    ${name ? html`<${QueueDetail} />` : html`<${RingAndNodes} /><${Queues} />`}
+  <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live} health=${assessHealth(ring, nodes, live.readiness.isReady)}>
+    <${Stale} when=${live.readiness.hasResult && !live.readiness.isSilent && !live.readiness.isReady} reason="this node is not ready, so its view may be outdated">
+      ${name ? html`<${QueueDetail} />` : html`<${RingAndNodes} /><${Queues} />${topics.render()}`}
+    <//>
   <//>`);

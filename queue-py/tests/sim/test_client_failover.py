@@ -196,6 +196,24 @@ def test_dead_connection_to_the_only_url_is_replaced(tmp_path: Path) -> None:
     simulate(1, tmp_path, scenario)
 
 
+def test_unrepeatable_produce_fails_soon_if_its_node_is_silent(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        owner, other, _ = await placement(world)
+
+        async def work() -> None:
+            async with QueueClient([owner.addr, other.addr]) as client:
+                await client.produce("jobs", 0)
+                hide_from_clients(world, owner)
+                async with asyncio.timeout(RECOVERY_S):
+                    with pytest.raises(OutcomeUnknown):
+                        await client.produce("jobs", 1, once=False)
+                    await client.produce("jobs", 2, once=False)
+
+        await world.program().run(work())
+
+    simulate(1, tmp_path, scenario, initial_nodes=3)
+
+
 def test_errors_distinguish_unsent_from_unconfirmed_requests(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         async def work() -> None:

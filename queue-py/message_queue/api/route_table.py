@@ -1,0 +1,289 @@
+"""The definitions of the routes for messages, queues and the ring, with their documentation."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from message_queue.api.frames import STREAM_PROTOCOL
+from message_queue.api.response_schemas import (
+    Acknowledged,
+    Configured,
+    Created,
+    CreatedBatch,
+    Deliveries,
+    Delivery,
+    Extended,
+    PeekedMessages,
+    Purged,
+    QueueList,
+    QueueStats,
+    Redriven,
+    Returned,
+    Ring,
+    RingChangeResponse,
+    SettledBatch,
+)
+from message_queue.api.schemas import (
+    ONE_ID_OR_MANY,
+    ONE_OR_MANY,
+    AckBody,
+    ConsumeQuery,
+    ExtendBody,
+    NackBody,
+    PeekQuery,
+    ProduceBody,
+    QueuesQuery,
+    RedriveBody,
+    RedriveQuery,
+    RingBody,
+    RingQuery,
+    RouteQuery,
+    SettingsBody,
+)
+from message_queue.vendor.nodekit.http.routes import Route
+
+if TYPE_CHECKING:
+    from message_queue.api.routes import Handlers
+
+_QUEUE_PARAMETER = {"queue": 'The name of the queue. Example: "jobs"'}
+_SETTLE_STATUSES = {
+    200: "OK",
+    400: "Invalid request",
+    404: "The message ID was never issued",
+    409: "The receipt is wrong or superseded",
+    421: "Wrong node (forward=false)",
+    503: "No quorum",
+}
+_ROUTED_STATUSES = {
+    200: "OK",
+    400: "Invalid request",
+    421: "Wrong node (forward=false)",
+    503: "No quorum",
+}
+_RING_CHANGE_STATUSES = {
+    202: "Accepted: partitions are starting to move",
+    200: "The ring is already in the requested state",
+    400: "Invalid request",
+    409: "Another change is in progress, or too few nodes would be left",
+    503: "No quorum",
+}
+
+
+def route_table(handlers: Handlers) -> tuple[Route, ...]:
+    """Return the routes that `handlers` serves."""
+    return (
+        Route(
+            "POST",
+            "/produce",
+            handlers.produce,
+            "Store a message or a batch of messages",
+            "write",
+            body=ProduceBody,
+            body_variants=ONE_OR_MANY,
+            query=RouteQuery,
+            response_types=(Created, CreatedBatch),
+            responses={
+                201: "Stored on a majority",
+                200: "Deduplicated",
+                429: "Queue or node is full",
+                507: "Disk full",
+                **_ROUTED_STATUSES,
+            },
+            description="Responds when a majority of the queue's replicas has synced the "
+            "message to disk. After an error with `definite` set to false, the "
+            "message may have been stored, so retry only with a `dedupe_id`.",
+            body_example={"queue": "jobs", "body": {"resize": "cat.png"}},
+        ),
+        Route(
+            "GET",
+            "/consume",
+            handlers.consume,
+            "Lease messages",
+            "write",
+            query=ConsumeQuery,
+            response_types=(Delivery, Deliveries),
+            responses={204: "Nothing to deliver", **_ROUTED_STATUSES},
+            is_safe=False,
+            description="Hides the next messages from other consumers until their lease ends. A "
+            "message that is not acknowledged by then is delivered again.",
+        ),
+        Route(
+            "POST",
+            "/ack",
+            handlers.ack,
+            "Acknowledge messages and remove them permanently",
+            "write",
+            body=AckBody,
+            body_variants=ONE_ID_OR_MANY,
+            query=RouteQuery,
+            response_types=(Acknowledged, SettledBatch, Delivery, Deliveries),
+            responses={204: "Acknowledged, and no next message is ready", **_SETTLE_STATUSES},
+            description="An acknowledged message is never delivered again. Repeating an ack is "
+            "safe.",
+            body_example={"message_id": "b-1a2b3c4d000400-1-1604", "receipt": "1024.1"},
+        ),
+        Route(
+            "POST",
+            "/nack",
+            handlers.nack,
+            "Return a message to its queue",
+            "write",
+            body=NackBody,
+            query=RouteQuery,
+            response_types=(Returned,),
+            responses=_SETTLE_STATUSES,
+            description="Ends the lease as a failed attempt. After `max_deliveries` attempts, "
+            "the message becomes a dead letter.",
+        ),
+        Route(
+            "POST",
+            "/extend",
+            handlers.extend,
+            "Extend a lease",
+            "write",
+            body=ExtendBody,
+            query=RouteQuery,
+            response_types=(Extended,),
+            responses=_SETTLE_STATUSES,
+            description="Sets the remaining time of a lease. A lease can last 12 hours in total.",
+        ),
+        Route(
+            "GET",
+            "/queues",
+            handlers.queues,
+            "List queues",
+            query=QueuesQuery,
+            response_types=(QueueList,),
+            responses={200: "OK", 400: "Invalid request"},
+            description="Collects the queues from all nodes. An empty queue that was never "
+            "configured may be missing.",
+        ),
+        Route(
+            "GET",
+            "/queues/{queue}",
+            handlers.queue,
+            "Get a queue's statistics and settings",
+            response_types=(QueueStats,),
+            responses={200: "OK", 400: "Invalid request", 404: "No such queue", 503: "No quorum"},
+            description="The counts come from the queue's owner.",
+            path_params=_QUEUE_PARAMETER,
+        ),
+        Route(
+            "PUT",
+            "/queues/{queue}",
+            handlers.configure,
+            "Create or change a queue",
+            "admin",
+            body=SettingsBody,
+            query=RouteQuery,
+            response_types=(Configured,),
+            responses=_ROUTED_STATUSES,
+            description="Changes the given settings and keeps the others. A configured queue "
+            "exists until it is deleted.",
+            path_params=_QUEUE_PARAMETER,
+            body_example={"visibility_ms": 60000, "max_deliveries": 3},
+        ),
+        Route(
+            "DELETE",
+            "/queues/{queue}",
+            handlers.delete,
+            "Delete a queue with its messages",
+            "admin",
+            query=RouteQuery,
+            response_types=(Purged,),
+            responses=_ROUTED_STATUSES,
+            description="The queue's dead-letter queue and its subscriptions remain. A later "
+            "message creates the queue again.",
+            path_params=_QUEUE_PARAMETER,
+        ),
+        Route(
+            "GET",
+            "/queues/{queue}/peek",
+            handlers.peek,
+            "List messages without leasing them",
+            query=PeekQuery,
+            response_types=(PeekedMessages,),
+            responses=_ROUTED_STATUSES,
+            description="Shows the messages in one state. This does not count as a delivery.",
+            path_params=_QUEUE_PARAMETER,
+        ),
+        Route(
+            "DELETE",
+            "/queues/{queue}/messages",
+            handlers.purge,
+            "Remove every message",
+            "admin",
+            query=RouteQuery,
+            response_types=(Purged,),
+            responses=_ROUTED_STATUSES,
+            description="Also removes delayed and leased messages. After a 503, some messages "
+            "may remain, so repeat the request.",
+            path_params=_QUEUE_PARAMETER,
+        ),
+        Route(
+            "POST",
+            "/queues/{queue}/redrive",
+            handlers.redrive,
+            "Move dead letters back to their source queue",
+            "admin",
+            body=RedriveBody,
+            body_is_optional=True,
+            query=RedriveQuery,
+            response_types=(Redriven,),
+            responses={409: "A redrive is already in progress", **_ROUTED_STATUSES},
+            description="The queue in the path is either the source queue or the dead-letter "
+            "queue itself. The attempts of the moved messages start from zero.",
+            path_params=_QUEUE_PARAMETER,
+        ),
+        Route(
+            "GET",
+            "/ring",
+            handlers.ring,
+            "Get the placement of queues and partitions",
+            query=RingQuery,
+            response_types=(Ring,),
+            responses={200: "OK", 400: "Invalid request"},
+            description="Shows this node's view of the members, and of the owner and replicas "
+            "of each partition.",
+        ),
+        Route(
+            "POST",
+            "/admin/join",
+            handlers.join,
+            "Add a node to the ring (see /events and /ring for progress)",
+            "admin",
+            body=RingBody,
+            response_types=(RingChangeResponse,),
+            responses=_RING_CHANGE_STATUSES,
+            description="Start the new node with `--join` first. It then copies its share of "
+            "the partitions.",
+        ),
+        Route(
+            "POST",
+            "/admin/leave",
+            handlers.leave,
+            "Move a node's partitions away and remove it from the ring",
+            "admin",
+            body=RingBody,
+            response_types=(RingChangeResponse,),
+            responses={404: "No such node", **_RING_CHANGE_STATUSES},
+            description="The node keeps serving until its partitions have moved. It can be "
+            "stopped afterward.",
+        ),
+        Route(
+            "GET",
+            "/stream",
+            handlers.stream,
+            "Produce and consume over a WebSocket",
+            "write",
+            responses={
+                101: "Switching to the WebSocket protocol",
+                400: "Bad handshake",
+                426: "WebSocket upgrade required",
+                503: "Too many streams",
+            },
+            description=STREAM_PROTOCOL,
+            streams=True,
+            is_safe=False,
+        ),
+    )

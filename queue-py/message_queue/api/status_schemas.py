@@ -1,0 +1,108 @@
+"""Schemas of `GET /status` and `GET /metrics`, used only to generate `/openapi.json`."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class StorageStatus(Struct):
+    """Statistics of a node's log, since its start.
+
+    Attributes:
+        segments: The number of log files. Example: 2
+        log_bytes: The total size of the log files. Example: 1048576
+        stored_records: The number of messages and deduplication marks on this node's disk. Example:
+            950
+        syncs: The number of syncs to disk. Example: 410
+        compactions: The number of times that the log was compacted. Example: 0
+        snapshots: The number of snapshots written. Example: 0
+        index_bytes: The memory that the index uses. Example: 28500
+    """
+
+    segments: int
+    log_bytes: int
+    stored_records: int
+    syncs: int
+    compactions: int
+    snapshots: int
+    index_bytes: int
+
+
+class NodeStatus(Struct):
+    """The state of one node.
+
+    Attributes:
+        id: The node's `--id`. Example: "nodeA"
+        addr: The node's address. Example: "127.0.0.1:8000"
+        position: The number that identifies the node in the ring. Example: 0
+        ring_version: The latest ring version that the node knows. Example: 1
+        left: Whether the node has left the cluster.
+        ready: Whether `/readyz` responds with 200.
+        incarnation: A number that increases with each start of the node. Example: 1
+        cluster_ms: The cluster's shared clock, which measures delays and leases. Example: 86400000
+        owned_partitions: The number of partitions that the node leads. Example: 21
+        peers_connected: The number of connected peers. Example: 2
+        messages: The number of messages in the queues that the node leads. Example: 14
+        changes: A counter that increases whenever one of those queues may have changed. Example:
+            980
+        message_memory_bytes: The memory that counts toward `--memory_bytes`. Example: 65536
+        disk: `ok`, or the reason why the disk accepts no new messages. Example: "ok"
+        storage: Statistics of the node's log.
+    """
+
+    id: str
+    addr: str
+    position: int
+    ring_version: int
+    left: bool
+    ready: bool
+    incarnation: int
+    cluster_ms: int
+    owned_partitions: int
+    peers_connected: int
+    messages: int
+    changes: int
+    message_memory_bytes: int
+    disk: str
+    storage: StorageStatus
+
+
+class NodeMetrics(Struct):
+    """The counters of one node, since its start.
+
+    Attributes:
+        requests: HTTP requests and stream items. Example: 2900
+        errors: Responses with a status of 400 or above. Example: 3
+        messages_produced: Messages stored in queues. Example: 950
+        messages_published: Messages published to topics. Example: 40
+        messages_delivered: Deliveries. Example: 940
+        messages_redelivered: Deliveries of messages that had been delivered before. Example: 4
+        messages_acked: Acknowledged messages. Example: 936
+        messages_dead_lettered: Messages moved to a dead-letter queue. Example: 1
+        operations_forwarded: Operations forwarded to another node. Example: 600
+        damaged_records: Records that could not be read from disk. Example: 0
+        peer_frames_sent: Frames sent to peers. Example: 5200
+        peer_messages_sent: Messages sent to peers. Example: 6100
+        peer_messages_dropped: Messages for peers that were dropped. Example: 0
+        peers_connected: The current number of connected peers. Example: 2
+        replication: The number of replication events of each kind. Example: {"elected": 21}
+        latency_ms: Percentiles of the time from the arrival of a write to its commit. Example:
+            {"stored": {"p50": 1.2, "p95": 2.5, "p99": 4.0}}
+    """
+
+    requests: int
+    errors: int
+    messages_produced: int
+    messages_published: int
+    messages_delivered: int
+    messages_redelivered: int
+    messages_acked: int
+    messages_dead_lettered: int
+    operations_forwarded: int
+    damaged_records: int
+    peer_frames_sent: int
+    peer_messages_sent: int
+    peer_messages_dropped: int
+    peers_connected: int
+    replication: dict[str, int]
+    latency_ms: dict[str, dict[str, float]]

@@ -1,0 +1,36 @@
+// The queue's assessment of what clients get right now, for the dashboard's banner.
+
+import { pluralize } from "./kit.js";
+
+/** `ring` is the response of GET /ring, `nodes` that of GET /nodes, and `isReady` the result of GET /readyz. */
+export function assessHealth(ring, nodes, isReady) {
+  if (!ring || !nodes.length) return undefined;
+  // A joining node does not count, because no partition depends on it yet.
+  const members = ring.nodes.filter((node) => node.state !== "joining").map((node) => node.id ?? node.addr);
+  const unreachable = nodes.filter(({ id, error }) => error && members.includes(id)).map(({ id }) => id);
+  const down = `${unreachable.join(", ")} ${unreachable.length === 1 ? "is" : "are"} unreachable`;
+  const restart = `Start ${unreachable.join(", ")} again, or restore the network connection.`;
+  const leaderless = ring.partitions.filter((partition) => !partition.owner).length;
+  if (!isReady && 2 * unreachable.length >= members.length) {
+    return { level: "unavailable", reason: `There is no quorum, because ${down}. Requests to this node fail with 503.`, action: restart };
+  }
+  if (leaderless) {
+    return {
+      level: leaderless === ring.partitions.length ? "unavailable" : "degraded",
+      reason: `Requests for the queues of ${pluralize(leaderless, "partition")} wait or fail with 503 until an owner is elected.`,
+      action: unreachable.length ? restart : "An election takes about two seconds. If this lasts longer, read the nodes' logs.",
+    };
+  }
+  const withDiskTrouble = nodes.filter(({ status }) => status && status.disk !== "ok").map(({ id }) => id);
+  if (withDiskTrouble.length) {
+    return {
+      level: "degraded",
+      reason: `${withDiskTrouble.join(", ")} cannot write to disk, so some queues may reject new messages.`,
+      action: "Free disk space or consume messages, and read the node's log.",
+    };
+  }
+  if (unreachable.length) {
+    return { level: "degraded", reason: `All queues are served, but ${down}, so another failure may stop them.`, action: restart };
+  }
+  return isReady ? { level: "healthy", reason: "All queues are served, and every node is reachable." } : undefined;
+}
