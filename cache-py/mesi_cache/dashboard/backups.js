@@ -5,7 +5,7 @@ import { html } from "./kit.js";
 // State -> [CSS class, title, explanation]
 const CLUSTER_STATES = {
   in_sync: ["", "In sync", "Every key has a home and a backup."],
-  copying: ["warn", "Copying keys", "All keys are served, but some have no backup yet. Do not stop another node."],
+  copying: ["warn", "Copying keys", "Some keys are being copied to a new backup, or back to a node that has returned."],
   incomplete: ["bad", "Incomplete", "A node that holds the only copy of some keys is down."],
   unknown: ["bad", "Unknown", "This node holds no lease from a majority, so its view may be outdated."],
   off: ["soft", "Off", "Each key is stored only by its home, and is unavailable while that node is down."],

@@ -2,6 +2,7 @@
 
 import { drawBackups } from "./backups.js";
 import { Copies } from "./copies.js";
+import { assessHealth, unavailableHomes } from "./health.js";
 import { NodeMetrics } from "./metrics.js";
 import { Frame, Live, draw, html, redraw } from "./kit.js";
 
@@ -22,8 +23,8 @@ const copies = new Copies(live);
 const metrics = new NodeMetrics();
 
 draw(() => html`
-  <${Frame} name="Coherent cache" node=${metrics.me} live=${live}>
+  <${Frame} name="Coherent cache" node=${metrics.me} live=${live} health=${assessHealth(metrics.backups, metrics.nodes)}>
     ${metrics.draw()}
     ${drawBackups(metrics.backups, metrics.nodes)}
-    ${copies.draw(metrics.nodes)}
+    ${copies.draw(metrics.nodes, unavailableHomes(metrics.backups, metrics.nodes))}
   <//>`);

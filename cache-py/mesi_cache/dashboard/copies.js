@@ -9,6 +9,8 @@ const STATE_DESCRIPTIONS = {
   S: "Shared: other nodes may hold the same value",
   I: "Invalid: this node has no copy",
 };
+const UNUSABLE_DESCRIPTION = "Unusable: the home is unavailable, so the lease of this copy cannot be renewed";
+const UNKNOWN_DESCRIPTION = "Unknown: the node is unreachable";
 const COLUMN_WIDTH_PX = 56; // Width of a node's column. Must match cache.css.
 const ARROW_MS = 1800;
 const RELOAD_MS = 3000;
@@ -56,7 +58,7 @@ export class Copies {
     if (more) this.#scheduleReload(); // The event omitted some changes.
   }
 
-  /** Handle a `nodes` event. Reload if a member joined, left or restarted, because its lines changed. */
+  /** Handle a `nodes` event. Reload after a restart, a failover or a membership change, which drop lines. */
   updateMembers({ members, figures }) {
     const signature = members.map(({ id }) => `${id} ${figures[id]?.epoch}`).join();
     if (this.#memberSignature && this.#memberSignature !== signature) this.#scheduleReload();
@@ -151,7 +153,8 @@ export class Copies {
     this.#searchTimer = setTimeout(() => this.load().catch(() => {}), 200);
   }
 
-  draw(nodes) {
+  /** Render the table. Copies of keys whose home is in `unavailableHomes` are marked as unusable. */
+  draw(nodes, unavailableHomes) {
     const rows = [...this.#rows.values()];
     const offersLookup = this.#searchText && !this.#rows.has(this.#searchText);
     return html`
@@ -170,7 +173,7 @@ export class Copies {
                 <th scope="col">Key</th>
                 ${nodes.map(({ id, connected }) => html`<th scope="col" class=${connected ? "" : "bad"}>${id}</th>`)}
               </tr></thead>
-              <tbody>${rows.map((row) => this.#renderRow(row, nodes))}</tbody>
+              <tbody>${rows.map((row) => this.#renderRow(row, nodes, unavailableHomes.has(row.home)))}</tbody>
             </table></div>`}
           ${rows.length === 0 && !this.#searchText && html`<p class="empty">No keys are cached. Write or read a key to create a copy.</p>`}
           ${offersLookup && html`
@@ -183,7 +186,9 @@ export class Copies {
           <section aria-labelledby="legend">
             <h2 id="legend">Legend</h2>
             <dl class="legend-list">${Object.entries(STATE_DESCRIPTIONS).map(([state, description]) => html`<dt><span class="cell ${state}">${state}</span></dt><dd>${description}</dd>`)}
-              <dt><span class="cell I home">I</span></dt><dd>Underlined: the key's home, which stores the value and grants copies</dd></dl>
+              <dt><span class="cell I home">I</span></dt><dd>Underlined: the key's home, which stores the value and grants copies</dd>
+              <dt><span class="cell I unusable">S</span></dt><dd>${UNUSABLE_DESCRIPTION}</dd>
+              <dt><span class="cell I">?</span></dt><dd>${UNKNOWN_DESCRIPTION}</dd></dl>
           </section>
           <section aria-labelledby="invalidations">
             <h2 id="invalidations">Invalidations</h2>
@@ -196,18 +201,19 @@ export class Copies {
       </div>`;
   }
 
-  #renderRow(row, nodes) {
+  #renderRow(row, nodes, isUnusable) {
     const isOpen = this.#opened?.key === row.key;
     return html`
       <tr key=${row.key} class=${isOpen ? "opened" : ""}>
         <th scope="row" class="name"><button class="plain" aria-expanded=${isOpen} onClick=${() => this.#toggleDetails(row.key)}>${row.key}</button></th>
         ${nodes.map(({ id, connected }, column) => {
-          if (!connected) return html`<td key=${id}><span class="cell I" title="${id}: unknown, because the node is unreachable">?</span></td>`;
-          const state = row.copies[id] ?? "I";
           const isHome = row.home === id;
+          if (!connected) return html`<td key=${id}><span class="cell I ${isHome ? "home" : ""}" title="${id}: ${UNKNOWN_DESCRIPTION}">?</span></td>`;
+          const state = row.copies[id] ?? "I";
+          const isStruck = isUnusable && state !== "I";
           return html`<td key=${id}>
-            <span key=${row.changeCounts[id] ?? 0} class="cell ${state} ${isHome ? "home" : ""} ${row.changeCounts[id] ? "state-changed" : ""}"
-              title="${id}: ${STATE_DESCRIPTIONS[state]}${isHome ? "; home of the key" : ""}">${state}</span>
+            <span key=${row.changeCounts[id] ?? 0} class="cell ${isStruck ? "I unusable" : state} ${isHome ? "home" : ""} ${row.changeCounts[id] ? "state-changed" : ""}"
+              title="${id}: ${isStruck ? UNUSABLE_DESCRIPTION : STATE_DESCRIPTIONS[state]}${isHome ? "; home of the key" : ""}">${state}</span>
             ${row.arrows.filter(({ from }) => from === id).map(({ by }) => arrow(nodes.findIndex((node) => node.id === by) - column))}
           </td>`;
         })}

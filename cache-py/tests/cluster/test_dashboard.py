@@ -170,17 +170,38 @@ async def test_shows_a_failover_and_the_return_of_the_node(
 
     page = await visitor.open(cluster.url(0))
     backups = page.get_by_role("region", name="Backups")
+    health = page.get_by_role("region", name="Health")
     await expect(backups).to_contain_text("nodeC: in sync")
+    await expect(health).to_contain_text("Healthy")
     cluster.kill(2)
     await wait_for_backups(cluster, nodes=(0, 1))
     await expect(backups).to_contain_text("nodeC: down")
+    await expect(health).to_contain_text("Degraded")
     cluster.pause(1)
     await until(lacks_lease, "nodeA has lost its lease")
     await expect(backups).to_contain_text("holds no lease")
+    await expect(health).to_contain_text("Unavailable")
     await expect(backups.get_by_role("listitem")).to_have_count(0)
     cluster.resume(1)
     await cluster.start_all()
     await expect(backups).to_contain_text("nodeC: in sync")
+
+
+async def test_marks_copies_whose_home_is_down(
+    visitor: Visitor, cluster_without_backups: Cluster
+) -> None:
+    cluster = cluster_without_backups
+    homes = {f"b{n}": await request_json(cluster, 0, f"/directory?key=b{n}") for n in range(40)}
+    key = next(key for key, entry in homes.items() if entry["home"] == "nodeB")
+    await write(cluster, 0, key)
+    page = await visitor.open(cluster.url(0))
+    await expect(cells(page, key)).to_have_text(["M", "I", "I"])
+    cluster.kill(1)
+    await expect(page.get_by_role("region", name="Health")).to_contain_text("Degraded")
+    await expect(cells(page, key)).to_have_text(["M", "?", "I"])
+    await expect(cells(page, key).nth(0).locator(".unusable")).to_be_visible()
+    await expect(cells(page, key).nth(1).locator(".home")).to_be_visible()
+    await visitor.close()  # Close the browser before the nodes stop.
 
 
 async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_path: Path) -> None:
