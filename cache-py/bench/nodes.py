@@ -11,6 +11,7 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import import_paths  # noqa: F401
 
@@ -105,7 +106,9 @@ class CacheCluster(ProcessGroup):
 
     def _is_connected(self, address: str) -> bool:
         status = _get(address, "/status")
-        return status is not None and len(status["peers_connected"]) == len(self.addresses) - 1
+        if status is None or len(status["peers_connected"]) != len(self.addresses) - 1:
+            return False
+        return bool(status["ready"]) and status["backups"]["state"] in ("in_sync", "off")
 
     def keys_with_home(self, node: int, count: int, prefix: str) -> list[str]:
         """Return `count` keys whose home is the node with index `node`."""
@@ -119,9 +122,9 @@ class CacheCluster(ProcessGroup):
         return keys
 
 
-def _get(address: str, path: str) -> dict[str, list[str]] | None:
+def _get(address: str, path: str) -> dict[str, Any] | None:
     with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as response:
-        body: dict[str, list[str]] = json.load(response)
+        body: dict[str, Any] = json.load(response)
         return body
 
 

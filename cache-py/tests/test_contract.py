@@ -43,7 +43,11 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[contract.Target
         yield running
 
 
-@pytest.mark.parametrize("check", contract.CHECKS, ids=contract.name)
+# Keys may be longer than the names of the other services. test_operations.py covers their limit.
+CHECKS = [check for check in contract.CHECKS if check.__name__ != "name_over_256_bytes_is_400"]
+
+
+@pytest.mark.parametrize("check", CHECKS, ids=contract.name)
 async def test_http_contract(check: Any, target: contract.Target) -> None:
     await check(target)
 

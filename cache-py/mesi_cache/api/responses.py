@@ -15,9 +15,23 @@ from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteRes
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 
+BINARY = "application/octet-stream"
+
 
 class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The body of a `GET /read` response. `ttl_ms` is the remaining time to live, if any."""
+    """The body of a `GET /read` response.
+
+    Attributes:
+        key: The key. Example: "city"
+        value: The value. A binary value is an object with base64 text in `$mesi_bytes`.
+            Example: "Balikpapan"
+        state: The MESI state of this node's copy. `I` means that the value was valid for this
+            request but has been overwritten since. Example: "S"
+        hit: Whether the value was served from this node's cache.
+        source: `cache` for a hit, or `memory` if the key's home was contacted. Example: "cache"
+        version: The version of the value. Example: 1
+        ttl_ms: The remaining time to live. Absent if the value does not expire. Example: 59000
+    """
 
     key: str
     value: msgspec.Raw
@@ -29,7 +43,15 @@ class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class WriteResponse(msgspec.Struct, frozen=True):
-    """The body of a `POST /write`, `/add`, `/cas` or `/incr` response."""
+    """The body of a `POST /write`, `/add`, `/cas` or `/incr` response.
+
+    Attributes:
+        status: Always `ok`. Example: "ok"
+        key: The key. Example: "city"
+        value: The stored value. Example: "Balikpapan"
+        state: The MESI state of this node's copy. Example: "M"
+        version: The new version, which increases with every write. Example: 1
+    """
 
     status: str
     key: str
@@ -39,7 +61,13 @@ class WriteResponse(msgspec.Struct, frozen=True):
 
 
 class DeleteResponse(msgspec.Struct, frozen=True):
-    """The body of a `POST /delete` response. `deleted` is false if the key was absent."""
+    """The body of a `POST /delete` response.
+
+    Attributes:
+        status: Always `ok`. Example: "ok"
+        key: The key. Example: "city"
+        deleted: Whether the key existed.
+    """
 
     status: str
     key: str
@@ -47,7 +75,13 @@ class DeleteResponse(msgspec.Struct, frozen=True):
 
 
 class VersionResponse(msgspec.Struct, frozen=True):
-    """The body of a `POST /touch` or `PUT /bytes` response."""
+    """The body of a `POST /touch` or `PUT /bytes` response.
+
+    Attributes:
+        status: Always `ok`. Example: "ok"
+        key: The key. Example: "city"
+        version: The new version, which increases with every write. Example: 1
+    """
 
     status: str
     key: str
@@ -57,29 +91,15 @@ class VersionResponse(msgspec.Struct, frozen=True):
 class ClearResponse(msgspec.Struct, frozen=True):
     """The body of a `POST /clear` response.
 
-    If `status` is `partial`, keys remain. Repeat the request with `next` as its `cursor`.
+    Attributes:
+        status: `partial` if matching keys may remain.
+        deleted: The number of keys that this request deleted. Example: 12
+        next: The `cursor` for the next request, or null if no key remains. Example: null
     """
 
     status: Literal["ok", "partial"]
     deleted: int
     next: str | None
-
-
-class DeleteResult(msgspec.Struct, frozen=True):
-    """One key's result in a `POST /mdelete` response: either `deleted` or an `error`."""
-
-    key: str
-    status: str = ""
-    deleted: bool = False
-    error: str = ""
-    reason: str = ""
-    definite: bool = True
-
-
-class DeleteManyResponse(msgspec.Struct, frozen=True):
-    """The body of a `POST /mdelete` response, with one result for each key."""
-
-    results: list[DeleteResult]
 
 
 ResponseBody = ReadResponse | WriteResponse | DeleteResponse

@@ -1,4 +1,4 @@
-"""The HTTP routes and their handlers, which decode a request and call the service.
+"""The HTTP handlers, which decode a request and call the service. See also `route_table.py`.
 
 Single-key handlers use a callback instead of a future, so that they respond in the same event loop
 iteration in which the result becomes known. A future would resume in the next iteration, behind any
@@ -10,24 +10,32 @@ from __future__ import annotations
 import hmac
 import re
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import Any, Literal, cast
 
 import msgspec
 
 from mesi_cache.api import compound, responses, schemas
 from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
+from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.schemas import check_key, convert, decode_json
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
 from mesi_cache.core.records import Delete, Operation, Write
 from mesi_cache.core.step import Found, Response, Unavailable
-from mesi_cache.core.stored_form import MAX_PREFIX_BYTES, shorten_key, unwrap_bytes, wrap_bytes
+from mesi_cache.core.stored_form import (
+    MAX_PREFIX_BYTES,
+    UNREADABLE,
+    shorten_key,
+    unwrap_bytes,
+    wrap_bytes,
+)
 from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import respond_with_readiness
-from mesi_cache.vendor.nodekit.http.request import Request
-from mesi_cache.vendor.nodekit.http.routes import Handler, Route
+from mesi_cache.vendor.nodekit.http.request import Request, parse_query
+from mesi_cache.vendor.nodekit.http.routes import PreparedRead, Route
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
 CLUSTER_SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - a header name
@@ -36,7 +44,6 @@ MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may 
 # are not known until they have been read.
 FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
-BINARY = "application/octet-stream"
 _SIMPLE_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many_decoder = msgspec.json.Decoder(schemas.ReadMany)
 _touch_decoder = msgspec.json.Decoder(schemas.Touch)
@@ -78,12 +85,7 @@ class Handlers:
 
     def read(self, request: Request) -> None:
         """Handle `GET /read`."""
-        # Fast path: a short key of safe characters needs no decoding or validation.
-        if simple_read := _SIMPLE_READ.fullmatch(request.target):
-            key = stored_key = simple_read[1]
-        else:
-            key = _queried_key(request)
-            stored_key = shorten_key(key)
+        key, stored_key = _parse_read_target(request.target)
         hit = self._service.lookup(stored_key)
         if hit is not None:
             request.respond(_encode(read_body(key, hit)))
@@ -91,6 +93,18 @@ class Handlers:
             self._service.begin(
                 stored_key, None, _ResponseWriter(request, key, None, self._metrics)
             )
+
+    def prepare_read(self, target: str) -> PreparedRead | None:
+        """Return a function that serves hits for repetitions of one `GET /read` request."""
+        try:
+            key, stored_key = _parse_read_target(target)
+        except ApiError:
+            return None
+        return partial(self._encode_hit, key, stored_key)
+
+    def _encode_hit(self, key: str, stored_key: str) -> bytes | None:
+        hit = self._service.lookup(stored_key)
+        return None if hit is None or hit.value == UNREADABLE else _encode(read_body(key, hit))
 
     def write(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /write`."""
@@ -161,7 +175,7 @@ class Handlers:
         content = unwrap_bytes(response.value) if isinstance(response, Found) else None
         if content is None:
             raise ApiError(409, "Value is not binary", key=key, detail="Read it with GET /read")
-        request.respond(content, content_type=BINARY)
+        request.respond(content, content_type=responses.BINARY)
 
     async def write_bytes(self, request: Request) -> None:
         """Handle `PUT /bytes`."""
@@ -312,214 +326,7 @@ class Handlers:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for clients and operators."""
-        return (
-            Route(
-                "GET",
-                "/read",
-                self.read,
-                "Read a key",
-                query=schemas.KeyQuery,
-                response_types=(responses.ReadResponse,),
-                responses={
-                    200: "The value",
-                    404: "Key not found",
-                    409: "The value in the backing store is too large to read",
-                    **_COMMON_ERRORS,
-                },
-            ),
-            Route(
-                "POST",
-                "/write",
-                _as_handler(self.write),
-                "Write a key",
-                "write",
-                body=schemas.Write,
-                response_types=(responses.WriteResponse,),
-                responses={200: "Written", **_IDEMPOTENCY_ERRORS, **_COMMON_ERRORS},
-                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
-            ),
-            Route(
-                "POST",
-                "/add",
-                _as_handler(self.add),
-                "Write a key if it is absent",
-                "write",
-                body=schemas.Write,
-                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
-                response_types=(responses.WriteResponse,),
-                responses={
-                    200: "Written",
-                    409: "The key exists",
-                    **_IDEMPOTENCY_ERRORS,
-                    **_COMMON_ERRORS,
-                },
-            ),
-            Route(
-                "POST",
-                "/touch",
-                self.touch,
-                "Replace the expiry time of a key",
-                "write",
-                body=schemas.Touch,
-                response_types=(responses.VersionResponse,),
-                responses={200: "The new version", 404: "Key not found", **_COMMON_ERRORS},
-            ),
-            Route(
-                "GET",
-                "/bytes",
-                self.read_bytes,
-                "Read a binary value",
-                query=schemas.KeyQuery,
-                media_type=BINARY,
-                responses={
-                    200: "The value",
-                    404: "Key not found",
-                    409: "The value is not binary",
-                    **_COMMON_ERRORS,
-                },
-            ),
-            Route(
-                "PUT",
-                "/bytes",
-                self.write_bytes,
-                "Write the request body as a binary value",
-                "write",
-                query=schemas.WriteBytesQuery,
-                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
-                response_types=(responses.VersionResponse,),
-                responses={200: "Written", **_IDEMPOTENCY_ERRORS, **_COMMON_ERRORS},
-            ),
-            Route(
-                "POST",
-                "/cas",
-                _as_handler(self.cas),
-                "Write if the version matches",
-                "write",
-                body=schemas.Cas,
-                response_types=(responses.WriteResponse,),
-                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
-                responses={
-                    200: "Written",
-                    409: "Version mismatch",
-                    **_IDEMPOTENCY_ERRORS,
-                    **_COMMON_ERRORS,
-                },
-            ),
-            Route(
-                "POST",
-                "/delete",
-                _as_handler(self.delete),
-                "Delete a key",
-                "write",
-                body=schemas.Delete,
-                response_types=(responses.DeleteResponse,),
-                responses={
-                    200: "The key no longer exists",
-                    **_IDEMPOTENCY_ERRORS,
-                    **_COMMON_ERRORS,
-                },
-                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
-            ),
-            Route(
-                "POST",
-                "/incr",
-                _as_handler(self.incr),
-                "Add to an integer",
-                "write",
-                body=schemas.Incr,
-                response_types=(responses.WriteResponse,),
-                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
-                responses={
-                    200: "The new value",
-                    409: "Not an integer",
-                    **_IDEMPOTENCY_ERRORS,
-                    **_COMMON_ERRORS,
-                },
-            ),
-            Route(
-                "POST",
-                "/mread",
-                self.mread,
-                "Read many keys",
-                body=schemas.ReadMany,
-                responses={200: "One result per key", **_COMMON_ERRORS},
-            ),
-            Route(
-                "POST",
-                "/mwrite",
-                self.mwrite,
-                "Write many keys",
-                "write",
-                body=schemas.WriteMany,
-                responses={200: "One result per item", **_COMMON_ERRORS},
-            ),
-            Route(
-                "POST",
-                "/mdelete",
-                self.mdelete,
-                "Delete many keys",
-                "write",
-                body=schemas.ReadMany,
-                response_types=(responses.DeleteManyResponse,),
-                responses={200: "One result per key", **_COMMON_ERRORS},
-            ),
-            Route(
-                "POST",
-                "/clear",
-                self.clear,
-                "Delete all keys that start with a prefix",
-                "write",
-                body=schemas.Clear,
-                response_types=(responses.ClearResponse,),
-                responses={
-                    200: "No matching key remains",
-                    202: "Keys remain. Repeat the request with `next` as its `cursor`",
-                    501: "The backing store cannot list its keys",
-                    **_COMMON_ERRORS,
-                },
-            ),
-            Route(
-                "GET",
-                "/lines",
-                self.lines,
-                "List the cached lines, least recently used first",
-                query=schemas.LinesQuery,
-            ),
-            Route(
-                "GET",
-                "/directory",
-                self.directory,
-                "Get the directory entry of a key",
-                query=schemas.KeyQuery,
-                responses={200: "Home, owner, sharers, version", **_COMMON_ERRORS},
-            ),
-            Route(
-                "GET",
-                "/copies",
-                self.copies,
-                "List up to 100 cached keys and their copies on all nodes",
-                query=schemas.CopiesQuery,
-            ),
-            Route("GET", "/members", self.members, "List the members and any change in progress"),
-            Route(
-                "POST",
-                "/admin/join",
-                self.join,
-                "Add a member",
-                "admin",
-                body=schemas.Join,
-                responses=_MEMBERSHIP_RESPONSES,
-            ),
-            Route(
-                "POST",
-                "/admin/leave",
-                self.leave,
-                "Remove a member",
-                "admin",
-                body=schemas.Leave,
-                responses={404: "No such member", **_MEMBERSHIP_RESPONSES},
-            ),
-        )
+        return build_routes(self)
 
 
 def check_secret(request: Request, secret: bytes | None) -> None:
@@ -532,6 +339,15 @@ def check_secret(request: Request, secret: bytes | None) -> None:
     encodings = header.encode("utf-8", "surrogateescape"), header.encode("latin-1", "replace")
     if not any(hmac.compare_digest(candidate, secret) for candidate in encodings):
         raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET_HEADER)
+
+
+def _parse_read_target(target: str) -> tuple[str, str]:
+    """Return the key in the target of `GET /read`, and its stored form."""
+    # A short key of safe characters needs no decoding or validation.
+    if simple_read := _SIMPLE_READ.fullmatch(target):
+        return simple_read[1], simple_read[1]
+    key = check_key(convert(parse_query(target), schemas.KeyQuery).key)
+    return key, shorten_key(key)
 
 
 def _queried_key(request: Request) -> str:
@@ -547,11 +363,6 @@ def _reject_idempotency_key(request: Request) -> None:
     """Reject the header on a route that lacks support, because ignoring it makes retries unsafe."""
     if schemas.IDEMPOTENCY_KEY in request.headers:
         raise ApiError(400, "Idempotency-Key is for single changes", field=schemas.IDEMPOTENCY_KEY)
-
-
-def _as_handler(handler: Callable[[Request], MaybeCoroutine]) -> Handler:
-    """Cast a handler that is sometimes asynchronous, which `Handler` cannot express."""
-    return cast("Handler", handler)
 
 
 class _ResponseWriter:
@@ -579,17 +390,3 @@ class _ResponseWriter:
             self._request.respond(_encode(response_body(self._key, operation, response)))
         except ApiError as error:
             self._request.reject(error)
-
-
-_COMMON_ERRORS = {
-    400: "Invalid request",
-    503: "Unavailable. If `definite` is true, the request had no effect",
-}
-_MEMBERSHIP_RESPONSES = {
-    200: "No change was needed",
-    202: "The change has started",
-    403: "Cluster secret required",
-    409: "The change is not possible now. See `error`",
-    **_COMMON_ERRORS,
-}
-_IDEMPOTENCY_ERRORS = {422: "Idempotency-Key was used for another request"}

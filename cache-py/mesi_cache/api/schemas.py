@@ -23,7 +23,8 @@ MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 IDEMPOTENCY_KEY = "Idempotency-Key"
 IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
     "name": IDEMPOTENCY_KEY, "in": "header", "required": False,
-    "schema": {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[!-~ ]+$"},
+    "schema": {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[!-~ ]+$",
+               "examples": ["visit-1"]},
     "description": "Makes the request safe to retry on any node for one hour",
 }  # fmt: skip
 MAX_TTL_MS = 10 * 365 * 86_400_000
@@ -44,7 +45,13 @@ _LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_DIGIT
 
 
 class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /write` and `POST /add`, and one item of `POST /mwrite`."""
+    """The body of `POST /write` and `POST /add`, and one item of `POST /mwrite`.
+
+    Attributes:
+        key: The key, of up to 64 KiB. Example: "city"
+        value: Any JSON value. Example: "Balikpapan"
+        ttl_ms: Milliseconds until the value expires. Omit it for no expiry. Example: 60000
+    """
 
     key: Key
     value: msgspec.Raw
@@ -54,8 +61,12 @@ class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Cas(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /cas`.
 
-    The write is applied if the key is at `expected_version`, where 0 means absent. Without
-    `ttl_ms`, the current expiry time is kept. A `ttl_ms` of 0 removes the expiry time.
+    Attributes:
+        key: The key, of up to 64 KiB. Example: "city"
+        expected_version: The required current version, or 0 if the key must be absent. Example: 0
+        value: Any JSON value. Example: "Balikpapan"
+        ttl_ms: Milliseconds until the value expires. Omit it to keep the expiry time, or pass 0 to
+            remove it. Example: 60000
     """
 
     key: Key
@@ -65,13 +76,23 @@ class Cas(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Delete(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /delete`."""
+    """The body of `POST /delete`.
+
+    Attributes:
+        key: The key, of up to 64 KiB. Example: "city"
+    """
 
     key: Key
 
 
 class Incr(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /incr`. An absent key counts as 0 and is created with `ttl_ms`."""
+    """The body of `POST /incr`.
+
+    Attributes:
+        key: The key. If it is absent, it counts as 0. Example: "visits"
+        by: The amount to add, which may be negative. Example: 1
+        ttl_ms: Milliseconds until the value expires, if the key is created. Example: 60000
+    """
 
     key: Key
     by: Annotated[int, Meta(ge=-(1 << 53), le=1 << 53)] = 1
@@ -79,7 +100,12 @@ class Incr(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Touch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /touch`. A `ttl_ms` of 0 removes the expiry time."""
+    """The body of `POST /touch`.
+
+    Attributes:
+        key: The key, of up to 64 KiB. Example: "city"
+        ttl_ms: Milliseconds from now until the value expires, or 0 for no expiry. Example: 60000
+    """
 
     key: Key
     ttl_ms: TtlOrZero
@@ -88,7 +114,10 @@ class Touch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Clear(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /clear`.
 
-    An empty `prefix` matches all keys. `cursor` is the `next` field of the previous response.
+    Attributes:
+        prefix: The beginning of the keys, of up to 200 bytes. An empty prefix matches all keys.
+            Example: "user:7:"
+        cursor: The `next` field of the previous response. Example: ""
     """
 
     prefix: Annotated[str, Meta(max_length=MAX_PREFIX_BYTES)]
@@ -98,19 +127,31 @@ class Clear(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReadMany(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /mread` and `POST /mdelete`."""
+    """The body of `POST /mread` and `POST /mdelete`.
+
+    Attributes:
+        keys: Up to 1000 keys. Example: ["city", "country"]
+    """
 
     keys: Annotated[list[Key], Meta(max_length=MAX_BATCH)]
 
 
 class WriteMany(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /mwrite`."""
+    """The body of `POST /mwrite`.
+
+    Attributes:
+        items: Up to 1000 writes.
+    """
 
     items: Annotated[list[Write], Meta(max_length=MAX_BATCH)]
 
 
 class Join(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/join`. `addr` is the new node's `host:port` or URL."""
+    """The body of `POST /admin/join`.
+
+    Attributes:
+        addr: The new node's `host:port` or URL. Example: "127.0.0.1:8003"
+    """
 
     addr: Address
 
@@ -118,8 +159,9 @@ class Join(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Leave(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /admin/leave`.
 
-    `addr` is a comma-separated list of member addresses or IDs. `lost` declares that those members
-    and their data are gone permanently.
+    Attributes:
+        addr: A comma-separated list of member addresses or IDs. Example: "127.0.0.1:8003"
+        lost: Whether those members and their data are gone permanently.
     """
 
     addr: Address
@@ -127,27 +169,52 @@ class Leave(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class KeyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /read`, `GET /bytes` and `GET /directory`."""
+    """The query of `GET /read` and `GET /directory`.
+
+    Attributes:
+        key: The key. Example: "city"
+    """
 
     key: Key
 
 
-class WriteBytesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `PUT /bytes`."""
+class BytesQuery(KeyQuery, frozen=True):
+    """The query of `GET /bytes`.
 
-    key: Key
+    Attributes:
+        key: The key. Example: "logo"
+    """
+
+
+class WriteBytesQuery(BytesQuery, frozen=True):
+    """The query of `PUT /bytes`.
+
+    Attributes:
+        ttl_ms: Milliseconds until the value expires. Omit it for no expiry. Example: 60000
+    """
+
     ttl_ms: Ttl | None = None
 
 
 class LinesQuery(msgspec.Struct, frozen=True):
-    """The query of `GET /lines`: skip `after` lines, and return up to `most` (default: all)."""
+    """The query of `GET /lines`.
+
+    Attributes:
+        most: The maximum number of lines. By default, all are returned. Example: 100
+        after: The number of lines to skip. Example: 0
+    """
 
     most: Annotated[int, Meta(ge=1, le=1 << 30)] = 1 << 30
     after: Annotated[int, Meta(ge=0, le=1 << 30)] = 0
 
 
 class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /copies`: keys that contain `search` and sort after `after`."""
+    """The query of `GET /copies`.
+
+    Attributes:
+        search: Text that the keys must contain, in any case. Example: "city"
+        after: The `next` field of the previous page. Example: ""
+    """
 
     search: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)] = ""
     after: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)] = ""

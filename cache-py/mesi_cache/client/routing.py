@@ -72,7 +72,7 @@ class HomeRouter:
         return url
 
     def record_response(self, chosen_url: str | None, response: Response) -> None:
-        """Avoid the chosen node if another one responded, and refresh the members if that is due."""
+        """Avoid the chosen node if another one responded, and refresh the members if due."""
         if chosen_url is not None and response.url != chosen_url:
             self.avoid(chosen_url)
             monitor = self._group.monitor

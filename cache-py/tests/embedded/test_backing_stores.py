@@ -30,7 +30,9 @@ pytestmark = pytest.mark.full
 @pytest.fixture
 def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make calls time out after one second instead of four."""
-    monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
+    monkeypatch.setattr(
+        "mesi_cache.node.settings.Settings", partial(Settings, call_timeout_ms=1_000)
+    )
 
 
 @pytest.fixture

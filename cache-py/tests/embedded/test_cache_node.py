@@ -239,7 +239,9 @@ async def test_values_survive_restart(tmp_path: Path) -> None:
 async def test_reads_fail_after_home_stops_and_lease_expires(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
+    monkeypatch.setattr(
+        "mesi_cache.node.settings.Settings", partial(Settings, call_timeout_ms=1_000)
+    )
     async with nodes(2, tmp_path, lease_ms=300) as (a, b):
         key = key_at([a, b], 1)
         await a.set(key, 1)

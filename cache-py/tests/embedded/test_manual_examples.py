@@ -114,6 +114,15 @@ async def test_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
             assert body == {"visits": number, "last": {"number": number}}
 
 
+async def test_serializer_example(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SECRET_KEY", "secret")
+    async with nodes(1, tmp_path) as (node,):
+        await asyncio.to_thread(load_example, "serializer", [int(node.url.split(":")[2])] * 2)
+    assert capsys.readouterr().out == "2026\n"
+
+
 async def test_client_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     # No node listens on the example's first address, so the client must fail over.
     async with nodes(1, tmp_path) as (node,):

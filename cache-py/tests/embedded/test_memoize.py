@@ -169,7 +169,9 @@ async def test_claim_is_renewed_during_long_computation(
 async def test_function_is_called_directly_while_home_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
+    monkeypatch.setattr(
+        "mesi_cache.node.settings.Settings", partial(Settings, call_timeout_ms=1_000)
+    )
     async with nodes(2, tmp_path, lease_ms=300) as (a, b):
         source = Source()
         text = key_at([a, b], 1, prefix="down:").removeprefix("down:")

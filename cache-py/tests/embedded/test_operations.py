@@ -285,6 +285,7 @@ async def test_http_routes(tmp_path: Path) -> None:
             ("/clear", {"prefix": "\x00"}),
             ("/clear", {"prefix": "", "cursor": "ox"}),
             ("/touch", {"key": "b"}),
+            ("/write", {"key": "é" * 32_769, "value": 1}),
             ("/mdelete", {"keys": [""]}),
         ):
             assert (await post(path, **body))[0] == 400, (path, body)

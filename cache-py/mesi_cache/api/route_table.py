@@ -1,0 +1,294 @@
+"""The routes for clients and operators, with their descriptions for the OpenAPI document."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mesi_cache.api import documented_responses as documented
+from mesi_cache.api import responses, schemas
+from mesi_cache.vendor.nodekit.http.routes import Route
+
+if TYPE_CHECKING:
+    from mesi_cache.api.routes import Handlers
+
+_COMMON_ERRORS = {
+    400: "Invalid request",
+    503: "Unavailable. If `definite` is true, the request had no effect",
+}
+_WRITE_ERRORS = {422: "Idempotency-Key was used for another request", **_COMMON_ERRORS}
+_BATCH_RESPONSES = {200: "One result per key", **_COMMON_ERRORS}
+_MEMBERSHIP_RESPONSES = {
+    200: "No change was needed",
+    202: "The change has started",
+    403: "Cluster secret required",
+    409: "The change is not possible now. See `error`",
+    **_COMMON_ERRORS,
+}
+_IDEMPOTENT = (schemas.IDEMPOTENCY_KEY_PARAMETER,)
+
+
+def build_routes(handlers: Handlers) -> tuple[Route, ...]:
+    """Return the routes that lead to `handlers`."""
+    return (
+        *_single_key_routes(handlers),
+        *_binary_routes(handlers),
+        *_batch_routes(handlers),
+        *_diagnostic_routes(handlers),
+        *_membership_routes(handlers),
+    )
+
+
+def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
+    return (
+        Route(
+            "GET",
+            "/read",
+            handlers.read,
+            "Read a key",
+            description="Returns the latest acknowledged value, from this node's cache or else "
+            "from the key's home.",
+            prepare=handlers.prepare_read,
+            query=schemas.KeyQuery,
+            response_types=(responses.ReadResponse,),
+            responses={
+                200: "The value",
+                404: "Key not found",
+                409: "The value in the backing store is too large to read",
+                **_COMMON_ERRORS,
+            },
+        ),
+        Route(
+            "POST",
+            "/write",
+            handlers.write,
+            "Write a key",
+            "write",
+            description="Stores a value. After the response, no node serves the previous value.",
+            body=schemas.Write,
+            headers=_IDEMPOTENT,
+            response_types=(responses.WriteResponse,),
+            responses={200: "Written", **_WRITE_ERRORS},
+        ),
+        Route(
+            "POST",
+            "/add",
+            handlers.add,
+            "Write a key if it is absent",
+            "write",
+            description="Atomically stores a value unless the key already has one.",
+            body=schemas.Write,
+            body_example={"key": "country", "value": "Indonesia", "ttl_ms": 10_000},
+            headers=_IDEMPOTENT,
+            response_types=(responses.WriteResponse,),
+            responses={200: "Written", 409: "The key exists", **_WRITE_ERRORS},
+        ),
+        Route(
+            "POST",
+            "/cas",
+            handlers.cas,
+            "Write if the version matches",
+            "write",
+            description="Atomically stores a value if the key is at `expected_version`. On a "
+            "mismatch, the error contains the current `version`.",
+            body=schemas.Cas,
+            headers=_IDEMPOTENT,
+            response_types=(responses.WriteResponse,),
+            responses={200: "Written", 409: "Version mismatch", **_WRITE_ERRORS},
+        ),
+        Route(
+            "POST",
+            "/touch",
+            handlers.touch,
+            "Replace the expiry time of a key",
+            "write",
+            description="Keeps the value, sets a new time to live and increases the version.",
+            body=schemas.Touch,
+            response_types=(responses.VersionResponse,),
+            responses={200: "The new version", 404: "Key not found", **_COMMON_ERRORS},
+        ),
+        Route(
+            "POST",
+            "/delete",
+            handlers.delete,
+            "Delete a key",
+            "write",
+            description="Deletes a value. After the response, no node serves it.",
+            body=schemas.Delete,
+            headers=_IDEMPOTENT,
+            response_types=(responses.DeleteResponse,),
+            responses={200: "The key no longer exists", **_WRITE_ERRORS},
+        ),
+        Route(
+            "POST",
+            "/incr",
+            handlers.incr,
+            "Add to an integer",
+            "write",
+            description="Atomically adds to an integer of up to 64 bits, and returns the sum.",
+            body=schemas.Incr,
+            headers=_IDEMPOTENT,
+            response_types=(responses.WriteResponse,),
+            responses={200: "The new value", 409: "Not an integer", **_WRITE_ERRORS},
+        ),
+    )
+
+
+def _binary_routes(handlers: Handlers) -> tuple[Route, ...]:
+    return (
+        Route(
+            "GET",
+            "/bytes",
+            handlers.read_bytes,
+            "Read a binary value",
+            description="Returns a binary value as the response body, without JSON or base64.",
+            query=schemas.BytesQuery,
+            media_type=responses.BINARY,
+            responses={
+                200: "The value",
+                404: "Key not found",
+                409: "The value is not binary",
+                **_COMMON_ERRORS,
+            },
+        ),
+        Route(
+            "PUT",
+            "/bytes",
+            handlers.write_bytes,
+            "Write a binary value",
+            "write",
+            description="Stores the request body as a binary value, whatever its content type.",
+            query=schemas.WriteBytesQuery,
+            headers=_IDEMPOTENT,
+            response_types=(responses.VersionResponse,),
+            responses={200: "Written", **_WRITE_ERRORS},
+        ),
+    )
+
+
+def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
+    return (
+        Route(
+            "POST",
+            "/mread",
+            handlers.mread,
+            "Read many keys",
+            description="Reads up to 1000 keys. Once the response reaches 4 MiB, the remaining "
+            "keys get the error `Answer is full` and must be requested again.",
+            body=schemas.ReadMany,
+            response_types=(documented.BatchResponse,),
+            responses=_BATCH_RESPONSES,
+        ),
+        Route(
+            "POST",
+            "/mwrite",
+            handlers.mwrite,
+            "Write many keys",
+            "write",
+            description="Writes up to 1000 keys. The batch is not a transaction, so check the "
+            "result of each key.",
+            body=schemas.WriteMany,
+            response_types=(documented.BatchResponse,),
+            responses=_BATCH_RESPONSES,
+        ),
+        Route(
+            "POST",
+            "/mdelete",
+            handlers.mdelete,
+            "Delete many keys",
+            "write",
+            description="Deletes up to 1000 keys. The batch is not a transaction, so check the "
+            "result of each key.",
+            body=schemas.ReadMany,
+            response_types=(documented.BatchResponse,),
+            responses=_BATCH_RESPONSES,
+        ),
+        Route(
+            "POST",
+            "/clear",
+            handlers.clear,
+            "Delete all keys that start with a prefix",
+            "write",
+            description="Deletes matching keys for about two seconds. After the final 200, no node "
+            "serves a matching value that was written before the first request.",
+            body=schemas.Clear,
+            response_types=(responses.ClearResponse,),
+            responses={
+                200: "No matching key remains",
+                202: "Keys remain. Repeat the request with `next` as its `cursor`",
+                501: "The backing store cannot list its keys",
+                **_COMMON_ERRORS,
+            },
+        ),
+    )
+
+
+def _diagnostic_routes(handlers: Handlers) -> tuple[Route, ...]:
+    return (
+        Route(
+            "GET",
+            "/lines",
+            handlers.lines,
+            "List the cached lines, least recently used first",
+            description="Lists this node's copies without changing their eviction order.",
+            query=schemas.LinesQuery,
+            response_types=(documented.LinesResponse,),
+        ),
+        Route(
+            "GET",
+            "/directory",
+            handlers.directory,
+            "Get the directory entry of a key",
+            description="Returns the key's home and the nodes that hold copies, as the home has "
+            "recorded them.",
+            query=schemas.KeyQuery,
+            response_types=(documented.DirectoryResponse,),
+            responses={200: "Home, owner, sharers, version", **_COMMON_ERRORS},
+        ),
+        Route(
+            "GET",
+            "/copies",
+            handlers.copies,
+            "List up to 100 cached keys and their copies on all nodes",
+            description="Collects the cached lines of every connected node.",
+            query=schemas.CopiesQuery,
+            response_types=(documented.CopiesResponse,),
+        ),
+    )
+
+
+def _membership_routes(handlers: Handlers) -> tuple[Route, ...]:
+    return (
+        Route(
+            "GET",
+            "/members",
+            handlers.members,
+            "List the members and any change in progress",
+            description="Returns the member list and the state of the backups, as this node knows "
+            "them.",
+            response_types=(documented.MembersResponse,),
+        ),
+        Route(
+            "POST",
+            "/admin/join",
+            handlers.join,
+            "Add a member",
+            "admin",
+            description="Admits a node that is waiting to join. If the cluster has a secret, send "
+            "it in the `X-Cluster-Secret` header.",
+            body=schemas.Join,
+            response_types=(documented.MembershipResponse,),
+            responses=_MEMBERSHIP_RESPONSES,
+        ),
+        Route(
+            "POST",
+            "/admin/leave",
+            handlers.leave,
+            "Remove a member",
+            "admin",
+            description="Moves a member's keys to the other members and removes it. If the cluster "
+            "has a secret, send it in the `X-Cluster-Secret` header.",
+            body=schemas.Leave,
+            response_types=(documented.MembershipResponse,),
+            responses={404: "No such member", **_MEMBERSHIP_RESPONSES},
+        ),
+    )
