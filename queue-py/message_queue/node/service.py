@@ -192,8 +192,16 @@ class NodeService:
         """Return the address of each partition's leader, indexed by partition."""
         return [self._owner_of(partition) for partition in range(PARTITIONS)]
 
+    def _owner_position(self, partition: int) -> int | None:
+        """Return the position of a partition's leader. This node counts only while it can serve."""
+        node = self._node
+        position = node.replicator.leader(partition)
+        return (
+            None if position == node.position and not node.serving_leader(partition) else position
+        )
+
     def _owner_of(self, partition: int) -> str | None:
-        position = self._node.replicator.leader(partition)
+        position = self._owner_position(partition)
         return self._node.addresses.get(position) if position is not None else None
 
     def _describe_placement(self, partition: int) -> dict[str, object]:
@@ -212,7 +220,7 @@ class NodeService:
         """Describe the ring and its partitions, or only the partition of `queue`."""
         node = self._node
         ring = node.replicator.ring
-        owners = (node.replicator.leader(partition) for partition in range(PARTITIONS))
+        owners = map(self._owner_position, range(PARTITIONS))
         owned = Counter(position for position in owners if position is not None)
         partitions = [partition_of(queue)] if queue is not None else range(PARTITIONS)
         description: dict[str, object] = {

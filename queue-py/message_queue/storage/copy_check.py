@@ -1,9 +1,9 @@
 """Detection of a data directory that was replaced by a copy.
 
 A copy may be older than the original. A node that trusted it would vote as if it still had all the
-records that it once confirmed, and could win an election that discards them. The node cannot tell
-how old a copy is, but it can tell a copy from the original: every start creates an empty *anchor*
-file and records the identity that the file system gave it, which no copying tool can reproduce.
+records that it once confirmed, and could win an election that discards them. The node cannot
+determine a copy's age, but it can recognize a copy: every start creates an empty *anchor* file and
+records the identity that the file system gave it, which no copying tool can reproduce.
 
 A snapshot of a whole file system or virtual machine keeps that identity. Only the peers can detect
 such a rollback (see `Heartbeat.peer_log_end`).

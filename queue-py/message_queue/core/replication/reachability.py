@@ -52,7 +52,7 @@ class Reachability:
         return node in self.silent or step.now_ms - expected_since_ms > timeout_ms
 
     def on_peer_connected(self, node: int) -> None:
-        """Count a new connection as a sign of life, because the handshake needs both directions."""
+        """Treat a newly connected peer as responsive, because a handshake needs both directions."""
         self._connected_ms[node] = self._step.now_ms
         self.silent -= {node}
         self.tick()
