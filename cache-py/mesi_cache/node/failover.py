@@ -90,7 +90,9 @@ class Failover:
             return ", ".join(sorted(self._machine.names.get(name, name) for name in names))
 
         if failed := {*view.failed} - {*previous.failed}:
-            log.warning("view %d: the backups take over from %s", view.number, describe(failed))
+            is_planned = failed <= self._machine.replication.leaving_members()
+            level = logging.INFO if is_planned else logging.WARNING
+            log.log(level, "view %d: the backups take over from %s", view.number, describe(failed))
         elif view.successor is not None:
             log.info("view %d: no backups are kept until the next member list", view.number)
         elif view.is_settled:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from urllib.parse import urlsplit
 
 from mesi_cache import __version__
+from mesi_cache.api import documented_responses
 from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.metrics import Metrics
@@ -153,6 +154,8 @@ class Member:
                         "Coherent cache",
                         __version__,
                         warnings=config.token_warnings(config.addr),
+                        status_types=(documented_responses.Status,),
+                        metrics_types=(documented_responses.NodeMetrics,),
                     ),
                     *handlers.peer_routes(),
                     Route(
@@ -201,14 +204,19 @@ def _delay_unreachable(peers: Peers, host: str) -> Callable[[str, str], None]:
     report = peers.on_unreachable
     loop = asyncio.get_running_loop()
 
-    def report_if_still_down(name: str, reason: str) -> None:
-        if name not in peers.connected:
+    def report_if_still_down(name: str, reason: str, connection_count: int) -> None:
+        # A member that has connected in the meantime may be down again, but not for long enough.
+        if peers.connection_counts[name] == connection_count:
             report(name, reason)
 
     def on_unreachable(name: str, reason: str) -> None:
         is_local = urlsplit(peers.addresses.get(name, name)).hostname == host
         loop.call_later(
-            REPLACEMENT_TIMEOUT_S if is_local else 0, report_if_still_down, name, reason
+            REPLACEMENT_TIMEOUT_S if is_local else 0,
+            report_if_still_down,
+            name,
+            reason,
+            peers.connection_counts[name],
         )
 
     return on_unreachable

@@ -186,7 +186,7 @@ class MembershipChanges:
     async def _recover_from_disk_loss(self, hello: PeerHello) -> None:
         log.warning(
             "this data directory is new, but %s has seen this node before: the values that this "
-            "node stored are lost, unless --store is external",
+            "node stored are lost, unless they have backups or --store is external",
             hello.node_id,
         )
         await self._memory.set_version_floor(int(time.time() * 1000))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
@@ -99,6 +100,7 @@ class Peers:
         self.known_peers: dict[str, int] = {}
         self.addresses: dict[str, str] = {}
         self.replication_messages_sent = 0
+        self.connection_counts = Counter[str]()  # Outgoing connections so far, by member.
         self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
         self.on_unreachable: Callable[[str, str], None] = listener.on_unreachable
         self.links: PeerLinks[str, PeerHello, WireMessage] = PeerLinks(
@@ -249,6 +251,7 @@ class Peers:
             return
         self._mark_tried(name)
         self._unreachable.pop(name, None)
+        self.connection_counts[name] += 1
         if link.version >= MIN_REPLICATION_VERSION:
             # The incarnation may have changed while the handshake was in progress.
             link.send(NewIncarnation(self.me.incarnation))

@@ -170,12 +170,16 @@ class Replication:
         remaining = {*self._members.names} - {*successor.lost}
         return bool(self.view.number) and len(remaining) > len(self._members.names) // 2
 
+    def leaving_members(self) -> set[str]:
+        """Return the members that have announced that they are shutting down."""
+        leaving = {name for name, status in self.detector.heartbeats.items() if status.is_leaving}
+        return leaving | {self._me} if self.is_leaving else leaving
+
     def is_handing_over(self, now_ms: float, connected: Collection[str]) -> bool:
         """Return whether the other members are expected to take over this member's keys soon."""
         if not (self.is_running and self.view.number and self.is_in_view):
             return False
-        heartbeats = self.detector.live_heartbeats(now_ms)
-        staying = [n for n in connected if n in heartbeats and not heartbeats[n].is_leaving]
+        staying = ({*connected} & {*self.detector.live_heartbeats(now_ms)}) - self.leaving_members()
         can_settle = self.view.is_settled or self.view.can_copy
         return can_settle and len(staying) > len(self._members.names) // 2
 
