@@ -252,3 +252,15 @@ client.inner()
     root = Path(__file__).parents[2]
     result = subprocess.run([sys.executable, "-c", program], cwd=root, capture_output=True)
     assert (result.returncode, result.stderr) == (0, b"")
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, KeyError])
+def test_error_on_exit_does_not_replace_the_exception_of_the_block(client, error) -> None:
+    def work() -> None:
+        with client.hold("a", lost=True):
+            run(asyncio.sleep(0.01))
+            raise error
+
+    with pytest.raises(error) as raised:
+        work()
+    assert "LostError" in raised.value.__notes__[0]

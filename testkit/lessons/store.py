@@ -165,15 +165,15 @@ def lose_primary() -> None:
                 explain("nodeA is the primary. A write is committed when both nodes have it.")
                 show(f"set: degraded={client.set('city', 'Balikpapan').degraded}")
                 step(
-                    "The link between the nodes is cut. nodeA continues alone, and reports that the "
-                    "write has only one copy. nodeB hears nothing from nodeA."
+                    "The link between the nodes is cut. nodeA continues alone, and reports that "
+                    "the write has only one copy. nodeB receives nothing from nodeA."
                 )
                 cluster.partition("nodeB")
                 show(f"set: degraded={client.set('city', 'Samarinda').degraded}")
                 show(f"nodeB still has: {replica.get('city').value}")
             step(
-                "Now nodeA crashes. For nodeB, nothing changes: it still hears nothing. If it "
-                "promoted itself on silence, the previous step would have created two primaries."
+                "Now nodeA crashes. For nodeB, nothing changes: it still receives nothing. If "
+                "it promoted itself on silence, the previous step would have created two primaries."
             )
             cluster.kill("nodeA")
             show(f"set: {_outcome(partial(replica.set, 'city', 'Bontang'))}")
