@@ -18,6 +18,7 @@ from dataclasses import replace
 
 from secure_store.api import access
 from secure_store.api.app import SecureApi
+from secure_store.api.demo_tokens import demo_tokens_route
 from secure_store.api.openapi import Route
 from secure_store.config import Config, ConfigError, command_line, parse
 from secure_store.core import machine
@@ -43,7 +44,7 @@ from secure_store.storage.keyring import (
     read_master_key,
 )
 from secure_store.storage.rollback import detect_rollback
-from secure_store.storage.static_access import load_policies, load_tokens
+from secure_store.storage.static_access import DEMO_TOKENS, load_policies, load_tokens
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import PEER_PATH, ReplicationLinks
 from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener
@@ -250,7 +251,8 @@ async def serve(
     # Reserve a fifth of the file descriptors for unfinished TLS handshakes.
     max_descriptors = process.raise_descriptor_limit()
     http_server = HttpServer("secure-store", max_descriptors * 4 // 5)
-    http_server.serve(SecureApi(node, config, [peer_route, *vault.ROUTES]))
+    demo_route = demo_tokens_route(DEMO_TOKENS if config.demo_tokens else {})
+    http_server.serve(SecureApi(node, config, [peer_route, demo_route, *vault.ROUTES]))
     listener = Listener(
         lambda: tls.server,
         links.on_handshake_failed,

@@ -36,7 +36,10 @@ from secure_store.metrics import Metrics
 class Listing(msgspec.Struct, frozen=True):
     """The response to `GET /list`.
 
-    Pass `next` as `after` for the next page. It is null at the end.
+    Attributes:
+        keys: The keys, in sorted order. Example: ["app/password"]
+        next: Pass this as `after` to get the next page. It is null at the end. Example:
+            "app/password"
     """
 
     keys: tuple[str, ...]
@@ -44,7 +47,17 @@ class Listing(msgspec.Struct, frozen=True):
 
 
 class VersionInfo(msgspec.Struct, frozen=True):
-    """One version in the response to `GET /history`. Times are UTC milliseconds."""
+    """One version in the response to `GET /history`.
+
+    Attributes:
+        version: The version number. Example: 1
+        created_ms: The time of creation, in UTC milliseconds. Example: 1767225600000
+        expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
+        deleted_ms: The time of the soft deletion in UTC milliseconds, or null. Example:
+            1767229200000
+        destroyed: Whether the value has been removed permanently.
+        readable: Whether `GET /get` returns this version.
+    """
 
     version: int
     created_ms: int

@@ -78,21 +78,21 @@ export class AuditLog {
       <section aria-labelledby="audit">
         <div class="head">
           <h2 id="audit">Audit log</h2>
-          <span class="soft">Live entries from both nodes</span>
+          <span class="soft">Live entries from the reachable nodes</span>
           <div class="right">
             <button aria-pressed=${this.#buffered !== null} onClick=${() => this.#togglePause()}>${this.#buffered ? `Resume (${formatNumber(this.#buffered.length)} new)` : "Pause"}</button>
             <input type="search" aria-label="Search the audit log" placeholder="User, action, key, outcome…" value=${this.#query} onInput=${(event) => this.#onSearchInput(event)} />
           </div>
         </div>
         <div class="scroll"><table class="log" aria-labelledby="audit">
-          <thead><tr><th scope="col">Time</th><th scope="col">User</th><th scope="col">Action</th><th scope="col">Key</th><th scope="col">Outcome</th><th scope="col">Node</th></tr></thead>
+          <thead><tr><th scope="col">Time</th><th scope="col">Outcome</th><th scope="col">User</th><th scope="col">Action</th><th scope="col">Key</th><th scope="col">Node</th></tr></thead>
           <tbody>${matches.slice(0, this.#searchResults ? MAX_ENTRIES : MAX_ROWS).map((line) => html`
             <tr key="${line.node} ${line.seq}">
               <td class="time" title=${line.ts}>${formatTime(line.ts)}</td>
+              <td class=${TONES[line.outcome]}>${line.outcome}${line.status > 0 && line.outcome !== "allowed" && ` (${line.status})`}</td>
               <td>${line.who || html`<span class="soft">anonymous</span>`}${line.name && html` <span class="soft">${line.name}</span>`}</td>
               <td>${line.action.replace(/^pair\./, "").replaceAll("_", " ")}</td>
               <td class="name">${line.key ?? line.detail}</td>
-              <td class=${TONES[line.outcome]}>${line.outcome}${line.status > 0 && line.outcome !== "allowed" && ` (${line.status})`}</td>
               <td>${line.node}</td>
             </tr>`)}</tbody>
         </table></div>

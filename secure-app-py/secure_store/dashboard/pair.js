@@ -15,11 +15,19 @@ export class Pair {
     if (state.role === "primary") this.#seqSamples = [...this.#seqSamples, state.last_seq].slice(-HISTORY_S - RATE_WINDOW_S);
   }
 
-  draw(localId) {
+  /** Return the latest status of this node, and that of its peer if the peer is still reporting. */
+  statuses(localId) {
     const local = this.#states.get(localId);
+    const peer = this.#states.get(local?.peer.id);
+    // A report that still shows a connection predates the disconnection.
+    const isCurrent = peer && Date.now() - peer.at < STALE_AFTER_MS && (local.link !== "down" || peer.link === "down");
+    return { local, peer: isCurrent ? peer : undefined };
+  }
+
+  draw(localId) {
+    const { local, peer } = this.statuses(localId);
     if (!local) return null;
-    const peer = this.#states.get(local.peer.id);
-    const isPeerReporting = peer && Date.now() - peer.at < STALE_AFTER_MS;
+    const isPeerReporting = peer !== undefined;
     const unreachablePeer = local.peer.id || local.peer.url ? { id: local.peer.id || "peer", url: local.peer.url } : null;
     const nodes = [local, isPeerReporting ? peer : unreachablePeer].filter(Boolean);
     if (nodes[1]?.role === "primary" || local.role === "replica") nodes.reverse();
@@ -40,7 +48,7 @@ export class Pair {
 }
 
 const MODES = {
-  available: "Available mode: writes continue if the replica is down",
+  available: "Available mode: the primary continues alone if the replica is down",
   strict: "Strict mode: writes require both nodes",
 };
 

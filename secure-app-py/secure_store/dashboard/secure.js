@@ -1,13 +1,15 @@
-// The dashboard of the secure store. It sends no API request until the user enters a token, and
+// The dashboard of the secure store. It requests no stored data until the user enters a token, and
 // shows only what that token may see.
 
 import { AuditLog } from "./audit.js";
+import { assessHealth } from "./health.js";
 import { Keys } from "./keys.js";
-import { Frame, Live, draw, html, redraw } from "./kit.js";
+import { Frame, Live, Stale, draw, html, redraw } from "./kit.js";
 import { Pair } from "./pair.js";
 import { Permissions } from "./permissions.js";
 
 let me = null; // The response to GET /whoami.
+let demoTokens = {}; // Maps each active demo token to its role.
 
 const live = new Live({
   kinds: ["state", "keys", "lines"],
@@ -37,13 +39,35 @@ async function begin() {
   redraw();
 }
 
-draw(() => html`
-  <${Frame} name="Secure key-value store" node=${me?.node} live=${live}>
-    ${me && html`
-      ${pair.draw(me.node)}
-      <div class="columns">
-        ${keys.draw(me)}
-        ${permissions.draw(me)}
-      </div>
-      ${audit.draw(me)}`}
-  <//>`);
+async function loadDemoTokens() {
+  demoTokens = await live.request("demo_tokens");
+  redraw();
+}
+
+function demoTokenHint() {
+  const entries = Object.entries(demoTokens);
+  return entries.length > 0 && html`
+    <p class="demo-tokens">This node accepts the demo tokens${" "}
+      ${entries.map(([token, role], index) => html`${index > 0 && " and "}<code>${token}</code> (${role})`)}.</p>`;
+}
+
+draw(() => {
+  const { local, peer } = pair.statuses(me?.node);
+  const { isReady } = live.readiness;
+  const isCutOff = local?.role === "replica" && local.link === "down";
+  const lastContactMs = local?.last_contact_ms_ago ? local.at - local.last_contact_ms_ago : undefined;
+  return html`
+    <${Frame} name="Secure key-value store" node=${me?.node} live=${live} health=${local && assessHealth(local, peer, isReady)}>
+      ${me && html`
+        ${pair.draw(me.node)}
+        <${Stale} when=${isCutOff} since=${lastContactMs} reason="this replica is disconnected from the primary">
+          <div class="columns">
+            ${keys.draw(me)}
+            ${permissions.draw(me)}
+          </div>
+        <//>
+        ${audit.draw(me)}`}
+    <//>
+    ${live.state === "token" && demoTokenHint()}`;
+});
+loadDemoTokens().catch((error) => console.warn("cannot load the demo tokens:", error));
