@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+OVERVIEW = (
+    "A replicated key-value store for secrets. To send requests from this page, first enter a "
+    "token under **Authentication**. Requests change the store's real data."
+)
+
 # What each operation does, by the name of its handler.
 OPERATIONS = {
     "get": (

@@ -76,6 +76,7 @@ def build_document(routes: Sequence[Route], title: str) -> bytes:
     spec = openapi_document(
         [_to_nodekit_route(route) for route in routes], title, __version__, Refusal, Problem
     )
+    spec["info"]["description"] = descriptions.OVERVIEW
     spec["security"] = [{"bearer": []}]
     for route in routes:
         operation = spec["paths"][route.path][route.method.lower()]
