@@ -384,8 +384,9 @@ class _ResponseWriter:
 
     def set_result(self, response: Response, /) -> None:
         operation = self._operation
-        latency = self._metrics.miss_ms if operation is None else self._metrics.write_ms
-        latency.observe(now_ms() - self._started_ms)
+        if not isinstance(response, Unavailable):  # Fast failures would hide an outage.
+            latency = self._metrics.miss_ms if operation is None else self._metrics.write_ms
+            latency.observe(now_ms() - self._started_ms)
         try:
             self._request.respond(_encode(response_body(self._key, operation, response)))
         except ApiError as error:

@@ -238,11 +238,14 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
         ApiError: Readers could not decode the value, because it is not UTF-8 or contains an integer
             with more than `MAX_DIGITS` digits.
     """
+    text = bytes(value)
+    if text.startswith(b'"') and text.isascii() and b"\\" not in text:
+        return text  # Such a string has only one spelling.
     try:
         compacted = records.compact(value)
     except (msgspec.MsgspecError, UnicodeError) as e:  # The type depends on the msgspec version.
         try:
-            bytes(value).decode()
+            text.decode()
         except UnicodeError:
             detail = (
                 "The text is not valid UTF-8. It may be in a legacy code page: encode it as UTF-8"
