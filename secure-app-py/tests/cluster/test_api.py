@@ -423,8 +423,9 @@ async def test_watch_is_filtered_and_ends_on_revocation(
         first_event = await reader.readuntil(b"}\n\n")
         assert b'data: {"key":"w/yes","version":1,"value":[1]}' in first_event
         await http_request(admin, "DELETE", "/tokens", {"accessor": created["accessor"]})
-        async with asyncio.timeout(10):  # Shorter than the keep-alive interval.
-            remaining_events = await reader.read()
+        await set_value(admin, "w/yes", "after the revocation")
+        remaining_events = await reader.read()
+        assert b"after the revocation" not in remaining_events
         assert b"event: end" in remaining_events
     writer.close()
 

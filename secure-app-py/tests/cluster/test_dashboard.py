@@ -220,13 +220,14 @@ async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair)
         assert (await http_request(client, "GET", "/get?key=nobody/has/it")).status == 404
     log = page.get_by_role("table", name="Audit log")
     entry_row = log.get_by_role("row").filter(has_text="nobody/has/it")
-    await expect(entry_row).to_contain_text("failed (404)nodeB")
+    for text in ("failed (404)", "nodeB"):
+        await expect(entry_row).to_contain_text(text)
     search = page.get_by_role("searchbox", name="Search the audit log")
     await search.fill("pair.started")
     await page.get_by_role("button", name="Search the whole log").click()
     await expect(page.get_by_text("The whole log has been searched.")).to_be_visible()
     for node in ("nodeA", "nodeB"):
-        startup_row = log.get_by_role("row").filter(has_text=f"system{node}").first
+        startup_row = log.get_by_role("row").filter(has_text=f"node:{node}").first
         await expect(startup_row).to_contain_text("demo tokens on")
 
 
