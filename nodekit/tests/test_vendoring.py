@@ -35,8 +35,8 @@ def test_no_private_name_of_a_dependency_is_used(module: Path) -> None:
 
 
 def _private_names(names: set[str]) -> set[str]:
-    # os._exit and the module _thread are documented APIs, and "_ms" is a suffix of argument names.
-    public_names = {"_", "_exit", "_thread", "_ms"}
+    # os._exit and the module _thread are documented APIs.
+    public_names = {"_", "_exit", "_thread"}
     return {
         name for name in names - public_names if name.startswith("_") and not name.endswith("__")
     }
@@ -45,13 +45,16 @@ def _private_names(names: set[str]) -> set[str]:
 def used_names(tree: ast.AST) -> set[str]:
     """Return attributes, keywords, imported names, and strings that `getattr` might receive."""
     names: set[str] = set()
+    # A part of an f-string, such as the suffix in f"{name}_ms", is not a name by itself.
+    f_strings = [node for node in ast.walk(tree) if isinstance(node, ast.JoinedStr)]
+    fragments = {part for f_string in f_strings for part in f_string.values}
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute):
             names.add(node.attr)
         elif isinstance(node, ast.keyword):
             names.add(node.arg or "")
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-            names.add(node.value if node.value.isidentifier() else "")
+            names.add(node.value if node.value.isidentifier() and node not in fragments else "")
         elif isinstance(node, ast.Import | ast.ImportFrom):
             names.update(part for alias in node.names for part in alias.name.split("."))
             if isinstance(node, ast.ImportFrom):
