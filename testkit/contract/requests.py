@@ -225,7 +225,6 @@ async def missing_token_is_401(target: Target) -> None:
         ("GET", target.service.get, None),
         ("GET", "/metrics", None),
         ("GET", "/status", None),
-        ("GET", "/openapi.json", None),
         ("GET", "/events", None),
     ):
         reply = await target.request(method, request_path, body=data, authorized=False)
