@@ -7,12 +7,11 @@ each other result in parentheses.
 
 "ours" is three nodes with the durable default settings, and clients that use `/stream` on the
 queue's owner. "ours, HTTP" uses one request at a time per connection. This process generates all
-load, with a minimal client for each protocol. Only the clients part uses the shipped clients.
+load, with a minimal client for each protocol.
 
-    python bench/run.py                                 # Produce, clients, consume, end to end.
+    python bench/run.py                                 # Produce, consume and end to end.
     python bench/run.py --parts depth,recovery --quick
     python bench/run.py --parts growth                  # Scaling of this queue only.
-    python bench/run.py --parts clients --peers nats    # QueueClient and nats-py.
 """
 
 from __future__ import annotations
@@ -32,17 +31,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import import_paths  # noqa: F401
 from growth import measure_scaling
 from peers import PEERS
-from shipped_clients import Producer, has_shipped_client, open_producer
 from systems import QueueCluster, Session, System, are_installed, read_cpu_time_s
 
 from testkit.bench.event_loop import run_with_uvloop
 
-S = TypeVar("S")
 BATCH_SIZE = 100
 FILL_TIMEOUT_S = 20.0
 """A system that cannot be filled in this time is skipped in the depth and recovery parts."""
@@ -82,14 +78,14 @@ class Table:
 
 
 async def closed_loop(
-    work: Callable[[S], Awaitable[int]], sessions: list[S], seconds: float
+    work: Callable[[Session], Awaitable[int]], sessions: list[Session], seconds: float
 ) -> tuple[float, list[float]]:
     """Repeat `work` on all sessions, and return the messages per second and the latencies in ms."""
     latencies: list[float] = []
     completed = 0
     start_s = last_completed_s = time.perf_counter()
 
-    async def client(session: S) -> None:
+    async def client(session: Session) -> None:
         nonlocal completed, last_completed_s
         while (request_start_s := time.perf_counter()) - start_s < seconds:
             count = await work(session)
@@ -161,23 +157,6 @@ class Bench:
         self.table.add(f"  CPU us per message, {label}", system.name, cpu_us)
         for session in sessions:
             session.close()
-
-    async def clients(self) -> None:
-        """Measure producing with the shipped clients, from one task and from many."""
-        for tasks in (1, 32):
-            await self.run_rounds(partial(self._produce_with_client, tasks=tasks))
-
-    async def _produce_with_client(self, system: System, tasks: int) -> None:
-        async def work(produce: Producer) -> int:
-            await produce()
-            return 1
-
-        if has_shipped_client(system):
-            async with open_producer(system) as produce:
-                await closed_loop(work, [produce], 0.1)  # Let the client find the leader.
-                rate, _ = await closed_loop(work, [produce] * tasks, self.args.seconds)
-            row = f"produce/s, shipped client, {tasks} task{'s' * (tasks > 1)}"
-            self.table.add(row, system.name, rate)
 
     async def consume(self) -> None:
         """Measure consuming and acknowledging, singly and in batches."""
@@ -375,7 +354,6 @@ async def run(args: argparse.Namespace, root: Path) -> None:
         bench = Bench(systems, args, table)
         measurements = {
             "produce": bench.produce,
-            "clients": bench.clients,
             "consume": bench.consume,
             "depth": bench.depth,
             "end_to_end": bench.end_to_end,
@@ -402,9 +380,8 @@ def main() -> None:
     )
     parser.add_argument(
         "--parts",
-        default="produce,clients,consume,end_to_end",
-        help="Comma-separated parts from produce, clients, consume, end_to_end, depth, recovery "
-        "and growth.",
+        default="produce,consume,end_to_end",
+        help="Comma-separated parts from produce, consume, end_to_end, depth, recovery and growth.",
     )
     parser.add_argument(
         "--peers",

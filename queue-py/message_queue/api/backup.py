@@ -55,13 +55,23 @@ RESTORE_SOURCE: Final = "\0restore"
 
 
 class BackupQuery(Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /admin/backup`. `after` is the `next` value of the previous page."""
+    """The query of `GET /admin/backup`.
+
+    Attributes:
+        after: The `next` value of the previous page, or empty for the first page. Example: ""
+    """
 
     after: Annotated[str, Meta(max_length=2048)] = ""
 
 
 class BackupPage(Struct, frozen=True, omit_defaults=True):
-    """One page of a backup. The last page has no `next`."""
+    """One page of a backup.
+
+    Attributes:
+        records: The queues, topics and messages on this page. Example:
+            [{"type": "message", "queue": "jobs", "body": "1"}]
+        next: The `after` value for the next page. The last page has none. Example: "kwEA3ABA"
+    """
 
     records: list[BackupRecord]
     next: str = ""
@@ -70,8 +80,11 @@ class BackupPage(Struct, frozen=True, omit_defaults=True):
 class RestoreBody(Struct, frozen=True, forbid_unknown_fields=True):
     """Consecutive records of a backup.
 
-    `run` is a random number for the whole restore, and `offset` is the number of records that the
-    run has sent before these. A request that repeats both stores no message twice.
+    Attributes:
+        run: A random number for the whole restore. Example: 4711
+        offset: The number of records that the run has sent before these. Example: 0
+        records: The records, in the order of the backup. Example:
+            [{"type": "message", "queue": "jobs", "body": "1"}]
     """
 
     run: Count
@@ -80,7 +93,12 @@ class RestoreBody(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Restored(Struct, frozen=True):
-    """The result of a restore request. `expired` counts the messages that were skipped."""
+    """The result of a restore request.
+
+    Attributes:
+        status: The result of the request. Example: "restored"
+        expired: The number of messages that were skipped because their TTL had ended. Example: 0
+    """
 
     status: str
     expired: int
@@ -235,6 +253,8 @@ def backup_routes(handlers: BackupHandlers) -> tuple[Route, ...]:
             query=BackupQuery,
             response_types=(BackupPage,),
             responses={200: "OK", 400: "Invalid request", 503: "No quorum"},
+            description="Follow `next` until a page has none. Each request can go to any node and "
+            "can be repeated. `message-queue backup` writes the records to a file.",
         ),
         Route(
             "POST",
@@ -251,6 +271,13 @@ def backup_routes(handlers: BackupHandlers) -> tuple[Route, ...]:
                 429: "Node is full",
                 503: "No quorum",
                 507: "Disk full",
+            },
+            description="Send the records of a backup in order, one request at a time. A request "
+            "that repeats `run` and `offset` stores no message twice.",
+            body_example={
+                "run": 4711,
+                "offset": 0,
+                "records": [{"type": "message", "queue": "jobs", "body": "1"}],
             },
             max_body_bytes=MAX_RESTORE_BYTES,
         ),

@@ -27,14 +27,27 @@ class _Record(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
 
 
 class QueueRecord(_Record, frozen=True, tag="queue"):
-    """A queue's settings."""
+    """A queue's settings.
+
+    Attributes:
+        type: The kind of record.
+        queue: The name of the queue. Example: "jobs"
+        settings: All settings of the queue.
+    """
 
     queue: Name
     settings: Settings
 
 
 class TopicRecord(_Record, frozen=True, tag="topic"):
-    """A topic with its subscriptions, by queue."""
+    """A topic with its subscriptions.
+
+    Attributes:
+        type: The kind of record.
+        topic: The name of the topic. Example: "events"
+        attributes: The attributes set through the SNS API. Example: {"DisplayName": "Events"}
+        subscriptions: The options of each subscription, by queue. Example: {"jobs": {}}
+    """
 
     topic: Name
     attributes: dict[str, str]
@@ -42,20 +55,34 @@ class TopicRecord(_Record, frozen=True, tag="topic"):
 
 
 class MessageRecord(_Record, frozen=True, tag="message"):
-    """A message that was not acknowledged. A time of 0 means none."""
+    """A message that was not acknowledged.
+
+    Attributes:
+        type: The kind of record.
+        queue: The name of the queue. Example: "jobs"
+        body: The body, as JSON text. Example: "[1, 2]"
+        headers: The headers, as the JSON text of an object. Example: "{}"
+        origin: The source of a dead letter or of a topic's message, as the JSON text of an object.
+            Example: "{}"
+        group_id: The message's group. Example: "user-7"
+        priority: The message's priority. Example: 5
+        enqueued_ms: When the message was stored, or 0 if unknown. Example: 1767225600000
+        deliver_ms: When the delay ends, or 0 if there is none. Example: 1767225660000
+        expires_ms: When the TTL ends, or 0 if there is none. Example: 1767229200000
+        pending: Whether the message was still in a topic. It then follows all other messages of its
+            queue.
+    """
 
     queue: Name
     body: str
     headers: str | None = None
     origin: str | None = None
-    """The source of a dead letter or of a topic's message, as a JSON object."""
     group_id: Name | None = None
     priority: Annotated[int, Meta(ge=0, le=9)] = 0
     enqueued_ms: Count = 0
     deliver_ms: Count = 0
     expires_ms: Count = 0
     pending: bool = False
-    """Whether the message was still in a topic. It then follows all other messages of its queue."""
 
     @classmethod
     def of(

@@ -246,16 +246,20 @@ class SettleRuns(Struct, frozen=True, array_like=True, tag=13):
 
 
 class Subscription(Struct, frozen=True):
-    """The options with which a queue subscribes to a topic."""
+    """The options with which a queue subscribes to a topic.
+
+    Attributes:
+        filter: The conditions on a message's headers, if any. Example: {"kind": "image"}
+        envelope: Whether the queue receives a message's SNS envelope instead of the message itself.
+        must_exist: Whether to drop messages if the queue was deleted, instead of re-creating it.
+        attributes: The attributes set through the SNS API, which the core does not interpret.
+            Example: {"RawMessageDelivery": "true"}
+    """
 
     filter: dict[str, Any] | None = None
-    """The conditions on a message's headers (see `topic_filter`), or None for all messages."""
     envelope: bool = False
-    """Whether the queue receives `Publication.envelope` instead of the message itself."""
     must_exist: bool = False
-    """Whether to drop messages if the queue was deleted, instead of re-creating the queue."""
     attributes: dict[str, str] = {}
-    """The attributes set through the SNS API. The core does not interpret them."""
 
 
 class Publication(Struct, frozen=True, array_like=True):

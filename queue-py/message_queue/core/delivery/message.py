@@ -95,6 +95,15 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     """The settings of a queue, as set by `PUT /queues/{q}`. None means no limit.
 
     Messages are dead-lettered only if both `max_deliveries` and `dead_letter` are set.
+
+    Attributes:
+        visibility_ms: The default length of a lease. Example: 30000
+        max_deliveries: The number of attempts after which a message is dead-lettered. Example: 5
+        dead_letter: The queue that receives dead letters. Example: "jobs.dead"
+        retention_ms: The age at which a message expires. Example: 86400000
+        max_length: The number of messages at which produces are rejected. Example: 100000
+        sqs: The attributes and tags set through the SQS API, whose values the core does not
+            interpret. Example: {"DelaySeconds": "5"}
     """
 
     visibility_ms: int = DEFAULT_VISIBILITY_MS
@@ -103,7 +112,6 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     retention_ms: int | None = None
     max_length: int | None = None
     sqs: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
-    """The attributes and tags set through the SQS API. The core does not interpret them."""
 
     @property
     def follows_sqs(self) -> bool:
