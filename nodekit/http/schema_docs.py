@@ -39,6 +39,8 @@ def build_components(structs: Iterable[type[msgspec.Struct]]) -> dict[str, Any]:
         for field in struct.fields:
             if field.name in entries:
                 schema["properties"][field.encode_name] |= parse_entry(entries[field.name])
+        if struct.tag_field in entries:
+            schema["properties"][struct.tag_field] |= parse_entry(entries[struct.tag_field])
     for schema in components.values():
         for field_schema in schema.get("properties", {}).values():
             if (example := example_of(field_schema, components)) is not NO_EXAMPLE:
