@@ -75,7 +75,7 @@ class BackupStatus:
         """Return whether this node is waiting for keys, so that no other node should stop yet.
 
         A node that is a home counts as ready even while keys are copied, except right after its
-        start. Otherwise a long copy would take all nodes out of a load balancer at once.
+        start. Otherwise a long copy would take all nodes out of a load balancer together.
         """
         replication = self._machine.replication
         view = replication.view
@@ -98,7 +98,8 @@ class BackupStatus:
                 if state == "incomplete"
                 else "the other members serve all keys"
             )
-            warnings.append(f"down: {self._node_ids(down)}: {effect}")
+            verb = "is" if len(down) == 1 else "are"
+            warnings.append(f"{self._node_ids(down)} {verb} down: {effect}")
         if state == "copying":
             warnings.append("keys are being copied: do not stop another member yet")
         heartbeats = replication.detector.live_heartbeats(now_ms)

@@ -52,9 +52,9 @@ class NodeDisk:
     received_from: tuple[str, ...] = ()
 
     def keep_only(self, should_keep: Callable[[str], bool]) -> None:
-        is_kept = outcome_filter(should_keep)
+        is_selected = outcome_filter(should_keep)
         self.records = {key: record for key, record in self.records.items() if should_keep(key)}
-        self.outcomes = [e for e in self.outcomes if e.outcome is None or is_kept(e.outcome)]
+        self.outcomes = [e for e in self.outcomes if e.outcome is None or is_selected(e.outcome)]
 
     def read_page(self, after: str, is_needed: Callable[[str], bool]) -> tuple[bytes, str | None]:
         keys = sorted(key for key in self.records if key > after and is_needed(key))
