@@ -13,7 +13,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from lock_manager import __version__
+from lock_manager.api.raft_view import raft_route
 from lock_manager.api.reporting import RETAINED_EVENTS
+from lock_manager.api.response_schemas import NodeMetrics, NodeStatus
 from lock_manager.api.routes import routes
 from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
@@ -118,6 +120,10 @@ async def serve(
             node.status,
         ),
     )
+    if node.raft_observer is not None:
+        service_routes += (
+            raft_route(node.raft_observer, config.node_id, node.peer_urls, peer_proxy),
+        )
     static_files = StaticFiles("lock_manager.dashboard")
     client_server = HttpServer(NAME, max_connections)
     peer_server = HttpServer(
@@ -133,6 +139,8 @@ async def serve(
                 service_routes,
                 "Lock manager",
                 __version__,
+                status_types=(NodeStatus,),
+                metrics_types=(NodeMetrics,),
                 warnings=config.token_warnings(config.http_addr),
             ),
             metrics,

@@ -171,7 +171,7 @@ async def test_shows_election_and_reconnects(visitor: Visitor, cluster: LockClus
     others = tuple(i for i in range(cluster.size) if i != leader)
     new_leader = await cluster.leader(among=others)
     events = page.get_by_role("region", name="Recent events")
-    await expect(events).to_contain_text("No leader in term")
+    await expect(events).to_contain_text("no leader in term")
     await expect(events).to_contain_text(f"node{new_leader + 1} is the leader in term")
     nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
     await expect(nodes.filter(has_text=f"node{new_leader + 1}")).to_contain_text("Leader")

@@ -59,7 +59,6 @@ def test_votes_are_logged_with_their_reason() -> None:
         "requesting votes for term 2",
         "term 2: node2 votes for itself: 1 of 3",
         "term 2: node1 votes for me: 2 of 3",
-        "term 2: following node2",
         "WON election for term 2 with 2 votes",
     ]
 
@@ -83,7 +82,7 @@ def test_replication_steps_are_logged() -> None:
     cluster.tick(2, 20)
     cluster.stabilize()
     assert take_lines(cluster, 2)[1:3] == [
-        "requesting pre-votes for term 3: the connection to node1 broke",
+        "requesting pre-votes for term 3: no heartbeat from node1 before the election timeout",
         "term 3: node3 would vote for me: 2 of 3",
     ]
 

@@ -37,8 +37,18 @@ _encode = msgspec.json.Encoder().encode
 class BackupHold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One hold in a backup.
 
-    `min_hold_ms` is what remained of the minimum hold time. If `released` is true, the client no
-    longer held the lock, and only that time kept the lock unavailable.
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        client_id: The client that acquired the lock. Example: "worker-1"
+        lock_type: The mode in which the lock is held.
+        fencing_token: The token of the hold. Example: 42
+        permits: The permits that it holds. Present only for a semaphore. Example: 1
+        limit: The total number of permits. Present only for a semaphore. Example: 3
+        ttl_ms: The duration of the lease. Omitted without a lease. Example: 10000
+        value: The value that the client attached, if any. Example: "10.0.0.5:80"
+        min_hold_ms: What remained of the minimum hold time, if any. Example: 58000
+        released: Present and true if the client no longer holds the lock, and only its minimum hold
+            time keeps the lock unavailable.
     """
 
     lock_name: Name
@@ -54,7 +64,16 @@ class BackupHold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 
 
 class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The response of `GET /admin/backup`. `checksum` covers the last token and the holds."""
+    """The response of `GET /admin/backup`.
+
+    Attributes:
+        format: The version of the backup format.
+        created_at: When the backup was taken. Example: "2025-01-01T00:00:00Z"
+        last_fencing_token: The last token that had been issued. Example: 42
+        holds: All holds.
+        checksum: The SHA-256 hash of the last token and the holds. Example:
+            "73475cb40a568e8da8a045ced110137e159f890ac4da883b6b17dc651b3a8049"
+    """
 
     format: Literal[1]
     created_at: Annotated[datetime, Meta(tz=True)]
@@ -66,9 +85,14 @@ class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class RestoreBody(Backup, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /admin/restore`, which is a backup or one part of it.
 
-    To restore a backup that exceeds the body size limit, divide `holds` among several requests and
-    set `part` to `more` in all but the final one, which has `last`. Later fencing tokens start at
-    the current time in microseconds, or at `min_fencing_token` if that is higher.
+    Attributes:
+        part: To restore a backup that exceeds the body size limit, divide `holds` among several
+            requests. Use `last` in the final request, and `more` in the others.
+        min_fencing_token: The lowest token to issue from now on. It is needed only if a node's
+            clock is or was wrong. The default is the Unix time in microseconds. Example:
+            1798279235373045
+        request_id: An idempotency key. For 10 minutes, a retry with the same key receives the
+            original response. Example: "restore-1"
     """
 
     part: Literal["whole", "more", "last"] = "whole"
@@ -77,7 +101,12 @@ class RestoreBody(Backup, frozen=True, forbid_unknown_fields=True):
 
 
 class RestoreResult(msgspec.Struct):
-    """The response of `POST /admin/restore`. No later token is below `min_fencing_token`."""
+    """The response of `POST /admin/restore`.
+
+    Attributes:
+        status: Always `restored`.
+        min_fencing_token: No later fencing token is lower. Example: 1798279235373045
+    """
 
     status: Literal["restored"]
     min_fencing_token: int

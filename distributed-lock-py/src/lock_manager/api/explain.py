@@ -48,7 +48,7 @@ def describe_notification(event: Notification, name_of: NameLookup) -> str | Non
             return f"WON election for term {term} with {votes} votes"
         case SteppedDown(term, reason):
             return f"stepped down as leader of term {term}: {reason}"
-        case LeaderChanged(term, leader_id):
+        case LeaderChanged(term, leader_id, is_self=False):
             description = "no leader" if leader_id is None else f"following {name_of(leader_id)}"
             return f"term {term}: {description}"
         case CommitAdvanced():
@@ -68,6 +68,8 @@ def _describe_election(event: ElectionStarted, name_of: NameLookup) -> str:
         return text
     if event.transfer:
         return f"{text}: {name_of(event.leader_id)} is transferring leadership"
+    if event.silent_ms is None and event.waits_for_timeout:
+        return f"{text}: no heartbeat from {name_of(event.leader_id)} before the election timeout"
     if event.silent_ms is None:
         return f"{text}: the connection to {name_of(event.leader_id)} broke"
     return f"{text}: {name_of(event.leader_id)} has been silent for {event.silent_ms} ms"

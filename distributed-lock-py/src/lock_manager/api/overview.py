@@ -25,10 +25,19 @@ _encode = msgspec.json.Encoder().encode
 
 
 class HolderSummary(msgspec.Struct, omit_defaults=True):
-    """A holder of a lock. `expires_in_ms` and `ttl_ms` are omitted if it has no lease.
+    """A holder of a lock.
 
-    `min_hold_ms` is what remains of the minimum hold time. If `released` is true, the client no
-    longer holds the lock, and only that time keeps the lock unavailable.
+    Attributes:
+        client_id: The client that acquired the lock. Example: "worker-1"
+        lock_type: The mode in which the lock is held.
+        fencing_token: The token of the hold. Example: 42
+        expires_in_ms: The time until the lease expires. Omitted without a lease. Example: 8200
+        ttl_ms: The duration of the lease. Omitted without a lease. Example: 10000
+        permits: The permits that it holds. Present only for a semaphore. Example: 1
+        value: The value that the client attached, if any. Example: "10.0.0.5:80"
+        min_hold_ms: What remains of the minimum hold time, if any. Example: 58000
+        released: Present and true if the client no longer holds the lock, and only its minimum hold
+            time keeps the lock unavailable.
     """
 
     client_id: str
@@ -45,8 +54,13 @@ class HolderSummary(msgspec.Struct, omit_defaults=True):
 class LockSummary(msgspec.Struct, omit_defaults=True):
     """A lock with its first few holders and waiters.
 
-    `held_by` and `waited_for_by` count all holders and all waiters. `limit` is a semaphore's total
-    number of permits, and is omitted for other locks.
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        holders: The first five holders.
+        held_by: The number of all holders. Example: 1
+        waiters: The first five waiters.
+        waited_for_by: The number of all waiters. Example: 1
+        limit: The total number of permits. Present only for a semaphore. Example: 3
     """
 
     lock_name: str
@@ -58,7 +72,12 @@ class LockSummary(msgspec.Struct, omit_defaults=True):
 
 
 class Overview(msgspec.Struct):
-    """The response of `GET /overview`. `matching` counts all locks that match the search."""
+    """The response of `GET /overview`.
+
+    Attributes:
+        locks: The matching locks with the most waiters.
+        matching: The number of all locks that match the search. Example: 1
+    """
 
     locks: list[LockSummary]
     matching: int

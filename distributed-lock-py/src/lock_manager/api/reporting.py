@@ -84,7 +84,7 @@ class Reporter:
                 self._metrics.leaderships_lost += 1
             case LeaderChanged(term, leader_id):
                 name = self._directory.name(leader_id) if leader_id is not None else None
-                if name != self._config.node_id:  # Do not log that the leader follows itself.
+                if text:
                     log.info("%s", text)
                 self._events.publish("leader", term=term, leader_id=name)
             case TransferAborted(target):

@@ -10,6 +10,19 @@ from lock_manager.api.backup import (
 from lock_manager.api.handlers import Handlers, LockService
 from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
 from lock_manager.api.overview import Overview
+from lock_manager.api.response_schemas import (
+    AcquiredLock,
+    AcquiredLocks,
+    KeepaliveResult,
+    LockPage,
+    MembersResult,
+    RecoverResult,
+    ReleaseCount,
+    ReleaseResult,
+    TransferResult,
+    Validity,
+    WaitGraph,
+)
 from lock_manager.api.schemas import (
     AcquireBody,
     ConsistencyQuery,
@@ -27,10 +40,18 @@ from lock_manager.api.schemas import (
     WaitGraphQuery,
     WatchQuery,
 )
-from lock_manager.core.locks.views import HoldersView
+from lock_manager.core.locks.views import HoldersView, LockView
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
+
+_EMPTY_BACKUP = {
+    "format": 1,
+    "created_at": "2025-01-01T00:00:00Z",
+    "last_fencing_token": 42,
+    "holds": [],
+    "checksum": "73475cb40a568e8da8a045ced110137e159f890ac4da883b6b17dc651b3a8049",
+}
 
 
 def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
@@ -67,6 +88,14 @@ def routes(
             "Acquire one lock, or several atomically",
             "write",
             body=AcquireBody,
+            description="Waits in the lock's queue for up to `wait_ms`. If the client already "
+            "holds the lock, the request renews the lease, replaces the value, or converts the "
+            "lock to another type.",
+            response_types=(
+                AcquiredLock,
+                AcquiredLocks,
+            ),
+            body_example={"client_id": "worker-1", "lock_name": "jobs", "ttl_ms": 60_000},
             responses=_with_common_responses(
                 {
                     409: "The lock is held or in use as another kind, the wait timed out or "
@@ -82,6 +111,9 @@ def routes(
             "Release a lock",
             "write",
             body=ReleaseBody,
+            description="Grants the lock to the next waiters, unless a minimum hold time is still "
+            "running.",
+            response_types=(ReleaseResult,),
             responses=_with_common_responses(
                 {409: "The client does not hold the lock, or not with this token"}
             ),
@@ -93,6 +125,8 @@ def routes(
             "Release all locks of a client",
             "write",
             body=ReleaseAllBody,
+            description="The client's waiting requests are not canceled.",
+            response_types=(ReleaseCount,),
             responses=_with_common_responses({}),
         ),
         Route(
@@ -102,6 +136,9 @@ def routes(
             "Renew a client's leases",
             "write",
             body=KeepaliveBody,
+            description="Each lease starts again with its full duration. A lease that has expired "
+            "cannot be renewed.",
+            response_types=(KeepaliveResult,),
             responses=_with_common_responses(
                 {409: "At least one lease was lost. The others were renewed."}
             ),
@@ -112,6 +149,9 @@ def routes(
             handlers.validate,
             "Check whether a fencing token belongs to a current hold",
             query=ValidateQuery,
+            description="A protected resource can call this linearizable read before it accepts a "
+            "write.",
+            response_types=(Validity,),
             responses=_with_common_responses({}),
         ),
         Route(
@@ -120,6 +160,9 @@ def routes(
             router.wrap(handlers.locks),
             "List the locks in use, with pagination",
             query=LocksQuery,
+            description="Lists the locks that have a holder or a waiter. Two locks in one "
+            "response may reflect different moments.",
+            response_types=(LockPage,),
             responses=_with_common_responses({}),
         ),
         Route(
@@ -128,6 +171,9 @@ def routes(
             handlers.lock,
             "Get the holders and waiters of a lock",
             query=ConsistencyQuery,
+            description="A name that is not in use is returned as a free lock.",
+            response_types=(LockView,),
+            path_params={"lock_name": 'The name of the lock. Example: "jobs"'},
             responses=_with_common_responses({}),
         ),
         Route(
@@ -137,6 +183,9 @@ def routes(
             "Get the holders of a lock, optionally waiting until they change",
             query=WatchQuery,
             response_types=(HoldersView,),
+            description="To follow a leader election, repeat this request with the last "
+            "`version`. It responds as soon as the holders differ from that version, or after "
+            "`wait_ms`. A version stays valid across failovers.",
             responses=_with_common_responses({}),
         ),
         Route(
@@ -145,6 +194,9 @@ def routes(
             router.wrap(handlers.wait_graph),
             "Get the wait-for graph",
             query=WaitGraphQuery,
+            description="Shows which client is blocked by which. An acquire that would cause a "
+            "deadlock is rejected.",
+            response_types=(WaitGraph,),
             responses=_with_common_responses({}),
         ),
         Route(
@@ -154,6 +206,8 @@ def routes(
             "Summarize the locks from this node's local state, most contended first",
             query=OverviewQuery,
             response_types=(Overview,),
+            description="The dashboard uses this route. The result may be out of date on any node "
+            "but the leader.",
             responses={200: "Success", 400: "Invalid request"},
         ),
         Route(
@@ -164,6 +218,9 @@ def routes(
             "admin",
             body=ForceReleaseBody,
             query=ForwardQuery,
+            description="Also ends any minimum hold time. A holder learns of the loss from its "
+            "next keepalive or watch, so it may still be using the resource.",
+            response_types=(ReleaseCount,),
             responses=_with_common_responses({}),
         ),
         Route(
@@ -173,6 +230,9 @@ def routes(
             "Transfer leadership",
             "admin",
             body=TransferBody,
+            description="Responds once the other node has won its election. Locks and leases are "
+            "not affected.",
+            response_types=(TransferResult,),
             responses=_with_common_responses({409: "The transfer is not possible now"}),
         ),
         Route(
@@ -182,6 +242,15 @@ def routes(
             "Add or remove a node",
             "admin",
             body=MembersBody,
+            description="Responds once the change is committed. A new node votes only after it "
+            "has caught up. A removed node exits.",
+            response_types=(MembersResult,),
+            body_example={
+                "action": "add",
+                "id": "node4",
+                "raft_addr": "127.0.0.1:7003",
+                "http_addr": "127.0.0.1:8003",
+            },
             responses=_with_common_responses({409: "The change is not possible now"}),
         ),
         Route(
@@ -191,6 +260,10 @@ def routes(
             "Recover from the permanent loss of a majority",
             "admin",
             body=RecoverBody,
+            description="Drops the lost nodes, makes this node the leader and raises the fencing "
+            "tokens. Recent grants may be lost. **Never name a node that could come back with its "
+            "disk**, because there would then be two clusters.",
+            response_types=(RecoverResult,),
             responses={
                 200: "This node is the leader of the remaining members",
                 400: "Invalid request",
@@ -206,6 +279,8 @@ def routes(
             "Get a consistent backup of all holds",
             "admin",
             response_types=(Backup,),
+            description="The cluster keeps serving clients. The response can be sent to "
+            "`/admin/restore` unchanged.",
             responses=_with_common_responses({}),
         ),
         Route(
@@ -216,6 +291,9 @@ def routes(
             "admin",
             body=RestoreBody,
             response_types=(RestoreResult,),
+            description="The cluster must have no locks in use. Later tokens are higher than all "
+            "that the old cluster issued, even after the backup was taken.",
+            body_example=_EMPTY_BACKUP,
             responses=_with_common_responses(
                 {
                     409: "Locks are in use, the clock is wrong, or a node runs an earlier release",

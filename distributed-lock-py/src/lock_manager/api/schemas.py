@@ -39,7 +39,14 @@ Q = TypeVar("Q", bound=msgspec.Struct)
 
 
 class LockItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One element of `locks` in `POST /acquire`."""
+    """One element of `locks` in `POST /acquire`.
+
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        lock_type: The mode in which to hold the lock.
+        permits: For a semaphore, the number of permits to take. The default is 1. Example: 1
+        limit: For a semaphore, its total number of permits. Example: 3
+    """
 
     lock_name: Name
     lock_type: LockType = LockType.EXCLUSIVE
@@ -48,11 +55,25 @@ class LockItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /acquire`.
+    """The body of `POST /acquire`. It must contain either `lock_name` or `locks`.
 
-    Set `lock_name` to acquire one lock, or `locks` to acquire several atomically. Other clients can
-    read `value` while the lock is held. The lock stays unavailable for `min_hold_ms` after the
-    grant, even if it is released or its lease expires.
+    Attributes:
+        client_id: The client that will hold the lock. Example: "worker-1"
+        lock_name: The name of the lock. Example: "jobs"
+        lock_type: The mode in which to hold the lock.
+        permits: For a semaphore, the number of permits to take. The default is 1. Example: 1
+        limit: For a semaphore, its total number of permits. Example: 3
+        locks: Several locks to acquire atomically, with one fencing token.
+        wait_ms: How long to wait if the lock is not available. With 0, fail immediately. Example:
+            5000
+        ttl_ms: The duration of the lease. Without it, the lock is held until it is released.
+            Example: 10000
+        request_id: An idempotency key. For 10 minutes, a retry with the same key receives the
+            original response. Example: "request-1"
+        value: A text of up to 1,024 bytes that other clients can read while the lock is held.
+            Example: "10.0.0.5:80"
+        min_hold_ms: How long after the grant the lock stays unavailable, even if it is released or
+            its lease expires. Example: 60000
     """
 
     client_id: Name
@@ -71,7 +92,16 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /release`."""
+    """The body of `POST /release`.
+
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        client_id: The client that holds the lock. Example: "worker-1"
+        fencing_token: The token of the hold. It keeps a delayed request from releasing a newer
+            hold. Example: 42
+        request_id: An idempotency key. For 10 minutes, a retry with the same key receives the
+            original response. Example: "request-2"
+    """
 
     lock_name: Name
     client_id: Name
@@ -80,7 +110,11 @@ class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReleaseAllBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /release_all`."""
+    """The body of `POST /release_all`.
+
+    Attributes:
+        client_id: The client whose locks are released. Example: "worker-1"
+    """
 
     client_id: Name
 
@@ -88,7 +122,11 @@ class ReleaseAllBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class KeepaliveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /keepalive`.
 
-    If `fencing_tokens` maps lock names to tokens, only those holds are renewed and checked.
+    Attributes:
+        client_id: The client whose leases are renewed. Example: "worker-1"
+        ttl_ms: The new duration of the leases. By default, each keeps its own. Example: 10000
+        fencing_tokens: The tokens by lock name. If given, only these holds are renewed and checked.
+            Example: {"jobs": 42}
     """
 
     client_id: Name
@@ -97,7 +135,13 @@ class KeepaliveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ForceReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/force_release`. Without `client_id`, all holders are released."""
+    """The body of `POST /admin/force_release`.
+
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        reason: The reason, which the leader logs. Example: "its host is down"
+        client_id: The holder to release. By default, all holders are released. Example: "worker-1"
+    """
 
     lock_name: Name
     reason: Name
@@ -105,13 +149,27 @@ class ForceReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/transfer`. The default target is the most up-to-date voter."""
+    """The body of `POST /admin/transfer`.
+
+    Attributes:
+        target: The ID of the next leader. The default is the most up-to-date voter. Example:
+            "node2"
+    """
 
     target: Name | None = None
 
 
 class MembersBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/members`. The addresses are required for `add`."""
+    """The body of `POST /admin/members`.
+
+    Attributes:
+        action: The change to make.
+        id: The ID of the node. Example: "node4"
+        raft_addr: The address at which other nodes reach it. Required for `add`. Example:
+            "127.0.0.1:7003"
+        http_addr: The address at which clients reach it. Required for `add`. Example:
+            "127.0.0.1:8003"
+    """
 
     action: Literal["add", "remove"]
     id: Name
@@ -120,10 +178,13 @@ class MembersBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/recover`. `lost` names the permanently lost nodes.
+    """The body of `POST /admin/recover`.
 
-    Later fencing tokens start at the current time in microseconds, or at `min_fencing_token` if
-    that is higher.
+    Attributes:
+        lost: The IDs of the permanently lost nodes. Example: ["node2", "node3"]
+        min_fencing_token: The lowest token to issue from now on. It is needed only if a node's
+            clock is or was wrong. The default is the Unix time in microseconds. Example:
+            1798279235373045
     """
 
     lost: Annotated[list[Name], Meta(min_length=1, max_length=MAX_LOCKS_PER_REQUEST)]
@@ -131,7 +192,11 @@ class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ConsistencyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The consistency of a read. A `stale` read is served from the node's local state."""
+    """The query of a read.
+
+    Attributes:
+        consistency: With `stale`, any node responds from its local state, which may be out of date.
+    """
 
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
@@ -139,7 +204,10 @@ class ConsistencyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class LocksQuery(ConsistencyQuery, frozen=True, forbid_unknown_fields=True):
     """The query of `GET /locks`.
 
-    `most` is the page size. Set `after` to the `next` value of the previous page.
+    Attributes:
+        after: List only the names that sort after this one. Use `next` from the previous page.
+            Example: "a"
+        most: The size of the page. Example: 100
     """
 
     after: Annotated[str, Meta(max_length=MAX_NAME_BYTES)] = ""
@@ -147,26 +215,44 @@ class LocksQuery(ConsistencyQuery, frozen=True, forbid_unknown_fields=True):
 
 
 class OverviewQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /overview`. `search` matches lock names and client IDs."""
+    """The query of `GET /overview`.
+
+    Attributes:
+        search: List only the locks whose name, holder or waiter contains this text. Example: "job"
+        most: The maximum number of locks. Example: 100
+    """
 
     search: Annotated[str, Meta(max_length=MAX_NAME_BYTES)] = ""
     most: Annotated[int, Meta(ge=1, le=1000)] = 100
 
 
 class WaitGraphQuery(ConsistencyQuery, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /wait-graph`. `most` limits the number of edges."""
+    """The query of `GET /wait-graph`.
+
+    Attributes:
+        most: The maximum number of edges. Example: 100
+    """
 
     most: Annotated[int, Meta(ge=1, le=10_000)] = 10_000
 
 
 class ForwardQuery(msgspec.Struct, frozen=True):
-    """A query option that makes a follower forward the request instead of redirecting it."""
+    """The query of `POST /admin/force_release`.
+
+    Attributes:
+        forward: Whether a follower forwards the request to the leader instead of redirecting it.
+    """
 
     forward: bool = False
 
 
 class ValidateQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /validate`."""
+    """The query of `GET /validate`.
+
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        fencing_token: The token to check. Example: 42
+    """
 
     lock_name: Name
     fencing_token: Token
@@ -175,7 +261,11 @@ class ValidateQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class WatchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query of `GET /watch`.
 
-    If `version` is the lock's current version, the request waits up to `wait_ms` for a change.
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        version: The `version` of the previous response. Without it, the response is immediate.
+            Example: "9f2c41d07be3a6558c01d4e7"
+        wait_ms: How long to wait for the version to change. Example: 30000
     """
 
     lock_name: Name

@@ -60,7 +60,7 @@ def backup(connection: Connection, file: str) -> None:
 def restore(connection: Connection, file: str, min_fencing_token: int | None) -> None:
     """Load the backup in FILE, or from standard input with -, into a cluster without locks.
 
-    Stop the old cluster for good first. Holders keep their locks and fencing tokens, and their
+    Stop the old cluster permanently first. Holders keep their locks and fencing tokens, and their
     leases start again. New tokens are higher than all that the old cluster issued, even after the
     backup was taken.
 

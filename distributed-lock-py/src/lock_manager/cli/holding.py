@@ -54,7 +54,7 @@ class LockOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class JobOptions:
-    """How to run a job. With `detach`, its background processes do not keep the lock."""
+    """The settings of a job. With `detach`, its background processes do not keep the lock."""
 
     command: Sequence[str]
     grace_s: float

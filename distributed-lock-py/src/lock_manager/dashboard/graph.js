@@ -4,7 +4,9 @@
 import { html, pluralize } from "./kit.js";
 
 const BOX = { width: 126, height: 28 };
-const COLUMN_WIDTH = 226; // Leaves space for a lock name between two columns.
+const LABEL_WIDTH = 82; // An edge runs straight below its lock name for this distance, and only then bends.
+const BEND_WIDTH = 24;
+const COLUMN_WIDTH = BOX.width + LABEL_WIDTH + BEND_WIDTH;
 const ROW_HEIGHT = 42;
 const ARC_HEIGHT = 44; // Space above the top row for the arrow of a rejected request.
 const MAX_CLIENTS = 40;
@@ -58,7 +60,7 @@ function renderGraph(edges, highlighted, deadlock) {
         const kind = highlighted.includes(edge) ? "lit" : "";
         const [x, y, endX, endY] = [from.x, from.y + BOX.height / 2, to.x + BOX.width, to.y + BOX.height / 2];
         return html`<path key="${edge.waiter}\n${edge.blocker}\n${edge.lock_name}" class="edge ${kind}" marker-end="url(#arrow${kind})"
-          d="M${x} ${y}C${x - 60} ${y} ${endX + 60} ${endY} ${endX + 2} ${endY}" />`;
+          d="M${x} ${y}H${x - LABEL_WIDTH}C${x - LABEL_WIDTH - BEND_WIDTH / 2} ${y} ${endX + BEND_WIDTH / 2} ${endY} ${endX + 2} ${endY}" />`;
       })}
       ${deadlock && html`<${RejectedEdge} from=${positions.get(cycle[0])} to=${positions.get(cycle[1])} locks=${deadlock.locks} />`}
       ${[...positions].map(([client, { x, y }]) => html`
@@ -66,7 +68,7 @@ function renderGraph(edges, highlighted, deadlock) {
           <title>${client}</title>
           <rect width=${BOX.width} height=${BOX.height} rx="4" />
           <text x=${BOX.width / 2} y="18" text-anchor="middle">${truncate(client, BOX.width - 10)}</text>
-          ${x > 0 && html`<text class="lock" x="-8" y="9" text-anchor="end">${truncate(locksOf(client, drawn), COLUMN_WIDTH - BOX.width - 8)}</text>`}
+          ${x > 0 && html`<text class="lock" x="-8" y="9" text-anchor="end">${truncate(locksOf(client, drawn), LABEL_WIDTH - 8)}</text>`}
         </g>`)}
     </svg></div>
     <ul class="visually-hidden">${drawn.filter((edge) => edge.lock_name).map((edge) => html`

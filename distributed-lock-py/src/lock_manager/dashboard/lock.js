@@ -1,10 +1,12 @@
 // The lock manager's dashboard: nodes, recent events, the wait-for graph and locks.
 
 import { waitGraph } from "./graph.js";
+import { assessHealth, findLeader } from "./health.js";
 import {
-  Bar, Frame, Live, Loader, Spark, Table, confirmDialog, describePeerError, draw, formatDuration, formatNumber,
+  Bar, Frame, Live, Loader, Spark, Stale, Table, confirmDialog, describePeerError, draw, formatDuration, formatNumber,
   formatTime, formatTimestamp, html, redraw, runAction,
 } from "./kit.js";
+import { RaftDiagram } from "./raft.js";
 
 const SAMPLES_PER_MINUTE = 120; // Metrics arrive twice per second.
 const MAX_EVENTS = 30;
@@ -87,7 +89,7 @@ function showNewLeader({ term, leader_id: leader }) {
 
 const EVENT_FORMATTERS = {
   lecture: ({ text }) => text, // Votes, and every protocol step with --log_level=lecture.
-  leader: ({ leader_id: leader, term }) => (leader ? `${leader} is the leader in term ${term}` : `No leader in term ${term}`),
+  leader: ({ leader_id: leader, term }) => (leader ? `${leader} is the leader in term ${term}` : `This node knows of no leader in term ${term}`),
   expired: ({ lock_name: lock, client_id: client, reason }) =>
     (reason === "lease" ? `The lease of ${client} on ${lock} expired` : `Reclaimed ${lock}: the grant never reached ${client}`),
   deadlock: ({ cycle, locks: requested }) => `Deadlock prevented: ${cycle[0]} requested ${requested.join(", ")}`,
@@ -115,7 +117,7 @@ const ROLES = { LEADER: "Leader", FOLLOWER: "Follower", CANDIDATE: "Candidate" }
 
 function Nodes() {
   const highestCommitIndex = Math.max(...nodes.map(({ status }) => status?.commit_index ?? 0), 1);
-  const leader = nodes.find(({ status }) => status?.state === "LEADER");
+  const leader = findLeader(nodes);
   const role = ({ status }) => (status
     ? html`<span class="tag ${status.state === "LEADER" ? "strong" : status.state === "CANDIDATE" ? "warn" : "soft"}">${ROLES[status.state]}</span>`
     : html`<span class="tag bad">Unreachable</span>`);
@@ -124,14 +126,14 @@ function Nodes() {
     const behind = highestCommitIndex - status.applied_index;
     return html`
       <span class="beside">${formatNumber(status.applied_index)}<${Bar} value=${status.applied_index} max=${highestCommitIndex} label="applied ${formatNumber(status.applied_index)} of ${formatNumber(highestCommitIndex)}" />
-      <span class=${behind > 1000 ? "warn" : "soft"}>${behind > 0 ? `${formatNumber(behind)} behind` : "up to date"}</span></span>`;
+      <span class=${behind > 1000 ? "warn" : "soft"}>${behind > 0 ? `${formatNumber(behind)} behind` : leader && "up to date"}</span></span>`;
   };
   return html`
     <section aria-labelledby="nodes">
       <div class="head">
         <h2 id="nodes">Nodes</h2>
         <span role="status" class=${leader ? "soft" : "bad"}>
-          ${leader ? `${leader.id} is the leader in term ${leader.status.term}` : nodes.length > 0 && "No leader: no locks can be granted until one is elected"}
+          ${leader ? `${leader.id} is the leader in term ${leader.status.term}` : nodes.length > 0 && "None of the nodes that respond is the leader"}
         </span>
       </div>
       <${Table} label="nodes" rows=${nodes} keyOf=${(node) => node.id} columns=${[
@@ -149,7 +151,7 @@ function Nodes() {
 function Lease({ hold, at }) {
   if (hold.released) {
     const left = formatDuration(Math.max(0, hold.expires_in_ms - (performance.now() - at)));
-    return html`<span class="beside"><span class="tag soft">Released</span><span>minimum hold: ${left} left</span></span>`;
+    return html`<span class="tag soft">Released</span> minimum hold: ${left} left`;
   }
   if (hold.expires_in_ms == null) return html`<span class="soft">until released</span>`;
   const remainingMs = Math.max(0, hold.expires_in_ms - (performance.now() - at));
@@ -217,18 +219,22 @@ function LockDetails({ lock }) {
     </div>`;
 }
 
+const describeType = ({ holders, limit }) => (limit ? `semaphore of ${formatNumber(limit)}` : holders[0]?.lock_type);
+
 const Locks = () => html`
   <section aria-labelledby="locks">
     <div class="head">
       <h2 id="locks">Locks</h2>
-      <span class="soft">${formatNumber(metrics.locks ?? locks.matching)} in use, ${formatNumber(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
+      <span class="soft">${formatNumber(locks.matching)} ${searchText ? "found" : "in use"}, ${formatNumber(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
       <span class="right"><span class="soft">${formatNumber(grants.at(-1) ?? 0)} grants/s</span><${Spark} values=${grants} label="Grants per second" /></span>
     </div>
     <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} empty="No locks are in use."
       search=${(text) => { searchText = text; locksLoader.now(); }}
       opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} lock=${expandedLock} />`} columns=${[
-        { title: "Lock", name: true, cell: ({ lock_name: name }) => html`
-          <button class="plain" aria-expanded=${String(expandedLock?.lock_name === name)} onClick=${() => toggleDetails(name)}>${name}</button>` },
+        { title: "Lock", name: true, cell: ({ lock_name: name, ...lock }) => html`
+          <button class="plain" aria-expanded=${String(expandedLock?.lock_name === name)} onClick=${() => toggleDetails(name)}>${name}</button>
+          <div class="soft narrow-only">${describeType(lock)}</div>` },
+        { title: "Type", cell: describeType, secondary: true },
         { title: "Held by", name: true, cell: (lock) => html`<${ClientList} names=${lock.holders.map((hold) => hold.client_id)} total=${lock.held_by} />${lock.held_by === 1 && html`<${HoldValue} hold=${lock.holders[0]} />`}` },
         { title: "Lease", cell: (lock) => lock.holders[0] && html`<${Lease} hold=${lock.holders[0]} at=${locks.at} /><${MinimumHold} hold=${lock.holders[0]} at=${locks.at} />` },
         { title: "Waiting", name: true, cell: (lock) => html`<${ClientList} names=${lock.waiters.map((waiter) => waiter.client_id)} total=${lock.waited_for_by} />` },
@@ -253,9 +259,18 @@ function Waits() {
     </section>`;
 }
 
+/** Return whether this node follows the current leader. Otherwise its locks may be out of date. */
+function isUpToDate() {
+  const leaderId = nodes[0]?.status.leader_id;
+  return nodes.length === 0 || (leaderId !== null && leaderId === (findLeader(nodes)?.id ?? leaderId));
+}
+
 draw(() => html`
-  <${Frame} name="Lock manager" node=${nodes[0]?.id} live=${live}>
+  <${Frame} name="Lock manager" node=${nodes[0]?.id} live=${live} health=${assessHealth(nodes)}>
+    ${nodes[0]?.status.classroom && html`<${RaftDiagram} live=${live} ids=${nodes.map(({ id }) => id).sort()} />`}
     <div class="columns"><${Nodes} /><${RecentEvents} /></div>
-    <${Waits} />
-    <${Locks} />
+    <${Stale} when=${live.state === "live" && !isUpToDate()} reason="this node is not in contact with a leader">
+      <${Waits} />
+      <${Locks} />
+    <//>
   <//>`);

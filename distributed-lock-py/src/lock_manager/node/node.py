@@ -28,6 +28,7 @@ from lock_manager.api.admin import AdminOperations
 from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.api.pending import Listener, PendingRequest, Proposals, ProposedBatch
+from lock_manager.api.raft_view import RaftObserver
 from lock_manager.api.reads import PendingReads
 from lock_manager.api.reporting import Reporter
 from lock_manager.api.responses import restore_in_progress_error
@@ -162,6 +163,11 @@ class LockNode:
             lambda: self.links.connected if self.links is not None else frozenset(),
             upgrade_gate=self._upgrade_gate,
             last_token=lambda: self._machine.table.last_token,
+        )
+        self.raft_observer = (
+            RaftObserver(self._core, self._reporter.name, self._now_ms)
+            if config.classroom
+            else None
         )
         self._rate_limiter = RateLimitedLogger()
         self.links: PeerTransport | None = None
@@ -334,6 +340,8 @@ class LockNode:
         while core.has_effects:
             effects = core.drain()
             links.send(effects.messages)
+            if self.raft_observer is not None:
+                self.raft_observer.record(effects.messages, links.connected)
             if effects.persist is not None:
                 self._store.submit(effects.persist, is_busy_leader=self._proposals.is_busy)
             if effects.restore is not None:
@@ -499,7 +507,7 @@ class LockNode:
                 if not self._is_leader:
                     self._clock.stop_leading()
                 self._fail_leader_requests()
-            case LeaderChanged(_, leader_id) if leader_id not in (None, self._config.position):
+            case LeaderChanged(leader_id=int(), is_self=False):
                 self.admin.token_floor = 0  # Another leader exists, so any recovery here is over.
             case ConfigurationChanged(_, configuration):
                 self._apply_configuration(configuration)
@@ -648,6 +656,7 @@ class LockNode:
             "locks": len(self._machine.table.locks),
             "waiters": len(self._machine.table.waiters),
             "peers": peer_status(self._core, self._directory, connected | {self._config.position}),
+            "classroom": self._config.classroom,
         }
 
     def peer_urls(self) -> dict[str, str]:

@@ -14,10 +14,18 @@ from lock_manager.core.locks.commands import LockType
 
 
 class HolderView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A holder as shown to clients. `expires_in_ms` is `None` if the hold has no lease.
+    """A holder as shown to clients.
 
-    If `released` is true, the client no longer holds the lock, but its minimum hold time keeps the
-    lock unavailable for another `expires_in_ms`.
+    Attributes:
+        client_id: The client that acquired the lock. Example: "worker-1"
+        lock_type: The mode in which the lock is held.
+        fencing_token: The token of the hold. Example: 42
+        expires_in_ms: The time until the lease expires, or null without a lease. For a released
+            hold, the time until its minimum hold time ends. Example: 8200
+        permits: The permits that it holds. Present only for a semaphore. Example: 1
+        value: The value that the client attached, if any. Example: "10.0.0.5:80"
+        released: Present and true if the client no longer holds the lock, and only its minimum hold
+            time keeps the lock unavailable.
     """
 
     client_id: str

@@ -17,28 +17,48 @@ MAX_WATCHED_HOLDERS = 500
 
 
 class WaiterView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A waiter as shown to clients."""
+    """A waiter as shown to clients.
+
+    Attributes:
+        client_id: The waiting client. Example: "worker-2"
+        lock_type: The mode that it has requested.
+        position: Its place in the queue, starting at 1. Example: 1
+        waiting_ms: How long it has been waiting. Example: 1500
+        permits: The permits that it has requested. Present only for a semaphore. Example: 1
+    """
 
     client_id: str
     lock_type: LockType
-    position: int  # The first waiter has position 1.
+    position: int
     waiting_ms: int
     permits: int = 0
 
 
 class LockView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A lock with its holders and waiters, as shown to clients."""
+    """A lock with its holders and waiters, as shown to clients.
+
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        holders: The holders, in grant order.
+        waiters: The waiters, in queue order.
+        limit: The total number of permits. Present only for a semaphore. Example: 3
+    """
 
     lock_name: str
     holders: list[HolderView]
     waiters: list[WaiterView]
-    limit: int = 0  # Set only for a semaphore.
+    limit: int = 0
 
 
 class HoldersView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The current holders of a lock, in grant order. Only the first 500 are listed.
+    """The current holders of a lock.
 
-    `version` changes whenever the list does, except when a lease is renewed.
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        version: An opaque text that changes with the holders, their tokens and their values.
+            Example: "9f2c41d07be3a6558c01d4e7"
+        holders: The first 500 holders, in grant order. Released holds are not listed.
+        truncated: Present and true if there are more holders.
     """
 
     lock_name: str
@@ -48,7 +68,13 @@ class HoldersView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Edge(msgspec.Struct, frozen=True, gc=False):
-    """An edge of the wait-for graph: `blocker` holds `lock_name` or is queued ahead of `waiter`."""
+    """An edge of the wait-for graph.
+
+    Attributes:
+        waiter: The waiting client. Example: "worker-2"
+        blocker: A client that holds the lock or is queued ahead of the waiter. Example: "worker-1"
+        lock_name: The name of the lock. Example: "jobs"
+    """
 
     waiter: str
     blocker: str

@@ -66,6 +66,8 @@ class ElectionStarted(msgspec.Struct, frozen=True, tag=True):
         leader_id: The leader that this node followed until now.
         silent_ms: The time since that leader's last message, or `None` if its connection broke.
         transfer: Whether that leader requested the election to transfer its leadership.
+        waits_for_timeout: Whether the node is configured not to campaign early when a connection
+            breaks.
     """
 
     term: int
@@ -73,6 +75,7 @@ class ElectionStarted(msgspec.Struct, frozen=True, tag=True):
     leader_id: int | None = None
     silent_ms: int | None = None
     transfer: bool = False
+    waits_for_timeout: bool = False
 
 
 class VoteReason(StrEnum):
@@ -136,6 +139,7 @@ class LeaderChanged(msgspec.Struct, frozen=True, tag=True):
 
     term: int
     leader_id: int | None
+    is_self: bool = False  # Whether this node is the new leader.
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True, tag=True):

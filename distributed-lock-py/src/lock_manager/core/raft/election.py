@@ -37,7 +37,15 @@ def _start_pre_vote(state: RaftState) -> None:
     """
     roles.transition(state, RoleEvent.START_PRE_VOTE)
     leader_id, silent_ms = _forget_leader(state)
-    state.notifications.append(ElectionStarted(state.term + 1, True, leader_id, silent_ms))
+    state.notifications.append(
+        ElectionStarted(
+            state.term + 1,
+            True,
+            leader_id,
+            silent_ms,
+            waits_for_timeout=state.config.reset_campaign_ms is None,
+        )
+    )
     state.votes = {state.me: True}
     if quorum.has_majority(state.votes, state.members.voters):
         start_election(state, transfer=False)
@@ -56,7 +64,16 @@ def start_election(state: RaftState, *, transfer: bool) -> None:
     state.set_hard_state(state.term + 1, state.me)
     state.reset_election_timer()
     state.votes = {}
-    state.notifications.append(ElectionStarted(state.term, False, leader_id, silent_ms, transfer))
+    state.notifications.append(
+        ElectionStarted(
+            state.term,
+            False,
+            leader_id,
+            silent_ms,
+            transfer,
+            waits_for_timeout=state.config.reset_campaign_ms is None,
+        )
+    )
     state.send_when_durable(VoteReply(sender=state.me, to=state.me, term=state.term, granted=True))
     _request_votes(state, state.term, pre_vote=False, transfer=transfer)
 

@@ -64,7 +64,7 @@ def set_leader(state: RaftState, leader_id: int | None) -> None:
     """Record the current leader, and emit a notification if it changed."""
     if state.leader_id != leader_id:
         state.leader_id = leader_id
-        state.notifications.append(LeaderChanged(state.term, leader_id))
+        state.notifications.append(LeaderChanged(state.term, leader_id, leader_id == state.me))
 
 
 def adopt_term(state: RaftState, term: int, sender: int) -> None:

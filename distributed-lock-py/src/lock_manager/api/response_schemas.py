@@ -1,0 +1,313 @@
+"""The schemas of the responses that handlers build as plain dicts or encode incrementally.
+
+These structs exist only for the OpenAPI document. The contract tests compare them with the real
+responses.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from lock_manager.core.locks.commands import LockType
+from lock_manager.core.locks.views import Edge, LockView
+
+
+class Grant(msgspec.Struct, kw_only=True):
+    """One lock that was granted.
+
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        lock_type: The mode in which the lock is held.
+        fencing_token: The token to pass to the protected resource. Example: 42
+        permits: The permits that the client holds. Present only for a semaphore. Example: 1
+        limit: The total number of permits. Present only for a semaphore. Example: 3
+    """
+
+    lock_name: str
+    lock_type: LockType
+    fencing_token: int
+    permits: int = 0
+    limit: int = 0
+
+
+class _AcquireResult(msgspec.Struct, kw_only=True):
+    """The fields that all responses to `POST /acquire` share.
+
+    Attributes:
+        status: Always `acquired`.
+        client_id: The client that holds the locks. Example: "worker-1"
+        expires_in_ms: The time until the first lease expires, or null without a lease.
+            Example: 10000
+    """
+
+    status: Literal["acquired"]
+    client_id: str
+    expires_in_ms: int | None
+
+
+class AcquiredLock(_AcquireResult, kw_only=True):
+    """The response to an acquire of one lock.
+
+    Attributes:
+        lock_name: The name of the lock. Example: "jobs"
+        lock_type: The mode in which the lock is held.
+        fencing_token: The token to pass to the protected resource. Example: 42
+        permits: The permits that the client holds. Present only for a semaphore. Example: 1
+        limit: The total number of permits. Present only for a semaphore. Example: 3
+    """
+
+    lock_name: str
+    lock_type: LockType
+    fencing_token: int
+    permits: int = 0
+    limit: int = 0
+
+
+class AcquiredLocks(_AcquireResult, kw_only=True):
+    """The response to an acquire of several locks.
+
+    Attributes:
+        locks: The locks, in the order of the request.
+        fencing_token: The highest token among the locks. Example: 42
+    """
+
+    locks: list[Grant]
+    fencing_token: int
+
+
+class ReleaseResult(msgspec.Struct):
+    """The response to `POST /release`.
+
+    Attributes:
+        status: Always `released`.
+        lock_name: The name of the lock. Example: "jobs"
+        client_id: The client that held the lock. Example: "worker-1"
+    """
+
+    status: Literal["released"]
+    lock_name: str
+    client_id: str
+
+
+class ReleaseCount(msgspec.Struct):
+    """The response to a request that releases any number of holds.
+
+    Attributes:
+        status: Always `released`.
+        count: The number of holds that were released, which may be 0. Example: 1
+    """
+
+    status: Literal["released"]
+    count: int
+
+
+class KeepaliveResult(msgspec.Struct):
+    """The response to `POST /keepalive` if no lease was lost.
+
+    Attributes:
+        status: Always `renewed`.
+        locks: The number of leases that were renewed. Example: 1
+    """
+
+    status: Literal["renewed"]
+    locks: int
+
+
+class Validity(msgspec.Struct):
+    """The response to `GET /validate`.
+
+    Attributes:
+        valid: Whether a current holder of the lock has the fencing token.
+    """
+
+    valid: bool
+
+
+class LockPage(msgspec.Struct):
+    """One page of the locks in use.
+
+    Attributes:
+        locks: The locks, sorted by name.
+        truncated: Present and true if another page follows.
+        next: The value of `after` for the next page. Omitted on the last page. Example: "jobs"
+    """
+
+    locks: list[LockView]
+    truncated: bool = False
+    next: str = ""
+
+
+class WaitGraph(msgspec.Struct):
+    """The wait-for graph.
+
+    Attributes:
+        edges: One edge for each waiter and each client that blocks it.
+        truncated: Present and true if there are more edges than `most`.
+    """
+
+    edges: list[Edge]
+    truncated: bool = False
+
+
+class TransferResult(msgspec.Struct):
+    """The response to `POST /admin/transfer`.
+
+    Attributes:
+        status: Always `transferred`.
+        leader_id: The ID of the new leader. Example: "node2"
+    """
+
+    status: Literal["transferred"]
+    leader_id: str
+
+
+class MembersResult(msgspec.Struct):
+    """The response to `POST /admin/members`.
+
+    Attributes:
+        status: The change that was committed.
+        id: The ID of the node. Example: "node4"
+        position: The node's position in `--peers`, starting at 1. Example: 4
+    """
+
+    status: Literal["added", "removed"]
+    id: str
+    position: int
+
+
+class RecoverResult(msgspec.Struct):
+    """The response to `POST /admin/recover`.
+
+    Attributes:
+        status: Always `recovered`.
+        members: The IDs of the remaining nodes. Example: ["node1"]
+        min_fencing_token: No later fencing token is lower. Example: 1798279235373045
+    """
+
+    status: Literal["recovered"]
+    members: list[str]
+    min_fencing_token: int
+
+
+class MemberStatus(msgspec.Struct):
+    """One member of the cluster. Only the leader reports the progress of replication.
+
+    Attributes:
+        id: The member's ID, or null before its first contact. Example: "node2"
+        position: Its position in `--peers`, starting at 1. Example: 2
+        voter: False for a new member that is still catching up.
+        raft_addr: The address at which other nodes reach it. Example: "127.0.0.1:7001"
+        http_addr: The address at which clients reach it. Example: "127.0.0.1:8001"
+        connected: Whether the responding node has a connection to it.
+        match_index: The last log entry that it is known to have stored. Example: 120
+        next_index: The next log entry to send to it. Example: 121
+        replication: Whether the leader is sending entries, is searching for the point where the
+            logs match, or is sending a snapshot.
+        silent_ms: The time since its last reply. Example: 12
+    """
+
+    id: str | None
+    position: int
+    voter: bool
+    raft_addr: str
+    http_addr: str
+    connected: bool
+    match_index: int = 0
+    next_index: int = 0
+    replication: Literal["replicate", "probe", "snapshot"] = "replicate"
+    silent_ms: int = 0
+
+
+class NodeStatus(msgspec.Struct):
+    """The state of one node.
+
+    Attributes:
+        id: The node's ID. Example: "node1"
+        state: The node's role in Raft.
+        term: The latest Raft term that the node has seen. Example: 2
+        leader_id: The ID of the leader, or null if the node knows of none. Example: "node1"
+        leader: The URL of the leader, or null. Example: "http://127.0.0.1:8000"
+        commit_index: The last log entry that the node knows to be committed. Example: 120
+        last_index: The last entry in the node's log. Example: 120
+        snapshot_index: The last log entry that its snapshot includes, or 0. Example: 0
+        applied_index: The last log entry that the node has applied. Example: 120
+        cluster_time_ms: The clock that measures leases. Example: 61000
+        locks: The number of locks in use. Example: 3
+        waiters: The number of waiting clients. Example: 1
+        peers: All members of the cluster, including this node.
+        classroom: Whether the node runs with `--classroom`.
+    """
+
+    id: str
+    state: Literal["LEADER", "FOLLOWER", "CANDIDATE"]
+    term: int
+    leader_id: str | None
+    leader: str | None
+    commit_index: int
+    last_index: int
+    snapshot_index: int
+    applied_index: int
+    cluster_time_ms: int
+    locks: int
+    waiters: int
+    peers: list[MemberStatus]
+    classroom: bool
+
+
+class NodeMetrics(msgspec.Struct):
+    """The metrics of one node. Counters start at 0 when the node starts.
+
+    Attributes:
+        requests: HTTP requests that the node has responded to. Example: 1200
+        errors: Responses with a status of 400 or higher. Example: 3
+        commands: Commands applied to the state machine. Example: 1000
+        batches: Log entries with commands that were applied. Example: 400
+        grants: Successful acquires. Example: 500
+        waits: Acquires that had to wait. Example: 40
+        releases: Holds that were released. Example: 497
+        timeouts: Acquires that timed out. Example: 2
+        deadlocks: Acquires that were rejected to prevent a deadlock. Example: 1
+        leases_expired: Holds that ended because their lease expired. Example: 0
+        grants_reaped: Grants that were revoked because they never reached the client. Example: 0
+        elections_won: Elections that this node has won. Example: 1
+        leaderships_lost: How often this node has stepped down. Example: 0
+        snapshots: Snapshots that this node has taken. Example: 0
+        peer_frames_sent: Network frames sent to other nodes. Example: 900
+        peer_messages_sent: Raft messages sent to other nodes. Example: 950
+        peer_messages_dropped: Raft messages dropped because a link was down or full. Example: 0
+        is_leader: 1 if this node is the leader, and otherwise 0. Example: 1
+        term: The current Raft term. Example: 2
+        applied_index: The last log entry that was applied. Example: 402
+        locks: The number of locks in use. Example: 3
+        waiters: The number of waiting clients. Example: 1
+        peers_connected: The number of other nodes that this node can send to. Example: 2
+        latency_ms: Percentiles of the time from proposing a batch to applying it, on the leader.
+            Example: {"commit": {"p50": 0.8, "p95": 1.4, "p99": 3.1}}
+    """
+
+    requests: int
+    errors: int
+    commands: int
+    batches: int
+    grants: int
+    waits: int
+    releases: int
+    timeouts: int
+    deadlocks: int
+    leases_expired: int
+    grants_reaped: int
+    elections_won: int
+    leaderships_lost: int
+    snapshots: int
+    peer_frames_sent: int
+    peer_messages_sent: int
+    peer_messages_dropped: int
+    is_leader: int
+    term: int
+    applied_index: int
+    locks: int
+    waiters: int
+    peers_connected: int
+    latency_ms: dict[str, dict[str, float]]

@@ -1,0 +1,65 @@
+"""Browser tests of what the dashboard shows during outages and in classroom mode."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from lock_support.cluster import make_cluster
+from testkit.browser import Visitor
+
+pytest_plugins = ("testkit.browser",)
+pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
+
+
+async def test_banner_follows_partition_and_loss_of_nodes(visitor: Visitor, tmp_path: Path) -> None:
+    from playwright.async_api import expect
+
+    async with make_cluster(tmp_path, proxied=True) as cluster:
+        viewed = await cluster.leader()
+        others = tuple(index for index in range(3) if index != viewed)
+        await cluster.request(viewed, "/acquire", {"lock_name": "jobs", "client_id": "ann"})
+        page = await visitor.open(cluster.url(viewed, "/"))
+        banner, stale = page.get_by_role("region", name="Health"), page.get_by_text("Stale data")
+        await expect(banner).to_contain_text("Healthy")
+        await expect(page.get_by_role("row", name="jobs")).to_contain_text("exclusive")
+
+        cluster.partition({viewed}, others, silent=True)
+        leader = await cluster.leader(others)
+        await expect(banner).to_contain_text("cut off")
+        link = banner.get_by_role("link", name=f"node{leader + 1}")
+        await expect(link).to_have_attribute("href", cluster.url(leader, "/"))
+        await expect(stale).to_be_visible()
+
+        cluster.heal()
+        await expect(banner).to_contain_text("Healthy")
+        await expect(stale).to_be_hidden()
+        cluster.kill(others[0])
+        await expect(banner).to_contain_text(f"cannot reach node{others[0] + 1}. One more failure")
+        cluster.kill(others[1])
+        await expect(banner).to_contain_text("Unavailable")
+        await expect(banner).to_contain_text("no majority")
+        await expect(stale).to_be_visible()
+        await page.close()
+
+
+async def test_classroom_draws_timers_messages_and_logs(visitor: Visitor, tmp_path: Path) -> None:
+    from playwright.async_api import expect
+
+    flags = ("--classroom", "--heartbeat_ms=300", "--election_timeout_ms=1500")
+    async with make_cluster(tmp_path, extra_flags=flags) as cluster:
+        leader = await cluster.leader()
+        visitor.expect_error("503")  # The page keeps polling the killed node.
+        page = await visitor.open(cluster.url((leader + 1) % 3, "/"))
+        raft = page.get_by_role("region", name="Raft")
+        await expect(raft.get_by_role("img", name=f"node{leader + 1}: leader")).to_be_visible()
+        await expect(raft.locator(".timer")).to_have_count(3)
+        await expect(raft.locator(".message", has_text="heartbeat").first).to_be_attached()
+        await cluster.request(leader, "/acquire", {"lock_name": "jobs", "client_id": "<b>ann</b>"})
+        await expect(raft.get_by_title(", committed: <b>ann</b> requests jobs")).to_have_count(3)
+
+        cluster.kill(leader)
+        await expect(raft.get_by_role("img", name=f"node{leader + 1}: unreachable")).to_be_visible()
+        await expect(raft.get_by_role("img", name=": leader")).to_have_count(1)
+        await page.close()
