@@ -30,7 +30,7 @@ _shared_caches: dict[str, BlockingCache] = {}
 class WebCache:
     """One configured cache of a web application.
 
-    A `ttl` is a number of seconds or None for no expiry. With 0 or less, a value expires at once.
+    A `ttl` is a number of seconds or None for no expiry. With 0 or less, a write deletes the key.
 
     Args:
         location: The addresses, as a list or a comma-separated string.

@@ -46,6 +46,11 @@ class _BackgroundNode(embedded.CacheNode):
         return super().metrics()
 
     @property
+    def addresses(self) -> frozenset[str]:
+        """The URLs of the addresses that the node may claim."""
+        return self._member.slot_urls
+
+    @property
     def should_stop_before_fork(self) -> bool:
         """Whether the process looks like a server that has imported the program and now forks.
 
@@ -98,7 +103,7 @@ class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
     async def _start(self, node: _BackgroundNode) -> _BackgroundNode:
         try:
             _prepare_loop()
-            await _stop_discarded_nodes()
+            await _stop_discarded_nodes(node.addresses)
             await node.start()
             _owners[node] = weakref.ref(self)
             self._client = node
@@ -144,11 +149,12 @@ def _prepare_loop() -> None:
         loop.set_default_executor(ExitSafeExecutor(thread_name_prefix="mesi_cache"))
 
 
-async def _stop_discarded_nodes() -> None:
-    """Release the addresses of nodes that the program has replaced, as in a rerun notebook cell."""
-    if _owners:
+async def _stop_discarded_nodes(addresses: frozenset[str]) -> None:
+    """Release `addresses` from nodes that the program has replaced, as in a rerun notebook cell."""
+    holders = {node: owner for node, owner in _owners.items() if node.url in addresses}
+    if holders:
         gc.collect()
-    for node in [node for node, owner in _owners.items() if owner() is None]:
+    for node in [node for node, owner in holders.items() if owner() is None]:
         await node.stop()
 
 

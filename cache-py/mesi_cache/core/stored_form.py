@@ -21,7 +21,7 @@ MARKER_START = b'{"$mesi_'  # The beginning of both binary values and placeholde
 UNREADABLE = b'{"$mesi_unreadable":true}'
 UNREADABLE_REASON = "The value in the store is too large to read: overwrite or delete it"
 _BYTES_START, _BYTES_END = b'{"$mesi_bytes":"', b'"}'
-_KEPT_KEY_BYTES = 220
+_BEGINNING_BYTES = 220
 
 
 def shorten_key(key: str) -> str:
@@ -29,7 +29,7 @@ def shorten_key(key: str) -> str:
     encoded = key.encode()
     if len(encoded) <= MAX_STORED_KEY_BYTES:
         return key
-    beginning = encoded[:_KEPT_KEY_BYTES].decode(errors="ignore")  # Drop a split character.
+    beginning = encoded[:_BEGINNING_BYTES].decode(errors="ignore")  # Drop a split character.
     return f"{beginning}#{blake2b(encoded, digest_size=16).hexdigest()}"
 
 

@@ -55,6 +55,7 @@ class EmbeddedMember:
     ) -> None:
         self.node: NodeDriver | None = None
         self.host: HostLoop | None = None
+        self.slot_urls = frozenset(slot.url for slot in slots)
         self._slots = slots
         self._config_for = config_for
         self._on_change = on_change
@@ -75,8 +76,7 @@ class EmbeddedMember:
     @property
     def is_worker_pool(self) -> bool:
         """Whether all members of the cluster are processes that share one list of addresses."""
-        urls = {slot.url for slot in self._slots}
-        return self._config_for is not None and urls.issuperset(self._slots[0].members)
+        return self._config_for is not None and self.slot_urls.issuperset(self._slots[0].members)
 
     # --- Startup ---
 
@@ -90,7 +90,7 @@ class EmbeddedMember:
         local_urls = {
             member.config.url for member in running_members if isinstance(member, EmbeddedMember)
         }
-        all_held_locally = local_urls.issuperset(slot.url for slot in self._slots)
+        all_held_locally = local_urls.issuperset(self.slot_urls)
         if all_held_locally:
             timeout_s = 0.0
         else:

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from mesi_cache import CacheClient, CacheUnavailable, WrongService
+from mesi_cache import CacheClient, CacheUnavailable, WrongService, blocking
 
 pytestmark = pytest.mark.full
 
@@ -134,3 +134,17 @@ async def test_other_service_is_named(cluster: ScriptedCluster) -> None:
     async with asyncio.timeout(20), CacheClient(cluster.urls, timeout=60) as cache:
         with pytest.raises(WrongService, match="message-queue"):
             await cache.get("k")
+
+
+async def test_memoized_function_is_called_directly_during_an_outage(
+    cluster: ScriptedCluster,
+) -> None:
+    async def double(number: int) -> int:
+        return 2 * number
+
+    cluster.responses = [REFUSED]
+    async with CacheClient(cluster.urls) as cache:
+        assert [await cache.memoize(prefix="f")(double)(number) for number in (1, 2)] == [2, 4]
+    blocking_cache = blocking.CacheClient(cluster.urls)
+    assert await asyncio.to_thread(blocking_cache.memoize(prefix="g")(lambda: 7)) == 7
+    await asyncio.to_thread(blocking_cache.close)

@@ -12,6 +12,7 @@ import datetime as dt
 import functools
 import math
 import random
+import sys
 from collections.abc import AsyncIterator
 from decimal import Decimal
 from functools import partial
@@ -468,3 +469,18 @@ async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:
         writing = asyncio.ensure_future(asyncio.gather(writer(), writer()))
         await asyncio.gather(writing, *(reader() for _ in range(12)))
         assert reads > calls > 0  # Some reads must have been hits.
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="requires deferred annotations")
+async def test_annotations_may_name_later_classes(pair: list[CacheNode]) -> None:
+    source = """
+@cache.memoize(prefix="later")
+async def older(user: User) -> User:
+    return User(user.age + 1)
+
+class User(msgspec.Struct):
+    age: int
+"""
+    namespace: dict[str, Any] = {"cache": pair[0], "msgspec": msgspec}
+    exec(compile(source, "example", "exec", dont_inherit=True), namespace)  # noqa: S102 - trusted
+    assert await namespace["older"](namespace["User"](1)) == namespace["User"](2)
