@@ -16,12 +16,14 @@ from typing import Any
 import pytest
 
 from secure_store.cli.common import NodeOptions
+from secure_store.client import SecureClient, Trust
 from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.storage.database import Database
 from secure_store.vault.terraform import MAX_STATE_BYTES
-from store_support.cluster import DEADLINE_S
+from store_support.cluster import DEADLINE_S, eventually, make_pair, run_command
 from store_support.hashicorp import TERRAFORM, isolated_environment, needs_terraform
 from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
+from testkit.cluster import Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -145,3 +147,38 @@ def test_terraform_keeps_working_after_a_promotion(store: Store, tmp_path: Path)
     terraform("apply", "-auto-approve")
     is_stored = store.client().get("terraform/real").value["outputs"]["data"]["value"] == text
     assert is_stored
+
+
+def test_quarantine_prints_a_lost_large_state(store: Store) -> None:
+    cluster, state = store.cluster, make_state(2 * MIB)
+    cluster.kill(1)
+    asyncio.run(cluster.wait_unlinked())
+    assert store.send("POST", "/terraform/lost", state).status == 200
+    cluster.kill(0)
+    cluster.start(1)
+
+    async def is_promoted() -> bool:
+        async with cluster.client(1) as client:
+            reply = await client.post("/admin/promote", {"force": True})
+        return isinstance(reply, Reply) and reply.status == 200
+
+    asyncio.run(eventually(is_promoted))
+    cluster.start(0)
+    asyncio.run(cluster.wait_linked(1))
+    [line] = run_command(cluster.root, "quarantine", "--id=nodeA").stdout.splitlines()
+    is_recovered = json.loads(line)["value"] == state
+    assert is_recovered
+
+
+async def test_watch_reports_a_large_state_without_its_value(tmp_path: Path) -> None:
+    async with make_pair(tmp_path) as cluster:
+        store = Store(cluster)
+        trust = Trust(cert=[store.certificate])
+        async with SecureClient(cluster.url(0), ADMIN_TOKEN, tls=trust) as client:
+            changes = client.watch()
+            first_change = asyncio.ensure_future(anext(changes))
+            while not first_change.done():  # The watch may not be open yet.
+                await asyncio.to_thread(store.send, "POST", "/terraform/seen", make_state(2 * MIB))
+            change = first_change.result()
+            await changes.aclose()
+    assert (change.kind, change.key, change.value) == ("set", "terraform/seen", None)

@@ -251,3 +251,36 @@ def test_terraform_provider_works_with_default_settings(store: Store, tmp_path: 
     assert store.client().get("managed").value == {"a": "b"}
     terraform("destroy", "-auto-approve", token=ADMIN_TOKEN)
     assert "managed" not in store.client().approles()
+
+
+def test_malformed_fields_never_cause_a_server_error(store: Store) -> None:
+    role = "auth/approle/role/malformed"
+    assert store.send("POST", f"/v1/{role}", {"token_policies": "user"}).status == 204
+    fields_by_path = {
+        "auth/token/create": "policies meta ttl period num_uses display_name type renewable",
+        "auth/token/renew": "token increment",
+        "auth/token/revoke-accessor": "accessor",
+        "auth/approle/login": "role_id secret_id",
+        role: "token_policies token_ttl token_num_uses role_id secret_id_ttl",
+        f"{role}/custom-secret-id": "secret_id metadata ttl num_uses",
+        f"{role}/secret-id/lookup": "secret_id secret_id_accessor",
+        "sys/capabilities-self": "paths",
+    }
+    values = [
+        None,
+        True,
+        -1,
+        1e300,
+        10**30,
+        "",
+        "\0\n",
+        "x" * 600,
+        "\ud800",
+        [],
+        ["A/.."],
+        {"": []},
+    ]
+    for path, fields in fields_by_path.items():
+        bodies = [{field: value} for field in fields.split() for value in values]
+        for body in (*bodies, b"null", b"[]", b"{", b"\xff"):
+            assert store.send("POST", f"/v1/{path}", body).status < 500, (path, body)
