@@ -126,6 +126,7 @@ class KeysRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
     prefix: str
     after: str
     request_id: int
+    scope: str = ""  # The sender's assignment of keys to members, which must be the receiver's too.
 
 
 class KeysResponse(msgspec.Struct, frozen=True, array_like=True, tag=True):
