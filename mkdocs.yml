@@ -89,16 +89,22 @@ nav:
       - Queue:
           - Python: queue-py/docs/python.md
           - HTTP: queue-py/docs/http.md
+          - Declaring queues: queue-py/docs/queues.md
+          - Topics: queue-py/docs/topics.md
+          - Backup and restore: queue-py/docs/backup.md
           - Operating: queue-py/docs/operating.md
           - Dashboard: queue-py/docs/dashboard.md
           - Coming from SQS: queue-py/docs/coming-from-sqs.md
       - Cache:
           - Python: cache-py/docs/python.md
+          - Django and Flask: cache-py/docs/web-frameworks.md
           - HTTP: cache-py/docs/http.md
           - Operating: cache-py/docs/operating.md
           - Dashboard: cache-py/docs/dashboard.md
       - Secure store:
           - Python: secure-app-py/docs/python.md
+          - Command: secure-app-py/docs/command.md
+          - Tokens and login: secure-app-py/docs/tokens.md
           - HTTP: secure-app-py/docs/http.md
           - Operating: secure-app-py/docs/operating.md
           - Dashboard: secure-app-py/docs/dashboard.md

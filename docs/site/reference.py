@@ -26,7 +26,7 @@ from testkit.fixtures.services import LAYOUTS, TOKEN, Layout
 
 TITLES = {"lock": "Lock manager", "queue": "Queue", "cache": "Cache", "secure": "Secure store"}
 # Public modules besides each package itself and its `blocking` module.
-EXTRA_MODULES = {}
+EXTRA_MODULES = {"cache": ("mesi_cache.django", "mesi_cache.flask")}
 
 
 def generate_pages() -> dict[str, str]:

@@ -45,7 +45,8 @@ def test_store_test_commands(checkout):
 
 
 def test_cache_benchmark(checkout):
-    (bench,) = shell_lines("cache-py/docs/speed.md")
+    clients, bench = shell_lines("cache-py/docs/speed.md")
+    assert "RedisCache" in checkout.shell(f"{clients} {SHORT_RUN}")
     assert "floor" in checkout.shell(f"{bench} {SHORT_RUN}")
 
 
