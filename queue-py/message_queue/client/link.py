@@ -143,7 +143,7 @@ class Link(asyncio.Protocol):
         self._fragments: list[bytes] = []
         self._flush_handle: asyncio.Handle | None = None
         self._quiet_s = 0.0
-        """For how long the node has sent nothing, counted anew from each ping."""
+        """The time since the node last sent anything, or since the latest ping."""
         self._ping_sent_s: float | None = None
 
     async def open(self) -> None:
@@ -378,7 +378,7 @@ class Link(asyncio.Protocol):
 
     @property
     def silent_s(self) -> float:
-        """For how long a ping has had no response, or 0 if none is outstanding."""
+        """The time since an unanswered ping was sent, or 0 if there is none."""
         return 0.0 if self._ping_sent_s is None else self._quiet_s
 
     def tick(self, elapsed_s: float) -> None:

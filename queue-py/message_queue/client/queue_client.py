@@ -156,7 +156,7 @@ class QueueClient:
 
     @property
     def timeout_s(self) -> float:
-        """How long a request is retried before it fails, in seconds."""
+        """The time in seconds for which a request is retried before it fails."""
         return self._timeout_s
 
     @timeout_s.setter

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from message_queue.api import frames
 from message_queue.client import OutcomeUnknown, QueueClient, Unavailable, dialer
 from queue_support.sim.client_world import World, simulate
 from queue_support.sim.full_node import Machine
@@ -212,6 +213,24 @@ def test_unrepeatable_produce_fails_soon_if_its_node_is_silent(tmp_path: Path) -
         await world.program().run(work())
 
     simulate(1, tmp_path, scenario, initial_nodes=3)
+
+
+def test_node_of_an_earlier_release_is_used_without_the_new_items(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a node ignores the subprotocol, so it reports no owners and supports no `revoke`."""
+
+    async def scenario(world: World) -> None:
+        async def work() -> None:
+            async with world.client() as client, aclosing(client.consume("jobs")) as messages:
+                await client.produce_many("jobs", range(3))
+                await (await anext(messages)).ack()
+
+        await world.program().run(work())
+        assert await world.attempts("jobs") == {1: 1, 2: 1}
+
+    monkeypatch.setattr(frames, "SUBPROTOCOL", "unknown")
+    simulate(1, tmp_path, scenario)
 
 
 def test_errors_distinguish_unsent_from_unconfirmed_requests(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from message_queue.api.rendering import format_timestamp
 from message_queue.api.service import Service
 from message_queue.core.operations import Publication, Publish, ShowTopic
 from message_queue.sqs.batches import BatchResult, check_entries, check_total_size, error_entry
-from message_queue.sqs.errors import SqsError
+from message_queue.sqs.errors import SqsError, missing_parameter
 from message_queue.sqs.messages import QueueOptions, attributes_size, prepare_message
 from message_queue.sqs.schemas import AttributeValue, SendMessage
 from message_queue.sqs.sns.protocol import SnsRequest, invalid, sns_code
@@ -61,6 +61,8 @@ class PublishActions:
             for entry in entries
         )
         options, topic_arn = await self._load_options(topic), request.topic_arn(topic)
+        if options.is_fifo and not all(entry.MessageGroupId for entry in entries):
+            raise missing_parameter("MessageGroupId")  # This fails the whole batch.
         publications, successes, failures = [], [], []
         for entry in entries:
             message_id = str(uuid4())
@@ -118,7 +120,7 @@ def _prepare(
     # The attributes are inside the envelope, so its headers hold only the FIFO properties.
     bare = prepare_message(replace(send, MessageAttributes=None), options).message
     filter_values = {
-        name: _filter_value(name, value)
+        name: _filter_value(value)
         for name, value in params.MessageAttributes.items()
         if value.StringValue is not None  # Filters ignore binary attributes.
     }
@@ -139,7 +141,7 @@ def _select_text(params: Notification) -> str:
     return text
 
 
-def _filter_value(name: str, value: AttributeValue) -> object:
+def _filter_value(value: AttributeValue) -> object:
     """Return the value of a valid, non-binary attribute as filters see it."""
     text = value.StringValue or ""
     if value.DataType.startswith("Number"):
@@ -147,9 +149,7 @@ def _filter_value(name: str, value: AttributeValue) -> object:
     if value.DataType != "String.Array":
         return text
     items = _decode_or_none(text)
-    if not isinstance(items, list) or any(isinstance(item, list | dict) for item in items):
-        raise invalid("MessageAttributes", f"{name} must be a JSON array of simple values.")
-    return items
+    return [] if items is None else items  # SNS accepts invalid JSON, which matches no value.
 
 
 def _decode_or_none(text: str) -> Any:
