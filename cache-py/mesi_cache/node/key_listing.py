@@ -16,6 +16,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from mesi_cache.api.service import KeyPage
 from mesi_cache.core.step import Unavailable
 from mesi_cache.node.queries import PendingReplies
@@ -67,9 +69,8 @@ class KeyListing:
         scope = self._cluster.listing_scope()
         if scope is None:
             return Unavailable(True, "Keys are moving between members")
-        parts = await asyncio.gather(
-            *(self._request_keys(member, prefix, cursor[1:]) for member in scope[1])
-        )
+        request = KeysRequest(prefix, cursor[1:], 0, self._scope_id())
+        parts = await asyncio.gather(*(self._request_keys(member, request) for member in scope[1]))
         listed: set[str] = set()
         for part in parts:
             if isinstance(part, Unavailable):
@@ -87,9 +88,9 @@ class KeyListing:
             return Unavailable(True, f"The store is unavailable: {e}")
         return KeyPage(keys, None if next_cursor is None else ORIGIN_PHASE + next_cursor)
 
-    async def _request_keys(self, member: str, prefix: str, after: str) -> list[str] | Unavailable:
+    async def _request_keys(self, member: str, request: KeysRequest) -> list[str] | Unavailable:
         if member == self._cluster.name:
-            keys = await self._list_local_keys(prefix, after)
+            keys = await self._list_local_keys(request)
         else:
             link = self._peers().links.outgoing.get(member)
             if link is None:
@@ -97,20 +98,26 @@ class KeyListing:
             if link.version < MIN_PROTOCOL_VERSION:
                 return Unavailable(True, f"Member {member} cannot list its keys: upgrade it")
             with self._replies.expect() as (request_id, reply):
-                self._peers().send(member, KeysRequest(prefix, after, request_id))
+                self._peers().send(member, replace(request, request_id=request_id))
                 await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)
                 if not reply.done():
                     return Unavailable(True, f"Member {member} is not responding")
                 keys = reply.result()
         return Unavailable(True, "Keys are moving between members") if keys is None else keys
 
-    async def _list_local_keys(self, prefix: str, after: str) -> list[str] | None:
-        """Return this member's first matching keys, or None if it may not have all of its keys."""
-        scope = self._cluster.listing_scope()
-        if scope is None:
+    async def _list_local_keys(self, request: KeysRequest) -> list[str] | None:
+        """Return this member's first matching keys, or None if it may not have all of its keys.
+
+        If the members disagreed on the assignment, a key could be missing from every part.
+        """
+        if self._scope_id() != request.scope:
             return None
-        keys = await self._memory.list_keys(prefix, after, PAGE_SIZE)
-        return keys if self._cluster.listing_scope() == scope else None
+        keys = await self._memory.list_keys(request.prefix, request.after, PAGE_SIZE)
+        return keys if self._scope_id() == request.scope else None
+
+    def _scope_id(self) -> str:
+        scope = self._cluster.listing_scope()
+        return "moving" if scope is None else repr(scope[0])
 
     def on_request(self, member: str, request: KeysRequest) -> None:
         """Send this member's part of a page to `member`."""
@@ -119,7 +126,7 @@ class KeyListing:
         task.add_done_callback(self._tasks.discard)
 
     async def _respond(self, member: str, request: KeysRequest) -> None:
-        keys = await self._list_local_keys(request.prefix, request.after)
+        keys = await self._list_local_keys(request)
         self._peers().send(member, KeysResponse(request.request_id, keys))
 
     def on_response(self, response: KeysResponse) -> None:
