@@ -24,3 +24,6 @@ class Settings(msgspec.Struct, frozen=True):
     member_lease_ms: int = 2_000  # How long a member may be silent before its backups take over.
     isolation_ms: int = 1_200  # How long calls wait while no majority of the members responds.
     is_durable: bool = True  # Whether acknowledged writes survive a crash of this process.
+    # Whether each write waits for a disk sync. The home and the backup then sync at the same time,
+    # so only the home can know when both are done.
+    syncs_writes: bool = False

@@ -20,7 +20,6 @@ from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable
 MAX_QUEUED_STEPS = 20_000
 COMMIT_TIMEOUT_MS = 800  # Added to the core's 4 s timeout, this stays below the 5 s guarantee.
 TIMEOUT_REASON = "Main memory is not responding"
-_EARLY_MESSAGES = (Replicate, Heartbeat, LeaseGrant)
 
 
 class CommitQueue:
@@ -73,6 +72,8 @@ class CommitQueue:
         def must_wait(message: Message) -> bool:
             if isinstance(message, Relay):
                 return must_wait(message.message)
+            if isinstance(message, Replicate):
+                return bool(message.responses)
             if isinstance(message, Grant | BackupAck):
                 return message.key in self._keys or message.key in logged_keys
             return isinstance(message, MembershipMessage | Replicated | CopyOutcomes)
@@ -105,13 +106,19 @@ class CommitQueue:
 def take_early_messages(step: Step) -> list[tuple[str, Message]]:
     """Remove and return the messages that need not wait for the log.
 
-    A home and its backup can sync a write at the same time, because it is revealed only after both
-    have. A heartbeat reveals no write, and a slow disk should not look like a failed node.
+    A home and its backup can log a write at the same time, unless the backup would deliver the
+    response. A heartbeat reveals no write, and a slow disk should not look like a failed node.
     """
-    early = [item for item in step.send if isinstance(item[1], _EARLY_MESSAGES)]
+    early = [item for item in step.send if _is_early(item[1])]
     if early:
-        step.send = [item for item in step.send if not isinstance(item[1], _EARLY_MESSAGES)]
+        step.send = [item for item in step.send if not _is_early(item[1])]
     return early
+
+
+def _is_early(message: Message) -> bool:
+    if isinstance(message, Replicate):
+        return not message.responses
+    return isinstance(message, Heartbeat | LeaseGrant)
 
 
 def take_failures(step: Step) -> list[tuple[int, Response]]:

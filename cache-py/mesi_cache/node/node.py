@@ -14,7 +14,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Literal
+from typing import Literal, get_args
 
 from mesi_cache import metrics
 from mesi_cache.api.service import KeyPage, Listener
@@ -29,6 +29,7 @@ from mesi_cache.core.messages import (
     Hello,
     Message,
     Recalled,
+    Relay,
     Replicate,
     ToCache,
     ToHome,
@@ -87,7 +88,7 @@ MAX_EVICTIONS_AT_STOP = 10_000
 HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
 STARTUP_GRACE_MS = 20  # Added to the wait for leases from before a restart.
 MIN_TICK_S = 0.005
-_FREQUENT_MESSAGES = Replicate | Replicated | ToHome | ToCache
+_FREQUENT_TYPES = frozenset(get_args(Replicate | Replicated | Relay | ToHome | ToCache))
 
 
 class NodeDriver:
@@ -469,8 +470,8 @@ class NodeDriver:
         may_reveal_disk_loss = self.membership.may_reveal_disk_loss(hello.name)
         self.machine.directory.write_block_reason = self._memory.write_block_reason
         for message in messages:
-            if isinstance(message, _FREQUENT_MESSAGES) and not may_reveal_disk_loss:
-                self.machine.receive(step, hello.name, hello.incarnation, message)
+            if type(message) in _FREQUENT_TYPES and not may_reveal_disk_loss:
+                self.machine.receive(step, hello.name, hello.incarnation, message)  # type: ignore[arg-type]  # Checked above.
             elif not (may_reveal_disk_loss and isinstance(message, GetS | GetM | Recalled)):
                 self._dispatcher.dispatch(step, hello, message)
         self.execute(step)
@@ -619,7 +620,7 @@ class NodeDriver:
 
     def _release(self, step: Step) -> None:
         """Execute the effects of `step` other than its log entries, which are already handled."""
-        if self._transition_log.explains:
+        if step.send and self._transition_log.explains:
             for target, message in step.send:
                 self._transition_log.log_message(target, message)
         for target, message in step.send:
@@ -627,16 +628,19 @@ class NodeDriver:
                 self._loopback.append(message)
             else:
                 self._require_peers().send(target, message)
-        self._respond(step.responses)
+        if step.responses:
+            self._respond(step.responses)
         if step.transitions:
             self._watchers.wake(step.transitions)
             # Log the transitions after this iteration's messages have been sent.
             asyncio.get_running_loop().call_soon(self._log_transitions, step.transitions)
-        self._load(step)
+        if step.load:
+            self._load(step)
         if step.has_background_work:
             self.membership.execute(step)
             self._failover.execute(step)
-        self._drain_loopback()
+        if not self._draining_loopback:
+            self._drain_loopback()
 
     def _log_transitions(self, transitions: Sequence[Transition]) -> None:
         self._cluster_view.record(transitions)
@@ -684,20 +688,24 @@ class NodeDriver:
                 self.machine.directory.write_block_reason = self._memory.write_block_reason
                 for message in messages:
                     self.machine.receive(step, self._me, self.machine.epoch, message)
-                records, self._ready_records = self._ready_records, []
-                self._deliver_records(step, records)
+                if self._ready_records:
+                    records, self._ready_records = self._ready_records, []
+                    self._deliver_records(step, records)
                 self.execute(step)
         finally:
             self._draining_loopback = False
         self._schedule_tick()
 
     def _schedule_tick(self) -> None:
-        at_ms = self.machine.next_tick_ms()
+        # No timer needs millisecond precision, and a busy node always has one due.
+        earliest_ms = now_ms() + MIN_TICK_S * 1000
+        if self._timer_at_ms <= earliest_ms:
+            return
+        at_ms = max(self.machine.next_tick_ms(), earliest_ms)
         if at_ms < self._timer_at_ms:
             if self._timer is not None:
                 self._timer.cancel()
-            # No timer needs millisecond precision, and a busy node always has one due.
-            delay_s = max(MIN_TICK_S, (at_ms - now_ms()) / 1000)
+            delay_s = MIN_TICK_S + (at_ms - earliest_ms) / 1000
             self._timer_at_ms = at_ms
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
 

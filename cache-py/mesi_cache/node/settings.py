@@ -33,6 +33,7 @@ def core_settings(config: Config, me: str, copies: int, replacement_ms: int) -> 
         member_lease_ms=member_lease_ms,
         isolation_ms=max(int(ISOLATION_SHARE * member_lease_ms), replacement_ms),
         is_durable=config.store != "memory" and config.write_policy != "back_unsafe",
+        syncs_writes=config.fsync == "always" or config.write_policy == "through",
     )
     if config.classroom:
         settings = replace(

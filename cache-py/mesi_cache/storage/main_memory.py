@@ -492,9 +492,11 @@ class MainMemory:
     @property
     def write_block_reason(self) -> str:
         """The reason why new writes must be rejected, or "" if they can be accepted."""
-        if self._is_full:
+        # This runs for every batch of messages, so it avoids the other properties.
+        if self._log is not None and not self._log.reserve.is_allocated:
             return f"{DISK_FULL} at the key's home"
-        if self._unsaved_count + self._store.pending_count < MAX_UNSAVED_KEYS:
+        unsaved_count = len(self._pending) + len(self._new_idempotency_rows)
+        if unsaved_count + self._store.pending_count < MAX_UNSAVED_KEYS:
             return ""
         reason = self.outage_reason or (self._store.pending_count and "it is rejecting some writes")
         return f"The store has been unavailable for too long: {reason}" if reason else ""

@@ -20,6 +20,8 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Any
 
+from msgspec.structs import astuple
+
 from cache_support.canonical import FlatState, Flattener, fingerprint
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.machine import Machine
@@ -524,9 +526,15 @@ def _placement(members: tuple[str, ...]) -> Placement:
     return _PLACEMENTS.setdefault(members, Placement(list(members)))
 
 
+def _reduce_settings(settings: Settings) -> tuple[Any, ...]:
+    if settings is _SETTINGS.get((settings.me, settings.capacity)):
+        return _settings, (settings.me, settings.capacity)
+    return Settings, astuple(settings)  # Settings that do not belong to this model.
+
+
 # Pickle immutable objects by reference, to keep the machines small.
 copyreg.pickle(Placement, lambda p: (_placement, (tuple(p.members),)))
-copyreg.pickle(Settings, lambda s: (_settings, (s.me, s.capacity)))
+copyreg.pickle(Settings, _reduce_settings)
 
 
 @dataclass

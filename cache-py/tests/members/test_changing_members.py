@@ -384,10 +384,14 @@ def test_node_started_without_peers_hands_over_its_keys(workers: Workers, tmp_pa
     workers.run(main, seed=5)
 
 
-def test_keys_returning_to_old_home_are_current(workers: Workers, tmp_path: Path) -> None:
+@pytest.mark.parametrize("copies", [1, 2])
+def test_keys_returning_to_old_home_are_current(
+    workers: Workers, tmp_path: Path, copies: int
+) -> None:
     async def main(loop: StreamLoop) -> None:
         a, b = await start_cluster(workers, tmp_path, 2)
-        c = await workers.start(node(tmp_path, "c", 3, join="http://127.0.0.1:1"), "c")
+        joining = node(tmp_path, "c", 3, join="http://127.0.0.1:1", copies=copies)
+        c = await workers.start(joining, "c")
         await wait_settled(a, b, c)
         newer = {key: value + 100 for key, value in KEYS.items() if value % 2}
         await b.call(b.cache.set_many(newer))

@@ -108,6 +108,7 @@ class Replication:
         self._logged_index: dict[str, int] = {}  # Home -> its last batch that is logged here.
         self._stage = CopyStage.COPYING
         self._is_draining = False
+        self._is_any_peer_blocked = False
         self._last_heartbeat: Heartbeat | None = None
         self._relays: dict[str, str] = {}
         self._propose_at_ms = NEVER
@@ -238,6 +239,8 @@ class Replication:
 
     def follower_block_reason(self, key: str) -> str:
         """Return why the backup or a learner of `key` cannot log a write, or "" if all can."""
+        if not self._is_any_peer_blocked:
+            return ""
         holders, learners = self.placement.roles(key)
         for name in (*holders[1:], *learners):
             status = self.detector.heartbeats.get(name)
@@ -352,6 +355,8 @@ class Replication:
         if heartbeat.term == self.view.term:
             self._peers_in_term[source] = incarnation
         self.leases.on_heartbeat(source, heartbeat)
+        statuses = self.detector.heartbeats.values()
+        self._is_any_peer_blocked = any(status.write_block_reason for status in statuses)
         chosen = self.agreement.state.view
         if chosen is not None and heartbeat.view_number < chosen.number:
             step.send.append((source, ViewChosen(self._members.version, chosen)))
@@ -441,7 +446,9 @@ class Replication:
         self.detector.note_running(now_ms)
         if self.view.number:
             self._relays = self.detector.relays(now_ms)
-            self.shipper.may_forward = self.detector.is_fully_connected(now_ms)
+            self.shipper.may_forward = (
+                not self._settings.syncs_writes and self.detector.is_fully_connected(now_ms)
+            )
             self._advance_stage()
         is_granting = self._may_vote()
         if self._is_active:
@@ -540,7 +547,7 @@ class Replication:
 
     def finish(self, step: Step, incarnation: int) -> None:
         """Replicate the writes of `step`, and route its messages around broken links."""
-        if not self.is_retired:
+        if (step.log or (step.send and self.shipper.unconfirmed)) and not self.is_retired:
             self.shipper.ship(step, self.placement)
         step.log += step.replicated
         step.send += step.confirmed

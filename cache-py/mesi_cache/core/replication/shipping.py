@@ -64,9 +64,9 @@ class LogShipper:
         self._view_number = 0
         self.last_index = first_index
         self.learners: set[str] = set()  # The learners that have started to copy in this view.
-        self.may_forward = False  # Whether every follower can reach every requester directly.
+        self.may_forward = False  # Whether followers may deliver responses.
         self._streams: dict[str, _Stream] = {}
-        self._unconfirmed: dict[str, _Batch] = {}  # Key -> the batch with its latest write.
+        self.unconfirmed: dict[str, _Batch] = {}  # Key -> the batch with its latest write.
 
     def ship(self, step: Step, placement: ViewPlacement) -> None:
         """Send the writes of `step` to their followers, and hold back what reveals them."""
@@ -81,14 +81,14 @@ class LogShipper:
         first_new_index = self.last_index + 1
         for followers, entries in groups.items():
             self._add_batch(step, followers, entries)
-        if self._unconfirmed:
+        if self.unconfirmed:
             self._hold_revealing_messages(step, first_new_index)
 
     def _add_batch(self, step: Step, followers: tuple[str, ...], entries: list[LogEntry]) -> None:
         self.last_index += 1
         batch = _Batch(self.last_index, entries, followers)
         for entry in entries:
-            self._unconfirmed[entry.key] = batch
+            self.unconfirmed[entry.key] = batch
         for follower in followers:
             stream = self._streams.get(follower)
             if stream is None:
@@ -111,10 +111,10 @@ class LogShipper:
     def _hold_revealing_messages(self, step: Step, first_new_index: int) -> None:
         released: list[tuple[str, Message]] = []
         for target, message in step.send:
-            if not isinstance(message, _RESPONSES) or message.key not in self._unconfirmed:
+            if not isinstance(message, _RESPONSES) or message.key not in self.unconfirmed:
                 released.append((target, message))
                 continue
-            batch = self._unconfirmed[message.key]
+            batch = self.unconfirmed[message.key]
             is_unsent = batch.index >= first_new_index
             if is_unsent and batch.waiting == 1 and target != self._me and self.may_forward:
                 batch.forwarded.append((target, message))
@@ -138,8 +138,8 @@ class LogShipper:
         batch.waiting -= 1
         if not batch.waiting:
             for entry in batch.entries:
-                if self._unconfirmed.get(entry.key) is batch:
-                    del self._unconfirmed[entry.key]
+                if self.unconfirmed.get(entry.key) is batch:
+                    del self.unconfirmed[entry.key]
             step.confirmed += batch.held
 
     def start_view(

@@ -50,6 +50,17 @@ def test_cut_off_home_stops_serving_before_its_backup_takes_over(
     assert cluster.call("a", key) == Unavailable(True, NO_MAJORITY)
 
 
+def test_handover_waits_for_the_lease_of_a_cut_off_sharer(cluster: ReplicatedCluster) -> None:
+    key = cluster.key_stored_by("b", "a")
+    cluster.call("c", key, Write(b"1"))
+    cluster.isolate("c")
+    cluster.leave("b")
+    cluster.run_until(lambda: cluster.view("a").failed)
+    assert value_of(cluster.call("c", key)) == b"1"
+    assert cluster.call("a", key, Write(b"2")) == WriteResult(Outcome("done", 2))
+    assert isinstance(cluster.call("c", key), Unavailable)
+
+
 def test_restarted_voter_still_honors_the_leases_that_it_granted(
     cluster: ReplicatedCluster,
 ) -> None:

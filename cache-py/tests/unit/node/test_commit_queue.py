@@ -7,7 +7,15 @@ failure is *definite* if the call is known to have had no effect.
 
 from __future__ import annotations
 
-from mesi_cache.core.messages import BackupAck, Grant, HandoverComplete, Hello, Message, RenewAck
+from mesi_cache.core.messages import (
+    BackupAck,
+    Grant,
+    HandoverComplete,
+    Hello,
+    Message,
+    RenewAck,
+    Replicate,
+)
 from mesi_cache.core.records import LogEntry, Outcome, Record
 from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable, WriteResult
 from mesi_cache.node.commit_queue import (
@@ -15,6 +23,7 @@ from mesi_cache.node.commit_queue import (
     MAX_QUEUED_STEPS,
     CommitQueue,
     fail_responses,
+    take_early_messages,
     take_failures,
 )
 
@@ -102,3 +111,16 @@ def test_only_effects_revealing_uncommitted_writes_wait() -> None:
         ("peer", dependent_messages[0]),
         ("peer", dependent_messages[2]),
     ]
+
+
+def test_backup_gets_no_response_to_deliver_before_the_home_has_committed() -> None:
+    entries = [LogEntry("k", None)]
+    plain = Replicate(1, 2, 0, 1, entries, [])
+    with_response = Replicate(
+        1, 2, 1, 2, entries, [("c", BackupAck("k", 1, 1, Outcome("done", 1)))]
+    )
+    step = Step(0.0, 0.0)
+    step.log, step.send = entries, [("b", plain), ("b", with_response)]
+    assert take_early_messages(step) == [("b", plain)]
+    assert not CommitQueue().split_independent(step).send
+    assert step.send == [("b", with_response)]
