@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import io
+import marshal
 import os
 import secrets
 import signal
@@ -14,7 +16,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -96,7 +98,18 @@ class Job(Protocol):
         Raises:
             CannotStart: The program could not be executed.
             LeaseExpiring: The job was terminated because of its lease.
+            OSError: The arguments and the environment are too large.
         """
+
+
+class Launcher(Protocol):
+    """The means by which one platform starts jobs."""
+
+    def start(self, spec: JobSpec) -> Job:
+        """Start a job, or raise `OSError` or `CannotStart`."""
+
+    def close(self) -> None:
+        """Release the launcher's resources, after all its jobs have ended."""
 
 
 def report_lingering(program: str, process: str) -> None:
@@ -105,48 +118,128 @@ def report_lingering(program: str, process: str) -> None:
 
 
 if sys.platform != "win32":
+    _StartSupervisor = Callable[
+        [socket.socket, list[str], dict[str, str], int | None], subprocess.Popen[bytes] | None
+    ]
+
+    def _start_script(
+        channel: socket.socket,
+        arguments: Sequence[str],
+        environment: Mapping[str, str] | None = None,
+        input_fd: int | None = None,
+    ) -> subprocess.Popen[bytes]:
+        """Run `supervisor.py` in a new interpreter."""
+        channel.set_inheritable(True)
+        # The script inherits the mask, so that no signal can interrupt its startup.
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        try:
+            return subprocess.Popen(  # noqa: S603 - the user's command
+                [
+                    sys.executable,
+                    "-I",
+                    "-S",
+                    supervisor.__file__,
+                    str(channel.fileno()),
+                    *arguments,
+                ],
+                stdin=input_fd,
+                env=environment,
+                # Pass on the descriptors that this process has inherited. Those that Python has
+                # opened are not inheritable.
+                close_fds=False,
+            )
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+
+    class _ForkServer:
+        """The process that forks supervisors. It exits when this process does."""
+
+        def __init__(self) -> None:
+            self._control, server_end = socket.socketpair()
+            with server_end, ExitStack() as on_failure:
+                on_failure.enter_context(self._control)
+                self._process = _start_script(server_end, [supervisor.FORK_SERVER_OPTION])
+                on_failure.pop_all()
+
+        def fork(
+            self, arguments: list[str], environment: dict[str, str], descriptors: list[int]
+        ) -> None:
+            """Request a supervisor. Raise `OSError` if the server has died."""
+            request = marshal.dumps((arguments, environment))
+            prefix = len(request).to_bytes(supervisor.LENGTH_BYTES)
+            socket.send_fds(self._control, [prefix], descriptors)
+            self._control.sendall(request)
+
+        def close(self) -> None:
+            """End the server. The supervisors that it has forked are not affected."""
+            self._process.kill()
+            self._process.wait()
+            self._control.close()
+
+    class SupervisorLauncher:
+        """A launcher that gives the first job a new interpreter, and forks the later ones."""
+
+        def __init__(self) -> None:
+            self._is_first_job = True
+            self._server: _ForkServer | None = None
+
+        def start(self, spec: JobSpec) -> Job:
+            """Start a job, or raise `OSError`."""
+            return SupervisedJob(spec, self._start_supervisor)
+
+        def close(self) -> None:
+            """End the fork server, if there is one."""
+            if self._server is not None:
+                self._server.close()
+                self._server = None
+
+        def _start_supervisor(
+            self,
+            channel: socket.socket,
+            arguments: list[str],
+            environment: dict[str, str],
+            input_fd: int | None,
+        ) -> subprocess.Popen[bytes] | None:
+            """Start a supervisor, and return it if it is a child of this process."""
+            if self._is_first_job:
+                self._is_first_job = False
+                return _start_script(channel, arguments, environment, input_fd)
+            self._server = self._server or _ForkServer()
+            descriptors = [channel.fileno()] if input_fd is None else [channel.fileno(), input_fd]
+            try:
+                self._server.fork(arguments, environment, descriptors)
+            except OSError:
+                self.close()  # The next job starts a new server.
+                return _start_script(channel, arguments, environment, input_fd)
+            return None
 
     class SupervisedJob:
         """A job that runs under `supervisor.py`. The constructor raises `OSError` on failure."""
 
-        def __init__(self, spec: JobSpec) -> None:
-            self._spec = spec
+        def __init__(self, spec: JobSpec, start_supervisor: _StartSupervisor) -> None:
+            self._spec, lease = spec, spec.lease
             # All processes of the job inherit this variable. See `_kill_without_supervisor`.
             self._marker = f"NODEKIT_JOB_{secrets.token_hex(8)}"
-            self._channel, supervisor_end = socket.socketpair()
-            with supervisor_end:
-                try:
-                    self._process = self._start_supervisor(supervisor_end)
-                except BaseException:
-                    self._channel.close()
-                    raise
-            self._channel.setblocking(False)
-
-        def _start_supervisor(self, channel: socket.socket) -> subprocess.Popen[bytes]:
-            spec, lease = self._spec, self._spec.lease
             self._expires_s = lease.expires_s() if lease else supervisor.NEVER
-            arguments = (
-                channel.fileno(),
-                spec.grace_s,
-                lease.warning_s if lease else 0,
-                self._expires_s,
-                spec.wait_for_descendants,
-            )
-            command = [sys.executable, "-I", "-S", supervisor.__file__, *map(str, arguments)]
-            channel.set_inheritable(True)
-            # The supervisor inherits the mask, so that no signal can interrupt its startup.
-            previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-            try:
-                return subprocess.Popen(  # noqa: S603 - the user's command
-                    [*command, *spec.command],
-                    stdin=None if spec.stdin is None else subprocess.PIPE,
-                    env={**spec.environment, self._marker: "1"},
-                    # Pass on the descriptors that this process has inherited. Those that Python
-                    # has opened are not inheritable.
-                    close_fds=False,
+            warning_s = lease.warning_s if lease else 0
+            options = spec.grace_s, warning_s, self._expires_s, spec.wait_for_descendants
+            self._channel, supervisor_end = socket.socketpair()
+            with ExitStack() as supervisor_ends, ExitStack() as on_failure:
+                supervisor_ends.enter_context(supervisor_end)
+                on_failure.enter_context(self._channel)
+                input_fd = None
+                if spec.stdin is not None:
+                    input_fd, writer_fd = os.pipe()
+                    supervisor_ends.callback(os.close, input_fd)
+                    self._input = on_failure.enter_context(io.FileIO(writer_fd, "w"))
+                self._process = start_supervisor(
+                    supervisor_end,
+                    [*map(str, options), *spec.command],
+                    {**spec.environment, self._marker: "1"},
+                    input_fd,
                 )
-            finally:
-                signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+                on_failure.pop_all()
+            self._channel.setblocking(False)
 
         def send_signal(self, signum: int) -> None:
             """Send a signal to the command, but not to its descendants."""
@@ -179,7 +272,10 @@ if sys.platform != "win32":
                 if input_pipe is not None and input_pipe.get_write_buffer_size():
                     input_pipe.abort()
                 self._channel.close()
-            self._process.wait()  # The supervisor closes the channel only by exiting.
+            if self._process is not None:
+                self._process.wait()  # The supervisor closes the channel only by exiting.
+            if events.get("failed") == errno.E2BIG:  # The program itself can be executed.
+                raise OSError(errno.E2BIG, os.strerror(errno.E2BIG))
             if "failed" in events:
                 raise CannotStart(program, OSError(events["failed"], os.strerror(events["failed"])))
             if "finished" not in events:
@@ -197,7 +293,7 @@ if sys.platform != "win32":
             if self._spec.stdin is None:
                 return None
             loop = asyncio.get_running_loop()
-            transport, _ = await loop.connect_write_pipe(asyncio.Protocol, self._process.stdin)
+            transport, _ = await loop.connect_write_pipe(asyncio.Protocol, self._input)
             transport.write(self._spec.stdin)
             transport.close()
             return transport

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nodekit.cli import subprocesses
+from nodekit.cli import subprocesses, supervisor
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="requires sh and POSIX signals")
 # A script that starts a child process. The child ignores SIGTERM and stays connected to the port in
@@ -166,3 +166,39 @@ def test_background_process_is_awaited_on_request(tmp_path: Path) -> None:
     command = [sys.executable, "-S", "-c", spawn, late_write]
     assert subprocesses.run(lambda runner: runner.run(command, {}, wait_for_descendants=True)) == 0
     assert (tmp_path / "done").exists()
+
+
+@posix_only
+def test_later_commands_behave_like_the_first(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    script = 'echo "$(cat) ${A-unset} $(ps -o pgid= -p $$)" >> output; exit 3'
+
+    async def main(runner: subprocesses.CommandRunner) -> int:
+        for variables in ({"A": "1"}, {"A": "2"}, {}):
+            assert await runner.run(["sh", "-c", script], variables, b"input") == 3
+        with pytest.raises(subprocesses.CannotStart):
+            await runner.run(["no-such"], {}, check_start=True)
+        # Variables that are too large concern only this call, so they do not raise CannotStart.
+        return await runner.run(["true"], {"A": "a" * (3 << 20)}, check_start=True)
+
+    assert subprocesses.run(main) == subprocesses.EXIT_CANNOT_RUN
+    assert [line.split() for line in (tmp_path / "output").read_text().splitlines()] == [
+        ["input", value, str(os.getpgrp())] for value in ("1", "2", "unset")
+    ]
+
+
+@posix_only
+def test_commands_still_start_after_the_fork_server_has_died(tmp_path):
+    command = ["sh", "-c", 'ps -o ppid= -p $PPID > "$0"', str(tmp_path / "server")]
+
+    async def main(runner: subprocesses.CommandRunner) -> int:
+        for _ in range(2):
+            await runner.run(command, {})
+        server_pid = int((tmp_path / "server").read_text())
+        assert server_pid != os.getpid()
+        os.kill(server_pid, signal.SIGKILL)
+        while server_pid in supervisor.read_process_table():  # noqa: ASYNC110 - not our child to reap
+            await asyncio.sleep(0.01)
+        return await runner.run(command, {}) + await runner.run(command, {})
+
+    assert subprocesses.run(main) == 0
