@@ -73,3 +73,20 @@ def test_infrequent_entries_go_to_all_followers() -> None:
     cluster.tick(1, INTERVAL_MS)
     propose(cluster)
     assert up_to_date_nodes(cluster) == [1, 2, 3]
+
+
+def test_election_does_not_wait_for_turn_of_outdated_spare_follower() -> None:
+    cluster = start_cluster(3)
+    propose(cluster)
+    _, needed = up_to_date_nodes(cluster)
+    (spare,) = {2, 3} - {needed}
+    core = cluster.nodes[needed].core
+    core.state.config = replace(core.state.config, reset_campaign_ms=40)
+    cluster.crash(1)
+    core.state.election_deadline = 40  # As if the spare follower had the lower ID.
+    cluster.nodes[spare].core.campaign(0)
+    cluster.settle(spare)
+    cluster.stabilize()
+    cluster.tick(needed, 1)
+    cluster.stabilize()
+    assert core.leader_id == needed

@@ -130,6 +130,8 @@ def on_request_vote(state: RaftState, request: RequestVote) -> None:
         )
         if not (can_vote and up_to_date):
             _deny(state, request, _denial_reason(state, request, can_vote=can_vote))
+            if not up_to_date:
+                _campaign_instead(state)
             return
         _report_decision(state, request, VoteReason.GRANTED)
         state.send(
@@ -150,6 +152,19 @@ def on_request_vote(state: RaftState, request: RequestVote) -> None:
     state.send_when_durable(
         VoteReply(sender=state.me, to=request.sender, term=state.term, granted=True)
     )
+
+
+def _campaign_instead(state: RaftState) -> None:
+    """Start this node's early election now, because the candidate ahead of it lacks entries.
+
+    After the leader's connection breaks, followers campaign in order of node ID. A paced follower
+    usually lacks the last entries, so waiting for its turn to pass would only prolong the outage.
+    """
+    is_leader_suspected = (
+        state.leader_id is not None and state.follower_state.last_contact_ms is None
+    )
+    if is_leader_suspected and state.config.reset_campaign_ms is not None:
+        state.election_deadline = min(state.election_deadline, state.now_ms + 1)
 
 
 def _yield_to_lower_id(state: RaftState, request: RequestVote) -> None:
