@@ -27,6 +27,7 @@ class Exchange:
     Attributes:
         started_s: When the attempt started.
         progress_s: When the attempt last connected, sent data or received data.
+        is_resolving: Whether the attempt is waiting for a DNS lookup.
         was_sent: Whether the node may have received the request.
         was_reused: Whether the connection had carried an earlier request.
         response: The response. For an event stream, it is set once the headers have arrived.
@@ -37,6 +38,7 @@ class Exchange:
         on_ready: A function that the exchange calls when it becomes ready.
     """
 
+    is_resolving = False
     was_sent = False
     was_reused = False
     is_ready = False

@@ -35,10 +35,11 @@ class Cluster:
     def __init__(self, loop):
         self.loop = loop
         self.urls = [f"http://10.0.0.{index + 1}:80" for index in range(3)]
-        self.received = []  # The node and the path of each request, except for probes.
-        self.leader = None
-        self.statuses = {}
-        self.server_names = {}
+        # The node and the path of each request, except for probes.
+        self.received: list[tuple[int, str]] = []
+        self.leader: int | None = None
+        self.statuses: dict[int, tuple[int, object]] = {}
+        self.server_names: dict[int, str] = {}
         self.released = asyncio.Event()
 
     async def start(self):
@@ -75,7 +76,7 @@ class Cluster:
         if index in self.statuses:
             status, body = self.statuses[index]
             return web.json_response(body, status=status, headers=headers)
-        if self.leader not in (None, index) and "X-Forward" not in request.headers:
+        if self.leader is not None and self.leader != index and "X-Forward" not in request.headers:
             return web.json_response(
                 {"leader": self.urls[self.leader]}, status=307, headers=headers
             )
@@ -184,6 +185,7 @@ async def test_blocked_event_loop_causes_no_failover(cluster):
     group, program = cluster.group(), current_process()
     sending = asyncio.create_task(group.send(UNSAFE_WRITE, Limits(2)))
     await asyncio.sleep(0)
+    assert program is not None
     program.pause()
     cluster.loop.call_later(30, program.resume, context=Context())
     assert (await sending).url == cluster.urls[0]
@@ -236,6 +238,7 @@ async def test_temporary_errors_are_retried_until_the_timeout(cluster):
     with pytest.raises(UnavailableError, match=r"10\.0\.0\.3:80: No leader") as raised:
         await cluster.group().send(UNSAFE_WRITE, Limits(3))
     assert 3 <= cluster.loop.time() - started_s < 3.01
+    assert raised.value.last_response is not None
     assert raised.value.last_response.status == 503
     cluster.loop.call_later(1, cluster.statuses.pop, 2)
     assert (await cluster.group().send(UNSAFE_WRITE, LIMITS)).url == cluster.urls[2]
@@ -285,7 +288,7 @@ async def test_other_service_fails_immediately_unless_a_node_responds(cluster):
 
 @simulated
 async def test_stream_delivers_events_and_ends_when_its_node_goes_silent(cluster):
-    group, received = cluster.group(), []
+    group = cluster.group()
     _, events = await group.stream(STREAM, LIMITS)
     cluster.loop.call_later(30.05, cluster.blackhole, 0)
     started_s = cluster.loop.time()

@@ -8,10 +8,13 @@ import socket
 import socketserver
 import ssl
 import threading
+import time
 from contextlib import contextmanager, suppress
+from typing import Any
 
 import pytest
 
+from nodekit.client import failover, nodes
 from nodekit.client.arguments import read_settings
 from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.errors import (
@@ -24,6 +27,7 @@ from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety, build_target, encode_headers
 from nodekit.client.socket_transport import SocketTransport, run_inline
+from nodekit.client.transport import IDLE_TIMEOUT_S
 from nodekit.tests.test_tls import make_certificate, save_pem
 
 BODY = b'{"status":"acquired"}'
@@ -35,6 +39,8 @@ ONE_ROUND = Limits(30, retry_s=0)
 
 class Handler(socketserver.StreamRequestHandler):
     """Sends the next scripted response, in two parts, after each request."""
+
+    server: Server
 
     def handle(self):
         server = self.server
@@ -65,7 +71,16 @@ class Handler(socketserver.StreamRequestHandler):
 
 class Server(socketserver.ThreadingTCPServer):
     daemon_threads = True
-    context = None
+
+    def __init__(self, responses, closes_after_response, context):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.address = f"127.0.0.1:{self.server_address[1]}"
+        self.responses = list(responses)
+        self.closes_after_response = closes_after_response
+        self.context = context
+        self.requests: list[bytes] = []
+        self.connection_count = 0
+        self.closed = threading.Event()
 
     def finish_request(self, request, client_address):
         with suppress(OSError):  # Several tests make the client abort the connection.
@@ -78,14 +93,7 @@ class Server(socketserver.ThreadingTCPServer):
 
 @contextmanager
 def scripted(*responses, closes=False, context=None):
-    with Server(("127.0.0.1", 0), Handler) as server:
-        server.responses, server.requests, server.connection_count = list(responses), [], 0
-        server.closes_after_response, server.closed, server.context = (
-            closes,
-            threading.Event(),
-            context,
-        )
-        server.address = f"127.0.0.1:{server.server_address[1]}"
+    with Server(responses, closes, context) as server:
         threading.Thread(target=server.serve_forever, args=(0.005,), daemon=True).start()
         try:
             yield server
@@ -97,7 +105,7 @@ def scripted(*responses, closes=False, context=None):
 def connect(request):
     """Return a function that creates a group, and returns a blocking function that sends to it."""
     with asyncio.Runner() as runner:
-        run = runner.run if request.param == "asyncio" else run_inline
+        run: Any = runner.run if request.param == "asyncio" else run_inline
         transport = AsyncioTransport() if request.param == "asyncio" else SocketTransport()
 
         def create(urls, **options):
@@ -105,7 +113,6 @@ def connect(request):
             group = NodeGroup(settings, transport)
             return lambda message=WRITE: run(group.send(message, ONE_ROUND))
 
-        create.run = run
         yield create
         run(transport.close())
 
@@ -167,6 +174,42 @@ def test_write_avoids_idle_connection_that_the_node_has_closed():
         run_inline(group.send(WRITE, ONE_ROUND))
         assert server.closed.wait(30)
         assert run_inline(group.send(WRITE, ONE_ROUND)).definite
+
+
+def test_connections_from_a_burst_are_closed_while_one_stays_in_use():
+    now_s = 0.0
+    with scripted(*[RESPONSE] * 5) as server:
+        transport = SocketTransport(lambda: now_s)
+        group = NodeGroup(read_settings("lock_manager", server.address, None, None), transport)
+        burst = [transport.start(group.monitor.preferred, WRITE) for _ in range(2)]
+        connections: list[Any] = [exchange.connection for exchange in burst]
+        for exchange in burst:
+            run_inline(transport.wait((exchange,), 30))
+        for _ in range(3):
+            now_s += IDLE_TIMEOUT_S / 2
+            run_inline(group.send(WRITE, ONE_ROUND))
+        assert [len(connection.sockets) for connection in connections] == [0, 1]
+        run_inline(transport.close())
+
+
+@pytest.mark.full
+def test_dns_lookup_may_take_longer_than_the_connect_timeout(connect, monkeypatch):
+    real_lookup, slow_lookups = socket.getaddrinfo, []
+
+    def look_up(host, port, **options):
+        if host == "slow.test" and "flags" not in options:
+            slow_lookups.append(host)
+            time.sleep(1.5)
+            host = "127.0.0.1"
+        return real_lookup(host, port, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(failover, "CONNECT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(nodes, "SLOW_LOOKUP_TTL_S", 600)
+    with scripted(*[b"HTTP/1.0 200 OK\r\n\r\n" + BODY] * 2, closes=True) as server:
+        send = connect(server.address.replace("127.0.0.1", "slow.test"))
+        assert [send().body, send().body] == [BODY, BODY]
+    assert len(slow_lookups) == 1
 
 
 def test_url_may_contain_path_and_credentials(connect):

@@ -96,7 +96,8 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     def close(self, within_s: float | None = None) -> None:
         """Release all locks, including those of other threads, and disconnect.
 
-        The handles of these locks report them as lost. The client reconnects if it is used again.
+        The handles of these locks report them as lost. Threads that are waiting for a lock get a
+        `RuntimeError`. The client reconnects if it is used again.
 
         Args:
             within_s: How long to wait for the releases, in seconds. The default and maximum is 5.

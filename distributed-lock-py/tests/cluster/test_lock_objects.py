@@ -7,8 +7,10 @@ import contextlib
 import gc
 import math
 import os
+import pickle
 import socket
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -158,6 +160,78 @@ def test_decorator_guards_functions_generators_and_coroutines(ann, bob):
         ann.lock("wrapped")(lambda: asyncio.sleep(0))()
 
 
+def test_decorator_rejects_a_generator_behind_another_decorator(ann, bob):
+    def generator():
+        yield bob.lock("managed").locked()
+
+    with pytest.raises(TypeError, match="without the lock"):
+        ann.lock("managed")(contextlib.contextmanager(generator))()
+    with contextlib.contextmanager(ann.lock("managed")(generator))() as is_locked:
+        assert is_locked
+
+
+@pytest.mark.parametrize("options", [{"lock_type": "shared"}, {"reentrant": True}])
+def test_interleaved_blocks_in_one_thread_end_their_own_holds(ann, bob, options):
+    lock = ann.lock("interleaved", **options)
+
+    def rows():
+        with lock as held:
+            yield held
+
+    first, second = rows(), rows()
+    next(first)
+    held = next(second)
+    first.close()
+    assert held.remaining > 0
+    assert [holder.fencing_token for holder in bob.holders("interleaved")] == [held.fencing_token]
+    assert next(second, None) is None
+    assert not bob.holders("interleaved")
+
+
+def test_block_that_acquires_again_does_not_end_the_block_of_another_thread(ann):
+    lock = ann.lock("again", lock_type="shared")
+
+    def pause_inside_block():
+        with lock:
+            lock.release()
+            lock.acquire()
+
+    with lock as held, ThreadPoolExecutor(1) as pool:
+        pool.submit(pause_inside_block).result()
+        assert [holder.fencing_token for holder in ann.holders("again")] == [held.fencing_token]
+
+
+def test_closing_ends_the_wait_of_another_thread(ann, bob):
+    with ThreadPoolExecutor(1) as pool, bob.lock("closed", lock_type="shared"):
+        waiting = pool.submit(ann.lock("closed", ttl_ms=None).acquire)
+        reader = bob.lock("closed", lock_type="shared")
+        while reader.acquire(blocking=False):  # A waiting writer keeps new readers out.
+            reader.release()
+        ann.close()
+        with pytest.raises(RuntimeError, match="was closed"):
+            waiting.result(timeout=60)
+    assert not bob.holders("closed")
+
+
+def test_client_with_a_ca_file_can_be_pickled(lock_cluster, monkeypatch):
+    ca_file = pytest.importorskip("certifi").where()
+    clients = [blocking.LockClient(lock_cluster.urls, tls=ca_file)]
+    monkeypatch.setenv("LOCK_MANAGER_CA", ca_file)
+    clients.append(blocking.LockClient(lock_cluster.urls))
+    for client in clients:
+        with pickle.loads(pickle.dumps(client)) as copy, copy.lock("pickled"):  # noqa: S301
+            assert copy.leader("pickled").client_id == copy.client_id != client.client_id
+
+
+def test_arguments_that_are_not_plain_json(lock_cluster):
+    client_id = uuid.uuid4()
+    with blocking.LockClient(lock_cluster.urls, client_id=client_id) as client:
+        with client.lock("uuid", lock_type="shared"), client.lock("uuid", lock_type="shared"):
+            assert all(each.client_id.startswith(str(client_id)) for each in client.holders("uuid"))
+        with pytest.raises(lock_manager.InvalidArgument, match="JSON"):
+            client.locks([{"lock_name": "a", "limit": 1, "note": object()}])
+
+
 def test_manually_entered_lock_stays_held(ann, bob):
     held = ann.lock("manual").__enter__()
     gc.collect()
@@ -281,3 +355,17 @@ async def test_candidates_lead_in_turn(cyd, ann):
         assert leader.value == "second" == (await cyd.leader("turns")).value
         second.release()
         assert await anext(leaders) is None
+
+
+async def test_block_that_acquires_again_does_not_end_the_block_of_another_task(cyd):
+    lock = cyd.lock("async again", lock_type="shared")
+
+    async def pause_inside_block():
+        async with lock:
+            await lock.release()
+            await lock.acquire()
+
+    async with lock as held:
+        await asyncio.create_task(pause_inside_block())
+        holders = await cyd.holders("async again")
+        assert [holder.fencing_token for holder in holders] == [held.fencing_token]

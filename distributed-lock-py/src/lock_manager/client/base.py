@@ -61,10 +61,11 @@ class BaseClient(ABC, Generic[L]):
             ValueError: An argument or environment variable is invalid.
             TypeError: An argument has the wrong type.
         """
-        self._settings = read_settings(SERVICE, urls, token, ssl if tls is None else tls)
+        self._tls_argument = ssl if tls is None else tls
+        self._settings = read_settings(SERVICE, urls, token, self._tls_argument)
         self._timeout_s = read_timeout(timeout, persist_s)
         self._has_default_id = not client_id
-        self.client_id = client_id or new_client_id()
+        self.client_id = specs.check_name(client_id, "client_id") if client_id else new_client_id()
         self._reset()
         _clients.add(self)
 
@@ -73,7 +74,9 @@ class BaseClient(ABC, Generic[L]):
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         client_id = None if self._has_default_id else self.client_id
-        return _copy_client, (type(self), client_id, self._connection_arguments())
+        # A TLS context cannot be pickled, so the copy loads the CA file again.
+        arguments = {**self._connection_arguments(), "tls": self._tls_argument}
+        return _copy_client, (type(self), client_id, arguments)
 
     def lock(
         self,

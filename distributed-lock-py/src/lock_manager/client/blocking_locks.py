@@ -7,7 +7,8 @@ import inspect
 import math
 import threading
 import weakref
-from collections.abc import Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
@@ -15,7 +16,13 @@ from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, require_spec
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
 from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
-from lock_manager.client.holds import Hold, acquire_wait_ms, find_reentered, select_hold
+from lock_manager.client.holds import (
+    Hold,
+    acquire_wait_ms,
+    find_reentered,
+    select_block,
+    select_hold,
+)
 from lock_manager.client.leases import lease_time
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
@@ -27,6 +34,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 _ExitMethod = Callable[
     [type[BaseException] | None, BaseException | None, TracebackType | None], None
 ]
+# The objects through which a generator's body runs after the call has returned.
+_LAZY_RESULTS = (Generator, AsyncGenerator, AbstractContextManager, AbstractAsyncContextManager)
 
 
 class LockHandle(Wrapped[handles.LockHandle]):
@@ -93,6 +102,19 @@ class _ThreadHold(Hold[ThreadClaim, LockHandle]):
     guard: weakref.ref[_ExitMethod] | None = None
 
 
+class _Statement:
+    """One execution of a `with` statement.
+
+    Attributes:
+        exit_method: The statement's own `__exit__` method.
+        hold: What the statement has acquired. Generators can interleave their blocks in one thread,
+            so the latest hold of the thread may belong to another statement.
+    """
+
+    exit_method: weakref.ref[_ExitMethod]
+    hold: _ThreadHold | None = None
+
+
 class _GuardedExit:
     """A descriptor for `Lock.__exit__` that releases the lock even if the method never runs.
 
@@ -109,8 +131,10 @@ class _GuardedExit:
     def __get__(self, lock: Lock | None, owner: type | None = None) -> _ExitMethod:
         if lock is None:
             return self._method  # `contextlib.ExitStack` looks the method up on the class.
-        bound_method = functools.partial(self._method, lock)
-        lock._exit_methods[threading.get_ident()] = weakref.ref(bound_method)
+        statement = _Statement()
+        bound_method = functools.partial(self._method, lock, statement=statement)
+        statement.exit_method = weakref.ref(bound_method)
+        lock._entering[threading.get_ident()] = statement
         return bound_method
 
 
@@ -135,8 +159,7 @@ class Lock:
         self._create_async_lock = create_async_lock
         self._source = source
         self._holds: list[_ThreadHold] = []
-        # For each thread, the `__exit__` method of the `with` statement that is about to enter.
-        self._exit_methods: dict[int, weakref.ref[_ExitMethod]] = {}
+        self._entering: dict[int, _Statement] = {}  # Each thread's statement that enters next.
 
     @property
     def held(self) -> LockHandle | None:
@@ -198,13 +221,14 @@ class Lock:
         exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
+        statement: _Statement | None = None,
     ) -> None:
-        blocks = [hold for hold in self._holds if hold.is_block]
-        caller = threading.get_ident()
-        # Another thread exits the block if it closes a generator or an exit stack.
-        own_blocks = [hold for hold in blocks if hold.caller == caller]
-        hold = own_blocks[-1] if own_blocks else blocks[0] if blocks else self._current_hold()
-        self._release(hold, report_loss=exc_type is None)
+        hold = None if statement is None else statement.hold
+        if hold not in self._holds:
+            # The caller is an exit stack or a wrapper, or the block has called `release`.
+            unguarded = [each for each in list(self._holds) if each.guard is None]
+            hold = cast("_ThreadHold | None", select_block(unguarded, threading.get_ident()))
+        self._release(hold or self._current_hold(), report_loss=exc_type is None)
 
     __exit__ = _GuardedExit(_exit)
 
@@ -222,6 +246,11 @@ class Lock:
             spec = source if isinstance(source, LockSpec) else source(*args, **kwargs)
             return Lock(self._get_session, self._create_async_lock, spec)
 
+        original = inspect.unwrap(function)
+        wraps_generator = inspect.isgeneratorfunction(original) or inspect.isasyncgenfunction(
+            original
+        )
+
         def guarded(*args: Any, **kwargs: Any) -> Any:
             with new_lock(*args, **kwargs):
                 result = function(*args, **kwargs)
@@ -230,6 +259,11 @@ class Lock:
                 raise TypeError(
                     f"{function!r} returned a coroutine, which would run without the lock. "
                     "Decorate the `async def` function itself"
+                )
+            if wraps_generator and isinstance(result, _LAZY_RESULTS):
+                raise TypeError(
+                    f"{function!r} wraps a generator, which would run without the lock. Put the "
+                    "lock below the other decorators, such as `contextmanager`"
                 )
             return result
 
@@ -242,13 +276,14 @@ class Lock:
 
     def _acquire(self, spec: LockSpec, wait_ms: int | None, *, is_block: bool) -> _ThreadHold:
         session, caller = self._get_session(), threading.get_ident()
-        exit_reference = self._exit_methods.pop(caller, None)
+        statement = self._entering.pop(caller, None)
         enclosing = session.claims_of(caller)
         reentered = find_reentered(enclosing, spec, wait_ms)
         claim = reentered or ThreadClaim(session, spec, caller, is_block=is_block)
         hold = _ThreadHold(claim, cast("LockHandle", None), caller, is_block=is_block)
-        if is_block and exit_reference is not None:
-            hold.guard = _guard(exit_reference, functools.partial(self._abandon, hold))
+        if is_block and statement is not None:
+            statement.hold = hold
+            hold.guard = _guard(statement.exit_method, functools.partial(self._abandon, hold))
         try:
             claim.holds.add(hold)
             lease = claim.lease or session.acquire(claim, wait_ms, enclosing)

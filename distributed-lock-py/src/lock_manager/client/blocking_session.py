@@ -15,6 +15,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import threading
+import time
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -32,6 +34,8 @@ from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTranspor
 from lock_manager.vendor.nodekit.client.background import Pending, Waiter, shared_loop
 from lock_manager.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
 
+CLOSE_POLL_INTERVAL_S = 0.01
+
 log = logging.getLogger(__name__)
 
 
@@ -43,6 +47,7 @@ class ThreadClaim(Acquisition):
         is_block: Whether the claim belongs to a `with` block.
         holds: The holds that share this claim. There are several if the lock was reentered.
         is_ended: Whether the caller no longer has the locks.
+        is_abandoned: Whether the claim's cleanup has been scheduled.
         loss_waiters: The threads that wait in `wait_lost`.
     """
 
@@ -55,8 +60,14 @@ class ThreadClaim(Acquisition):
         self.is_block = is_block
         self.holds: set[object] = set()
         self.is_ended = False
+        self.is_abandoned = False
         self.loss_waiters: list[Waiter] = []
         self.reserved_ids: list[str] = []
+
+    def check_canceled(self) -> None:
+        """Raise `RuntimeError` if the client was closed while the caller was waiting."""
+        if self.is_ended:
+            raise RuntimeError("this LockClient was closed")
 
     def report_loss(self) -> None:
         """Wake the threads that wait for the lock to be lost."""
@@ -105,8 +116,7 @@ class BlockingSession:
         while not self._reserve(claim):
             claim.client_id = derive_client_id(self.client_id)
         lease = run_inline(self.protocol.acquire(claim, wait_ms))
-        if claim.is_ended:
-            raise RuntimeError("this LockClient was closed")
+        claim.check_canceled()
         if claim.client_id not in claim.reserved_ids:  # The protocol has switched to a new ID.
             self._reserve(claim)
         self._renewer.add(lease, claim.report_loss)
@@ -141,16 +151,26 @@ class BlockingSession:
             claim.report_loss()
         if self.protocol.needs_clean_up(claim):
             self._call_in_background(self._start_cleanup, claim)
+            claim.is_abandoned = True
         else:
             self._settle(claim)
 
     def close(self, timeout_s: float, should_end: Callable[[ThreadClaim], bool]) -> None:
         """End the selected claims, and wait briefly until all ended claims are settled."""
+        deadline_s = lease_time() + timeout_s
+        waiting = []
         for claim in filter(should_end, list(self.claims)):
-            if claim.lease is None:
-                claim.is_ended = True  # Its thread is still waiting, and abandons the claim later.
-            else:
+            # `acquire` sets the lease and then reads this flag. With the opposite order here, at
+            # least one of the two threads abandons the claim.
+            claim.is_ended = True
+            if claim.lease is not None:
                 self.abandon(claim)
+            elif claim.caller != threading.get_ident():  # A signal handler may call `close`.
+                waiting.append(claim)
+        for claim in waiting:  # Their own threads abandon these claims.
+            while claim in self.claims and not claim.is_abandoned and lease_time() < deadline_s:
+                time.sleep(CLOSE_POLL_INTERVAL_S)
+        timeout_s = max(0.0, deadline_s - lease_time())
         if self._uses_background and not shared_loop().is_current:
             pending = Pending(shared_loop(), self._finish_cleanups(timeout_s))
             pending.start()

@@ -6,7 +6,7 @@ once, and all copies of a waiting request share one position in the queue.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -71,7 +71,13 @@ class Cluster(NodeGroup):
         return None if is_decision else review.not_a_node(self.settings.service, response)
 
     async def post(
-        self, path: str, body: Mapping[str, Any], *, timeout_s: float, wait_s: float = 0.0
+        self,
+        path: str,
+        body: Mapping[str, Any],
+        *,
+        timeout_s: float,
+        wait_s: float = 0.0,
+        check_canceled: Callable[[], None] | None = None,
     ) -> Reply:
         """Send a command, and retry it until there is a final decision.
 
@@ -80,19 +86,26 @@ class Cluster(NodeGroup):
             body: The JSON body.
             timeout_s: How long to keep retrying, in addition to `wait_s`.
             wait_s: How long the server may legitimately delay its response.
+            check_canceled: See `Limits`.
 
         Raises:
             Unavailable: No node gave a final response in time.
         """
         request = Request("POST", path, Safety.IDEMPOTENT, _encode(body), wait_s=wait_s)
-        return await self._request(request, timeout_s)
+        return await self._request(request, Limits(timeout_s, check_canceled=check_canceled))
 
     async def get(
-        self, path: str, query: Mapping[str, object], *, timeout_s: float, wait_s: float = 0.0
+        self,
+        path: str,
+        query: Mapping[str, object],
+        *,
+        timeout_s: float,
+        wait_s: float = 0.0,
+        check_canceled: Callable[[], None] | None = None,
     ) -> Reply:
         """Send a read. The arguments and errors are those of `post`."""
         request = Request("GET", build_target(path, query), Safety.READ, wait_s=wait_s)
-        return await self._request(request, timeout_s)
+        return await self._request(request, Limits(timeout_s, check_canceled=check_canceled))
 
     def start_at(self, url: str) -> None:
         """Send the first request to `url`, which another connection has found to be the leader."""
@@ -100,9 +113,9 @@ class Cluster(NodeGroup):
         if node is not None and not self.has_responded:
             self.monitor.preferred = node
 
-    async def _request(self, request: Request, timeout_s: float) -> Reply:
+    async def _request(self, request: Request, limits: Limits) -> Reply:
         try:
-            response = await self.send(request, Limits(timeout_s))
+            response = await self.send(request, limits)
         except errors.NodeError as error:
             if (error_class := _ERROR_CLASSES.get(type(error))) is not None:
                 raise error_class(str(error), definite=error.definite) from None

@@ -62,6 +62,18 @@ def select_hold(holds: Sequence[Hold[C, H]], caller: object) -> Hold[C, H] | Non
     return own_holds[-1] if own_holds else others[0] if others else None
 
 
+def select_block(holds: Sequence[Hold[C, H]], caller: object) -> Hold[C, H] | None:
+    """Return the hold that the caller ends by exiting a block.
+
+    The caller's own holds come first, because it may have released the lock inside the block and
+    acquired it again. It exits another caller's block if it closes a generator or an exit stack.
+    """
+    candidates = list(holds)
+    own_holds = [hold for hold in reversed(candidates) if hold.caller == caller]
+    # `max` returns the first block, or the first hold if there is no block.
+    return max(own_holds or candidates, key=lambda hold: hold.is_block, default=None)
+
+
 def acquire_wait_ms(spec: LockSpec, blocking: bool, timeout: Duration | None) -> int | None:
     """Return the wait for the arguments of `acquire`, which follow `threading.Lock.acquire`."""
     has_timeout = timeout is not None and timeout != -1

@@ -76,8 +76,9 @@ class Lease:
         """Record that `remaining_s` was left on the lease at some time after `sent_s`."""
         if not self.lost:
             self.expires_s = sent_s + remaining_s
+            # The response to a retried acquire may leave much less than the full duration.
             self.renew_at_s = sent_s + min(
-                self.duration_s / KEEPALIVES_PER_LEASE, MAX_KEEPALIVE_INTERVAL_S
+                remaining_s / KEEPALIVES_PER_LEASE, MAX_KEEPALIVE_INTERVAL_S
             )
 
 

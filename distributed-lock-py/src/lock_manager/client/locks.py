@@ -14,7 +14,13 @@ from typing import Any, TypeVar, cast
 from lock_manager.client.base import SpecSource, require_spec
 from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
 from lock_manager.client.handles import LockHandle, create_handle
-from lock_manager.client.holds import Hold, acquire_wait_ms, find_reentered, select_hold
+from lock_manager.client.holds import (
+    Hold,
+    acquire_wait_ms,
+    find_reentered,
+    select_block,
+    select_hold,
+)
 from lock_manager.client.session import Claim, Session
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client.arguments import Duration
@@ -158,11 +164,8 @@ class Lock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        blocks = [hold for hold in self._holds if hold.is_block]
-        task = asyncio.current_task()
-        # Another task exits the block if it closes an asynchronous generator or an exit stack.
-        hold = next((hold for hold in reversed(blocks) if hold.caller is task), None)
-        hold = hold or (blocks[0] if blocks else self._current_hold())
+        block = select_block(self._holds, asyncio.current_task())
+        hold = cast("_TaskHold", block or self._current_hold())
         release, was_canceled_by_loss = self._end(hold)
         await release.wait()
         is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)

@@ -17,7 +17,6 @@ from typing import Any
 from lock_manager.client.cluster import Cluster, Reply
 from lock_manager.client.errors import (
     LockError,
-    Misconfigured,
     Unavailable,
     lease_lost,
     raise_for_response,
@@ -74,6 +73,9 @@ class Acquisition:
         self.client_id = client_id
         self.holds_other_locks = holds_other_locks
 
+    def check_canceled(self) -> None:
+        """Raise an exception if the attempt must stop. A task is canceled directly instead."""
+
 
 class LockProtocol:
     """The lock operations on one `Cluster`.
@@ -99,7 +101,9 @@ class LockProtocol:
         """
         if wait_ms is None and not self.cluster.has_responded:
             # Report a wrong URL after the usual timeout, instead of retrying it forever.
-            await self.cluster.get("/status", {}, timeout_s=self._timeout_s)
+            await self.cluster.get(
+                "/status", {}, timeout_s=self._timeout_s, check_canceled=acquisition.check_canceled
+            )
         deadline_s = math.inf if wait_ms is None else self._now() + wait_ms / 1000
         remaining_ms = math.inf if wait_ms is None else wait_ms
         while True:
@@ -129,7 +133,11 @@ class LockProtocol:
         }
         try:
             return await self.cluster.post(
-                "/acquire", body, wait_s=wait_ms / 1000, timeout_s=self._timeout_s
+                "/acquire",
+                body,
+                wait_s=wait_ms / 1000,
+                timeout_s=self._timeout_s,
+                check_canceled=acquisition.check_canceled,
             )
         except Unavailable as error:
             if error.definite:
@@ -278,14 +286,16 @@ class LockProtocol:
             **fields,
         }
         while True:
+            next_attempt_s = self._now() + RETRY_PAUSE_S
             try:
                 reply = await self.cluster.post("/release", body, timeout_s=RELEASE_TIMEOUT_S)
             except Unavailable as error:
                 if not keep_trying:
                     raise
                 log.warning("could not release %s, retrying: %s", name, error)
-                if isinstance(error, Misconfigured):
-                    await self.cluster.sleep(RETRY_PAUSE_S)
+                # Some failures are immediate, such as a wrong CA or a long `Retry-After`.
+                if (pause_s := next_attempt_s - self._now()) > 0:
+                    await self.cluster.sleep(pause_s)
                 continue
             # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
             if reply.status not in (200, 409, 422):

@@ -95,6 +95,8 @@ class Renewer:
     async def _renew(self, leases: list[Lease]) -> None:
         interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE
         timeout_s = min(max(interval_s, MIN_KEEPALIVE_TIMEOUT_S), MAX_KEEPALIVE_TIMEOUT_S)
+        now = self._protocol.cluster.transport.now
+        started_s = now()
         try:
             async with asyncio.TaskGroup() as keepalives:
                 for group in _keepalive_groups(leases):
@@ -105,6 +107,8 @@ class Renewer:
             # After a timeout, retry immediately, because the leases are running out.
             if isinstance(error, Misconfigured) or not isinstance(error, Unavailable):
                 await asyncio.sleep(RETRY_PAUSE_S)
+            elif (pause_s := started_s + min(timeout_s, RETRY_PAUSE_S) - now()) > 0:
+                await asyncio.sleep(pause_s)  # A long `Retry-After` makes a request fail early.
 
 
 def _keepalive_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:

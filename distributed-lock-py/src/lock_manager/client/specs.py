@@ -135,21 +135,25 @@ def several_locks(asks: object, options: Options) -> LockSpec:
     items = [dict(ask) if isinstance(ask, Mapping) else {"lock_name": ask} for ask in asks]
     for item in items:
         item["lock_name"] = check_name(item.get("lock_name"))
+    try:
+        msgspec.json.encode(items)
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument("locks", f"cannot be encoded as JSON: {error}") from None
     types = {item["lock_name"]: _check_type(item) for item in items}
     if not items or len(types) < len(items):
         raise InvalidArgument("locks", "must list at least one lock, and no lock twice")
     return LockSpec(tuple(sorted(types)), types, {"locks": items, **options.fields}, options)
 
 
-def check_name(name: object) -> str:
-    """Return a lock's name as the cluster sees it, so that a UUID and its string are one lock."""
+def check_name(name: object, field: str = "lock_name") -> str:
+    """Return a name or ID as the cluster sees it, so that a UUID and its string are the same."""
     if type(name) is not str and not isinstance(name, bytes | bytearray | memoryview):
         try:
             name = msgspec.to_builtins(name)
         except TypeError:
             # A subclass of str is usable. `_check_text` rejects everything else.
             name = str.__str__(name) if isinstance(name, str) else name
-    return _check_text(name, "lock_name", MAX_NAME_BYTES)
+    return _check_text(name, field, MAX_NAME_BYTES)
 
 
 def _check_text(text: object, field: str, max_bytes: int) -> str:
