@@ -18,6 +18,7 @@ from secure_store.api.schemas import validate
 from secure_store.core.changes import PutToken
 from secure_store.core.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
 from secure_store.core.policy import Effect, check_role_name, find_deciding_rule
+from secure_store.core.tokens import TOKEN_PREFIX
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 Ceilings = tuple[tuple[str, ...], ...]
@@ -131,7 +132,7 @@ async def issue(
     service = context.service
     access.require_primary(service)
     await service.ensure_bootstrapped()
-    secret, accessor = "sst_" + secrets.token_urlsafe(32), secrets.token_hex(8)
+    secret, accessor = TOKEN_PREFIX + secrets.token_urlsafe(32), secrets.token_hex(8)
     created_ms = now_ms()
     ttl_ms = min(filter(None, (spec.ttl_ms, spec.max_ttl_ms)), default=0)
     token = PutToken(
@@ -200,9 +201,13 @@ def is_own_child(context: RequestContext, accessor: str) -> bool:
 
 
 def describe_revocation(context: RequestContext, accessor: str) -> None:
-    """Record in the request's audit entry which token it revokes."""
-    context.key = f"token {accessor}" if accessor.isprintable() else "token"
-    token = context.service.view.tokens.by_accessor.get(accessor)
+    """Record in the request's audit entry which token it revokes.
+
+    An unknown accessor is left out, because the caller may have sent a token's secret by mistake.
+    """
+    tokens = context.service.view.tokens
+    context.key = f"token {accessor}" if accessor in tokens else "token"
+    token = tokens.by_accessor.get(accessor)
     if token is not None:
         _describe_for_audit(context, token)
 

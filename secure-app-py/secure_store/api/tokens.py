@@ -34,6 +34,7 @@ from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.core.changes import PutToken
 from secure_store.core.plan import OperationFailedError, RevokeOp
 from secure_store.core.policy import VERBS, Effect
+from secure_store.core.tokens import TOKEN_PREFIX
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
@@ -174,4 +175,8 @@ async def revoke_token(context: RequestContext) -> Response:
     try:
         return await write(context, (RevokeOp(body.accessor),), lambda _: response_body)
     except OperationFailedError:
+        if body.accessor.startswith(TOKEN_PREFIX):
+            # A plain 404 would suggest that the token is no longer valid.
+            detail = "nothing was revoked: pass the token's accessor, or let it revoke itself"
+            raise ApiError(404, "Token not found", detail=detail) from None
         raise ApiError(404, "Token not found") from None

@@ -20,6 +20,7 @@ from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import CERT_VARIABLE, URL_VARIABLE
 from secure_store.config import Address, ConfigError
+from secure_store.core.tokens import TOKEN_PREFIX
 from secure_store.storage.keyring import make_master_key
 from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.config.addresses import parse_advertised_address
@@ -180,7 +181,7 @@ def _write_files(root: Path, layout: Layout) -> None:
             encoding="utf-8",
         )
 
-    token = "sst_" + secrets.token_urlsafe(32)
+    token = TOKEN_PREFIX + secrets.token_urlsafe(32)
     entry = {
         "name": "ops",
         "roles": ["admin"],

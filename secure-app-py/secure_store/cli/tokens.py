@@ -27,6 +27,7 @@ from secure_store.cli.remote import ConnectionOptions, connection_options, run_a
 from secure_store.client import NewToken, SecureClient
 from secure_store.config import ConfigError
 from secure_store.core.policy import PolicyError, check_role_name
+from secure_store.core.tokens import TOKEN_PREFIX
 from secure_store.storage.static_access import StaticToken, read_tokens_file
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
 
@@ -239,7 +240,7 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> int:
     if not name.isprintable() or any(entry.name == name for entry in entries):
         raise ConfigError(f"--name: {name!r} is not printable or is already used in {path}")
 
-    token = "sst_" + secrets.token_urlsafe(32)
+    token = TOKEN_PREFIX + secrets.token_urlsafe(32)
     entries.append(StaticToken(name, roles, hashlib.sha256(token.encode()).hexdigest()))
     content = _encode_tokens_file(entries)
     previous_content = path.read_bytes() if path.exists() else None

@@ -13,6 +13,9 @@ APPROLES_PREFIX = INTERNAL_PREFIX + "approles/"
 ROLE_IDS_PREFIX = INTERNAL_PREFIX + "role_ids/"
 SECRET_IDS_PREFIX = INTERNAL_PREFIX + "secret_ids/"
 
+# See vault/mounts.py.
+MOUNTS_KEY = INTERNAL_PREFIX + "mounts"
+
 # See core/large_values.py.
 UPLOADS_PREFIX = INTERNAL_PREFIX + "uploads/"
 CHUNKS_PREFIX = INTERNAL_PREFIX + "chunks/"

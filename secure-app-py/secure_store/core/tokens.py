@@ -18,6 +18,7 @@ import msgspec
 
 from secure_store.core.changes import PutToken, RevokeToken, UseToken
 
+TOKEN_PREFIX = "sst_"  # noqa: S105 - starts every generated token
 MAX_TOKENS = 100_000
 # Logins and child tokens of ordinary clients count toward a quota. One client cannot fill the token
 # table, and all of them together still leave room for an administrator's tokens.

@@ -6,7 +6,8 @@ may have several segments. Mounts work without being enabled: the first segment 
 endpoint ends the mount. Enabling a mount is only needed when its own name contains such a segment,
 or to make it appear in `sys/mounts`.
 
-Enabled mounts are stored as an ordinary value, so they are replicated and backed up like any other.
+The table of enabled mounts decides which key every client's request reaches, so it is stored under
+an internal key that only administrators can change.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from secure_store.api import access
 from secure_store.api.operations import submit_write
 from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import read_json, validate_key
+from secure_store.core.internal_keys import MOUNTS_KEY
 from secure_store.core.plan import OperationFailedError, SetOp
 from secure_store.core.policy import has_irregular_segment
 from secure_store.vault.auth_methods import AUTH_METHODS
@@ -27,7 +29,6 @@ from secure_store.vault.dialect import NO_CONTENT, envelope
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 ROOT_MOUNT = "secret"
-MOUNTS_KEY = ".vault/mounts"
 MAX_ATTEMPTS = 16
 # Vault uses these paths for its own APIs.
 RESERVED = ("sys", "auth", "identity", "cubbyhole")
@@ -80,11 +81,7 @@ async def _read_enabled(request: RequestContext) -> tuple[int, list[str]]:
     """Return the version of the stored mount table (0 if there is none) and its mounts."""
     await request.service.wait_until_decided(MOUNTS_KEY)
     version, value = request.service.read(MOUNTS_KEY, None) or (0, b"[]")
-    try:
-        return version, msgspec.json.decode(value, type=list[str])
-    except msgspec.ValidationError:
-        # A client has replaced the table with an unrelated value, which enables no mount.
-        return version, []
+    return version, msgspec.json.decode(value, type=list[str])
 
 
 def _contains(mount: str, path: str) -> bool:
@@ -112,11 +109,8 @@ async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object
     visible = [
         mount
         for mount in enabled
-        if mount.partition("/")[0] not in RESERVED
-        and (
-            request.service.allows(request.principal, "read", f"{mount}/*")
-            or request.service.allows(request.principal, "list", f"{mount}/*")
-        )
+        if request.service.allows(request.principal, "read", f"{mount}/*")
+        or request.service.allows(request.principal, "list", f"{mount}/*")
     ]
     return {f"{mount}/": _describe(mount) for mount in (ROOT_MOUNT, *visible)}
 

@@ -174,6 +174,15 @@ def test_any_token_can_create_weaker_children_and_revoke_itself(store: Store) ->
         assert store.send("GET", "/whoami", token=revoked.token, node=1).status == 401
 
 
+def test_token_mistaken_for_an_accessor_stays_out_of_the_audit_log(store: Store) -> None:
+    token = store.client().create_token("user").token
+    with pytest.raises(Forbidden):
+        store.client(USER_TOKEN).revoke_token(token)
+    with pytest.raises(NotFound, match="accessor"):
+        store.client().revoke_token(token)
+    assert store.audit_entries(token) == []
+
+
 def test_deny_rule_or_use_limit_prevents_child_tokens(store: Store) -> None:
     denied = store.token_for("barren", {"pattern": "tokens", "verbs": ["admin"], "effect": "deny"})
     limited = store.client().create_token("admin", uses=5).token

@@ -239,6 +239,16 @@ def test_enabled_mount_is_listed_and_may_contain_an_endpoint_name(pair: Cluster)
     assert list(admin.sys.list_mounted_secrets_engines()["data"]) == ["secret/"]
 
 
+def test_mount_table_is_not_a_key_that_clients_can_reach(pair: Cluster) -> None:
+    keys_before = send(pair, "GET", "/list?limit=1000").json()["keys"]
+    admin = client(pair)
+    admin.sys.enable_secrets_engine("kv-v2", path="hidden/table")
+    try:
+        assert send(pair, "GET", "/list?limit=1000").json()["keys"] == keys_before
+    finally:
+        admin.sys.disable_secrets_engine("hidden/table")
+
+
 @pytest.mark.parametrize("method", ["POST", "PATCH"])
 def test_settings_that_endanger_values_need_the_delete_permission(pair, method) -> None:
     send(pair, "PUT", "/policies/writer", {"rules": [{"pattern": "app/*", "verbs": ["write"]}]})
