@@ -1,4 +1,4 @@
-"""Tests of the client against a scripted server that behaves like a rate-limiting proxy."""
+"""Tests of the client against a scripted server that is slow or limits the request rate."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from lock_manager import LockClient
+from lock_manager import LockClient, blocking
+from lock_manager.client.blocking_session import MAX_CLEANUP_REQUESTS
 
 pytestmark = pytest.mark.full
 
@@ -39,3 +40,32 @@ async def test_long_retry_after_causes_no_busy_loop():
     for path in ("/keepalive", "/release"):
         # A slow machine can only lengthen these pauses.
         assert sum(later - earlier for earlier, later in pairwise(arrivals[path])) > 0.5
+
+
+async def test_cleanups_are_not_all_sent_at_the_same_time():
+    names = [f"lock{number}" for number in range(5 * MAX_CLEANUP_REQUESTS)]
+    in_flight, released, counts = set(), set(), []
+
+    async def handle(request):
+        name = (await request.json()).get("lock_name") if request.method == "POST" else None
+        if request.path == "/release" and name not in released:
+            in_flight.add(name)
+            counts.append(len(in_flight))
+            await asyncio.sleep(0.05)
+            in_flight.discard(name)
+            released.add(name)
+        grant = {"status": "acquired", "lock_name": name, "fencing_token": 1, "expires_in_ms": None}
+        return web.json_response(grant)
+
+    def acquire_and_close(url):
+        client = blocking.LockClient(url)
+        for name in names:
+            client.lock(name, ttl_ms=None).acquire()
+        client.close()
+
+    application = web.Application()
+    application.router.add_route("*", "/{path}", handle)
+    async with TestServer(application) as server:
+        await asyncio.to_thread(acquire_and_close, str(server.make_url("")))
+    assert released == set(names)
+    assert max(counts) <= MAX_CLEANUP_REQUESTS

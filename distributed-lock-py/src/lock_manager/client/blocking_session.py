@@ -32,9 +32,12 @@ from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.arguments import Settings
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from lock_manager.vendor.nodekit.client.background import Pending, Waiter, shared_loop
+from lock_manager.vendor.nodekit.client.failover import Limits
+from lock_manager.vendor.nodekit.client.messages import Request, Response
 from lock_manager.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
 
 CLOSE_POLL_INTERVAL_S = 0.01
+MAX_CLEANUP_REQUESTS = 8
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +78,24 @@ class ThreadClaim(Acquisition):
             waiter.set()
 
 
+class _BackgroundCluster(Cluster):
+    """The cluster as the background loop uses it, with a limit on concurrent cleanup requests.
+
+    A slow cluster makes many callers time out together. Without the limit, the retries of their
+    cleanups could keep it overloaded. Keepalives never wait for cleanups.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(settings, AsyncioTransport(lease_time))
+        self._cleanup_slots = asyncio.Semaphore(MAX_CLEANUP_REQUESTS)
+
+    async def send(self, request: Request, limits: Limits) -> Response:
+        if request.target == "/keepalive":
+            return await super().send(request, limits)
+        async with self._cleanup_slots:
+            return await super().send(request, limits)
+
+
 class BlockingSession:
     """The state of a blocking client in one process. Any thread may call its methods."""
 
@@ -85,7 +106,7 @@ class BlockingSession:
         self._reservations: dict[tuple[str, str], ThreadClaim] = {}
         self._pid = os.getpid()
         # The remaining attributes are for use on the background loop.
-        background_cluster = Cluster(settings, AsyncioTransport(lease_time))
+        background_cluster = _BackgroundCluster(settings)
         self._background = LockProtocol(background_cluster, timeout_s)
         self._renewer = Renewer(self._background, self._call_in_background)
         self._cleanups: dict[ThreadClaim, asyncio.Task[None]] = {}
