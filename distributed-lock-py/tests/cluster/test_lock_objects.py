@@ -331,6 +331,15 @@ async def test_acquired_lock_reports_its_loss_without_canceling_the_task(lock_cl
         await lock.release()
 
 
+async def test_canceled_acquire_that_reached_no_node_needs_no_release(caplog):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        async with lock_manager.LockClient(f"127.0.0.1:{unused.getsockname()[1]}") as client:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.lock("unsent").acquire(timeout=600), 0.2)
+    assert not caplog.records
+
+
 async def test_task_reenters_only_its_own_hold(cyd):
     lock = cyd.lock("task", reentrant=True)
     async with lock as outer:

@@ -78,6 +78,7 @@ class Cluster(NodeGroup):
         timeout_s: float,
         wait_s: float = 0.0,
         check_canceled: Callable[[], None] | None = None,
+        on_send: Callable[[], None] | None = None,
     ) -> Reply:
         """Send a command, and retry it until there is a final decision.
 
@@ -87,11 +88,14 @@ class Cluster(NodeGroup):
             timeout_s: How long to keep retrying, in addition to `wait_s`.
             wait_s: How long the server may legitimately delay its response.
             check_canceled: See `Limits`.
+            on_send: See `Request`.
 
         Raises:
             Unavailable: No node gave a final response in time.
         """
-        request = Request("POST", path, Safety.IDEMPOTENT, _encode(body), wait_s=wait_s)
+        request = Request(
+            "POST", path, Safety.IDEMPOTENT, _encode(body), wait_s=wait_s, on_send=on_send
+        )
         return await self._request(request, Limits(timeout_s, check_canceled=check_canceled))
 
     async def get(

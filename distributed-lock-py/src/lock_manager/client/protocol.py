@@ -124,13 +124,17 @@ class LockProtocol:
             remaining_ms = max(1, (deadline_s - self._now()) * 1000)
 
     async def _send_acquire(self, acquisition: Acquisition, wait_ms: int) -> Reply:
-        acquisition.rejection = None
-        acquisition.request_body = body = {
+        acquisition.request_body = acquisition.rejection = None
+        body = {
             **acquisition.spec.fields,
             "client_id": acquisition.client_id,
             "request_id": self._new_request_id(),
             "wait_ms": wait_ms,
         }
+
+        def on_send() -> None:
+            acquisition.request_body = body  # Until now, there was nothing to clean up.
+
         try:
             return await self.cluster.post(
                 "/acquire",
@@ -138,6 +142,7 @@ class LockProtocol:
                 wait_s=wait_ms / 1000,
                 timeout_s=self._timeout_s,
                 check_canceled=acquisition.check_canceled,
+                on_send=on_send,
             )
         except Unavailable as error:
             if error.definite:
