@@ -29,6 +29,7 @@ INTENDED_CHANGES = {
     ("lock", "GET /locks?consistency=stale"): "Locks are sorted by name here too.",
     ("secure", "GET /get?key=a/b If-None-Match"): "The status is 304, as HTTP requires.",
 }
+LONG_KEY = b'"key": "' + b"x" * 257
 # Fields whose values depend on timing. Only their types are compared.
 TIMING_DEPENDENT_FIELDS = {
     "term",
@@ -78,6 +79,9 @@ async def test_responses_are_compatible_with_first_release(service: str, tmp_pat
         method, path, body, headers = request
         label = " ".join([method, path, *headers])
         if (service, label) in INTENDED_CHANGES:
+            continue
+        if (service, label) == ("cache", "POST /write") and LONG_KEY in body:
+            assert new[0] == 200  # The first release rejected keys above 256 bytes.
             continue
         if problem := describe_incompatibility(old, new):
             problems[label, body] = problem
