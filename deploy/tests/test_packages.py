@@ -1,4 +1,4 @@
-"""Tests of the wheels, as a user who installs them sees them."""
+"""Tests of the contents and metadata of the wheels."""
 
 from __future__ import annotations
 

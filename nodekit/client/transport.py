@@ -123,7 +123,7 @@ class Transport(ABC):
     """A pool of HTTP/1.1 connections, each of which carries one request at a time.
 
     A general-purpose HTTP client would account for most of the cost of a small request, and could
-    not wait for several attempts at once on plain sockets.
+    not wait for several concurrent attempts on plain sockets.
 
     Attributes:
         now: Returns the current time in seconds.

@@ -157,7 +157,7 @@ def swap_ciphertexts() -> None:
 
 
 def lose_primary() -> None:
-    """Cut the link and then kill the primary, and show that the replica cannot tell them apart."""
+    """Cut the link and then kill the primary, and show that the replica sees no difference."""
     with temporary_cluster("secure") as (cluster, directory):
         trust = Trust(cert=directory / "server.crt")
         with SecureClient(cluster.urls[1], TOKEN, tls=trust, timeout=3, read_from="any") as replica:

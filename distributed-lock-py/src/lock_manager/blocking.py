@@ -82,7 +82,7 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     """
 
     def holders(self, name: str) -> list[Holder]:
-        """Read who holds a lock. See `lock_manager.LockClient.holders`."""
+        """Read the holders of a lock. See `lock_manager.LockClient.holders`."""
         return run_inline(self._get_session().protocol.holders(name))
 
     def leader(self, name: str) -> Holder | None:

@@ -177,7 +177,7 @@ def _requested_settings(request: RequestContext, body: _RoleBody) -> dict[str, o
     changes = {
         "roles": None if policies is None else parse_policies(request, policies),
         "token_uses": body.token_num_uses,
-        "token_renewable": None if body.token_type is None else body.token_type != "batch",  # noqa: S105 - not a token
+        "token_renewable": None if body.token_type is None else body.token_type != "batch",
         "secret_id_uses": body.secret_id_num_uses,
         **{name: parse_duration(value) for name, value in durations.items() if value is not None},
     }

@@ -21,7 +21,7 @@ class LockClient(BaseClient[Lock]):
     """An asyncio client for a lock manager cluster.
 
     Open the client with `async with`. It can be used from any event loop in the process, including
-    several at once.
+    several concurrently.
 
     A copy of a client, whether made by forking or by pickling, is a separate client. It has its own
     ID and holds no locks.
@@ -63,7 +63,7 @@ class LockClient(BaseClient[Lock]):
             await self._reads.cluster.close()
 
     async def holders(self, name: str) -> list[Holder]:
-        """Read who holds a lock. The result reflects every grant and release before the call.
+        """Read the holders of a lock. The result reflects every grant and release before the call.
 
         Args:
             name: The name of the lock.

@@ -22,14 +22,14 @@ DEFAULT_TTL_MS = 10_000
 
 
 class _DefaultWait(int):
-    """The default of `wait_ms`, which can be told apart from the same number given explicitly."""
+    """The default of `wait_ms`, which is distinct from the same number passed explicitly."""
 
 
 DEFAULT_WAIT_MS: int = _DefaultWait(10_000)
 
 
 class Options(NamedTuple):
-    """How to wait for locks and how to hold them.
+    """The options for waiting for locks and for holding them.
 
     Attributes:
         wait_ms: The longest wait, or None for no limit.
