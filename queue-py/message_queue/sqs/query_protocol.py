@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping
 from html import escape
 from typing import Any, ClassVar, Final
-from urllib.parse import parse_qsl
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 
@@ -55,9 +55,10 @@ def read_form(body: bytes) -> dict[str, Any]:
     """Parse a form into nested dictionaries, splitting names at dots, or raise `SqsError`."""
     result: dict[str, Any] = {}
     try:
-        fields = parse_qsl(
-            body.decode(), keep_blank_values=True, errors="strict", max_num_fields=MAX_FIELDS
-        )
+        if body.count(b"&") >= MAX_FIELDS:
+            raise ValueError(f"it has more than {MAX_FIELDS} fields")
+        pairs = (field.partition(b"=") for field in body.split(b"&") if field)
+        fields = [(_decode_field(name), _decode_field(value)) for name, _, value in pairs]
     except ValueError as error:
         raise SqsError("MalformedQueryString", f"The body is not a valid form: {error}") from None
     for name, value in fields:
@@ -69,6 +70,21 @@ def read_form(body: bytes) -> dict[str, Any]:
                 raise invalid_parameter(f"{name} conflicts with another parameter.")
         parent[leaf_name] = value
     return result
+
+
+def _decode_field(field: bytes) -> str:
+    """Decode the name or value of a form field, or raise `ValueError` if it is not UTF-8.
+
+    `urllib.parse` handles each escape in Python code. For a message of 1 MiB, that blocks the event
+    loop for so long that the peers consider this node dead. A codec does the same work in C.
+    """
+    field = field.replace(b"+", b" ")
+    escaped = field.replace(b"\\", b"\\\\").replace(b"%", b"\\x")
+    try:
+        decoded = escaped.decode("unicode_escape").encode("latin-1")
+    except UnicodeDecodeError:  # A percent sign that does not start an escape stands for itself.
+        decoded = unquote_to_bytes(field)
+    return decoded.decode()
 
 
 def to_json_parameters(form: Mapping[str, Any]) -> dict[str, Any]:
