@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 import tarfile
+import time
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,17 @@ from testkit.cluster import Cluster, NodeView
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 FIXTURE = Path(__file__).parents[1] / "fixtures" / "fourth_format.tar.xz"
+# Idempotency keys expire after an hour, so the nodes run with their clock set back. The arguments
+# are the number of seconds, and then main.py with its flags.
+RUN_IN_THE_PAST = """
+import os, runpy, sys, time
+age_ns, real_time_ns = int(float(sys.argv[1]) * 1e9), time.time_ns
+time.time_ns = lambda: real_time_ns() - age_ns
+time.time = lambda: time.time_ns() / 1e9
+sys.argv = sys.argv[2:]
+sys.path.insert(0, os.path.dirname(sys.argv[0]))
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
 
 
 async def test_views_values_and_idempotency_keys_are_recovered(tmp_path: Path) -> None:
@@ -25,10 +37,19 @@ async def test_views_values_and_idempotency_keys_are_recovered(tmp_path: Path) -
         node_id = f"node{'ABC'[view.index]}"
         peers = ",".join(f"http://{view.real(peer)}" for peer in view.others())
         flags = [f"--addr={view.bind()}", f"--peers={peers}", f"--data_dir={tmp_path / node_id}"]
-        return [sys.executable, str(MAIN), f"--id={node_id}", *flags]
+        return [
+            sys.executable,
+            "-c",
+            RUN_IN_THE_PAST,
+            str(age_s),
+            str(MAIN),
+            f"--id={node_id}",
+            *flags,
+        ]
 
     with tarfile.open(FIXTURE) as archive:
         archive.extractall(tmp_path, filter="data")
+        age_s = time.time() - max(member.mtime for member in archive) - 60
     async with Cluster(argv, 3, root=tmp_path) as cluster:
         await wait_for_backups(cluster)
         for key in (f"k{number}" for number in range(20)):
