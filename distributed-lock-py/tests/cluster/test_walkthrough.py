@@ -63,7 +63,11 @@ async def _check_follower_redirects(cluster: LockCluster, leader: int) -> None:
         assert reply.status == 307
         assert reply.headers["location"].startswith(url + path)
         assert reply.json == {"error": "Not the leader", "leader_id": leader_id, "leader": url}
-    assert (await cluster.request(follower, "/locks?consistency=stale")).json == {"locks": []}
+
+    async def has_applied_the_release() -> bool:
+        return (await cluster.request(follower, "/locks?consistency=stale")).json == {"locks": []}
+
+    await until(has_applied_the_release)  # A follower's own state lags behind the leader's.
     status = (await cluster.request(follower, "/status")).json
     assert (status["state"], status["leader_id"], status["leader"]) == ("FOLLOWER", leader_id, url)
 
