@@ -151,9 +151,14 @@ def run_tests(
         for name, value in os.environ.items()
         if not name.startswith(("PYTEST_", "PYTHONPATH"))
     }
-    with tempfile.TemporaryFile() as output_file:
+    # Without --basetemp, pytest deletes the files of earlier runs before it exits. That can take
+    # minutes, and the run would then count as hung.
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temp_dir,
+        tempfile.TemporaryFile() as output_file,
+    ):
         child = subprocess.Popen(
-            command,
+            [*command, f"--basetemp={temp_dir}"],
             cwd=directory.parent,
             env={**inherited_env, "PYTHONDONTWRITEBYTECODE": "1", **env},
             stdin=subprocess.DEVNULL,

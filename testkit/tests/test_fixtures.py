@@ -91,6 +91,8 @@ def test_external_suite_gets_a_cluster_and_logs_on_failure(tmp_path: Path) -> No
             "testkit.fixtures.plugin",
             "-o",
             "asyncio_mode=auto",
+            # Otherwise, this run would delete the files of earlier runs, which can take minutes.
+            f"--basetemp={tmp_path / 'temp'}",
         ],
         cwd=tmp_path,
         env={**inherited_env, "PYTHONPATH": os.pathsep.join(map(str, import_paths))},

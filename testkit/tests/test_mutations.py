@@ -1,5 +1,6 @@
 """Tests for the mutation runner, using a toy service with a single function."""
 
+import getpass
 from pathlib import Path
 
 import pytest
@@ -95,3 +96,14 @@ def test_missing_or_always_failing_test_fails_the_run(service: Path) -> None:
         tests.write("def test_broken(): assert False\n")
     write_table(service, {**SUBTRACT, "test": "test_broken"})
     assert mutations.run(service) == 1
+
+
+def test_files_of_earlier_pytest_runs_are_left_alone(service: Path, tmp_path: Path) -> None:
+    earlier_runs = [tmp_path / f"pytest-of-{getpass.getuser()}" / f"pytest-{n}" for n in range(5)]
+    for directory in earlier_runs:
+        directory.mkdir(parents=True)
+    (service / "tests" / "test_files.py").write_text("def test_it(tmp_path): assert tmp_path\n")
+    env = {"TMPDIR": str(tmp_path)}
+    exit_code, output = mutations.run_tests(service, ["tests/test_files.py"], env, 60)
+    assert exit_code == 0, output
+    assert all(directory.exists() for directory in earlier_runs)
