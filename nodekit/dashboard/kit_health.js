@@ -4,7 +4,7 @@ import htm from "./htm.js";
 import { h } from "./preact.js";
 
 const html = htm.bind(h);
-const TITLES = { healthy: "Healthy", degraded: "Degraded", unavailable: "Unavailable", unknown: "Unknown" };
+const TITLES = { healthy: "Healthy", ready: "Ready", degraded: "Degraded", unavailable: "Unavailable", unknown: "Unknown" };
 
 /**
  * Combine a service's own assessment with the state of the connection and the node's /readyz.
@@ -20,6 +20,9 @@ function assess(live, health) {
     };
   }
   const { isReady, reason } = live.readiness;
+  if (isReady && live.state === "token") {
+    return { level: "ready", reason: "This node passes its health check. Enter a token to see the state of the cluster." };
+  }
   if (isReady) return health ?? { level: "healthy", reason: "This node is ready to serve clients." };
   const detail = `This node is not ready: ${reason}`;
   if (health && health.level !== "healthy") return { ...health, detail };
@@ -32,7 +35,7 @@ function assess(live, health) {
 
 /** The banner. `Frame` describes `health`. */
 export function HealthBanner({ live, health }) {
-  const isKnown = live.state === "lost" || (live.state === "live" && live.readiness.hasResult);
+  const isKnown = live.state === "lost" || (["live", "token"].includes(live.state) && live.readiness.hasResult);
   if (!isKnown) return null;
   const { level, reason, action, detail } = assess(live, health);
   return html`

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.browser import Visitor
+from testkit.browser import Visitor, tokens_file
 from testkit.cluster import Cluster, NodeView
 
 pytest_plugins = ("testkit.browser",)
@@ -42,3 +42,24 @@ async def test_banner_follows_readiness_and_marks_stale_data(
         cluster.resume(0)
         await expect(banner).to_contain_text("Healthy")
         await expect(stale).to_have_count(0)
+
+
+async def test_outage_is_shown_before_a_token_is_entered(visitor: Visitor, tmp_path: Path) -> None:
+    from playwright.async_api import expect
+
+    tokens_flag = tokens_file(tmp_path, secret="read")
+
+    def argv_with_tokens(view: NodeView) -> list[str]:
+        return [*argv(view), tokens_flag]
+
+    visitor.expect_error("401")
+    async with Cluster(
+        argv_with_tokens, 2, root=tmp_path, cwd=Path(__file__).parents[2]
+    ) as cluster:
+        page = await visitor.open(cluster.url(0, "/"))
+        banner = page.get_by_role("region", name="Health")
+        await expect(banner).to_contain_text("Ready")
+        await page.get_by_label("Token").fill("half typed")
+        cluster.kill(1)
+        await expect(banner).to_contain_text("Unavailable")
+        await expect(page.get_by_label("Token")).to_have_value("half typed")
