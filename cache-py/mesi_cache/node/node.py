@@ -205,7 +205,6 @@ class NodeDriver:
         """Start to use the data directory, which no peer has reported as outdated."""
         self._memory.is_unverified = False
         step = self.step()
-        self.machine.replication.stopped_peers = self._require_peers().stopped
         self.machine.resume(step, self._require_peers().replicating)
         self.execute(step)
 
@@ -489,7 +488,7 @@ class NodeDriver:
             replication.greet(step, hello.name)
         else:
             replication.may_have_missed_views = False  # A view would need this earlier release.
-        self._set_link_error(step, hello.name, "")
+        self.machine.set_link_error(step, hello.name, "")
         self.machine.receive(step, hello.name, hello.incarnation, Hello())
         self.execute(step)
 
@@ -501,18 +500,14 @@ class NodeDriver:
     def on_unreachable(self, name: str, reason: str) -> None:
         """Fail the calls that need an unreachable member, unless a backup can take over."""
         step = self.step()
-        self._set_link_error(step, name, reason)
+        self.machine.set_link_error(step, name, reason)
         self.execute(step)
 
     def on_reachable(self, name: str) -> None:
         """Resume sending requests to a member."""
         step = self.step()
-        self._set_link_error(step, name, "")
+        self.machine.set_link_error(step, name, "")
         self.execute(step)
-
-    def _set_link_error(self, step: Step, name: str, reason: str) -> None:
-        self.machine.replication.stopped_peers = self._require_peers().stopped
-        self.machine.set_link_error(step, name, reason)
 
     def on_moved(self, name: str, url: str) -> None:
         """Store a member's new address."""

@@ -31,7 +31,6 @@ PROTOCOL_VERSIONS = (1, 3)  # Versions of the peer protocol that this node suppo
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
 MIN_REPLICATION_VERSION = 3  # The first version that has the following messages.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord, StartAnnouncement)
-_TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
 
 PeerLink = Link[str, "PeerHello", WireMessage]
 
@@ -166,8 +165,11 @@ class Peers:
     def set_incarnation(self, incarnation: int) -> None:
         """Announce a new incarnation on all open connections and in future handshakes."""
         self.me.incarnation = incarnation
-        for name in self.links.outgoing:
-            self.links.send(name, NewIncarnation(incarnation))
+        for link in list(self.links.outgoing.values()):
+            if not link.send(NewIncarnation(incarnation)):
+                # This message is not retried. Without it, the peer would attribute all later
+                # messages to the old incarnation, so use the handshake of a new connection.
+                link.close()
 
     @property
     def connected(self) -> frozenset[str]:
@@ -183,11 +185,6 @@ class Peers:
     def replicating(self) -> list[str]:
         """The connected members whose protocol version supports backups."""
         return self._connected_with(MIN_REPLICATION_VERSION)
-
-    @property
-    def stopped(self) -> list[str]:
-        """The members to which a connection fails with an error, as opposed to timing out."""
-        return [name for name, reason in self._unreachable.items() if reason != _TIMED_OUT]
 
     def _connected_with(self, version: int) -> list[str]:
         return [name for name, link in self.links.outgoing.items() if link.version >= version]

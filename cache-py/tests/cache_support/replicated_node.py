@@ -112,6 +112,13 @@ class ReplicatedNode:
     def receive(self, source: str, incarnation: int, message: Message) -> None:
         self.run(self.machine.receive, source, incarnation, message)
 
+    def receive_frame(self, source: str, messages: Iterable[tuple[int, Message]]) -> None:
+        """Handle several messages in one step, each with its sender's incarnation."""
+        step = Step(self.now_ms, self.wall_ms)
+        for incarnation, message in messages:
+            self.machine.receive(step, source, incarnation, message)
+        self._execute(step)
+
     def tick(self) -> None:
         self.run(self.machine.tick)
 

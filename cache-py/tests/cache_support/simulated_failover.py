@@ -19,6 +19,7 @@ from testkit.sim import Disk, Host, World
 
 FIVE_NODES = (*NODES, "d", "e")
 MAX_FAILOVER_MS = 1.5 * LEASE_MS  # The default lease is 2 s, and the goal is 3 s.
+SHARED_FRAME_PROBABILITY = 0.3  # That a message waits to be handled in one step with later ones.
 SINGLE_FAULTS = ("kill", "freeze", "isolate", "blackhole", "cut_link", "cut_one_way")
 
 
@@ -30,6 +31,7 @@ class FailoverNode:
         self._harness = harness
         self._replies: dict[int, Any] = {}
         self._busy_lanes: set[str] = set()
+        self._frames: dict[str, list[tuple[int, Message]]] = {}  # Unhandled messages, by sender.
         settings = Settings(
             host.name,
             harness.capacity,
@@ -60,12 +62,24 @@ class FailoverNode:
 
     def on_message(self, source: str, message: tuple[int, Message]) -> None:
         self.host.cover("relayed", isinstance(message[1], Relay))
-        self.node.receive(source, *message)
+        self._frames.setdefault(source, []).append(message)
+        if self.host.rng.random() < SHARED_FRAME_PROBABILITY:
+            self.host.set_timer("frames", 0.5)
+        else:
+            self._receive_frame(source)
+
+    def _receive_frame(self, source: str) -> None:
+        frame = self._frames.pop(source)
+        self.host.cover("shared_frames", len(frame) > 1)
+        self.node.receive_frame(source, frame)
         self._flush()
 
     def on_timer(self, name: str) -> None:
         if name == "tick":
             self.node.tick()
+        elif name == "frames":
+            for source in list(self._frames):
+                self._receive_frame(source)
         else:
             self._busy_lanes.discard(name)
             self.node.run_job(name)

@@ -32,6 +32,8 @@ from mesi_cache import (
     VersionMismatch,
 )
 from mesi_cache.core.settings import Settings
+from mesi_cache.transport.wire import NewIncarnation
+from mesi_cache.vendor.nodekit.peers.connections import Link
 
 
 async def test_reads_see_writes_from_other_node(tmp_path: Path) -> None:
@@ -294,3 +296,25 @@ def test_repeatable_flag_accepts_list() -> None:
 def test_invalid_flags_raise_config_error(flags: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         CacheNode(**{"addr": "127.0.0.1:9000", **flags})
+
+
+@pytest.mark.full
+async def test_writes_resume_after_a_takeover_on_a_congested_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = Link.send
+    congested_links: list[object] = []
+
+    def send_unless_congested(link: Any, message: object, linger: bool = False) -> bool:
+        is_dropped = link in congested_links and isinstance(message, NewIncarnation)
+        return not is_dropped and send(link, message, linger)
+
+    def is_in_sync(node: Any) -> bool:
+        return bool(node.status()["backups"]["state"] == "in_sync")
+
+    monkeypatch.setattr(Link, "send", send_unless_congested)
+    async with nodes(3, tmp_path) as (first, second, third):
+        await until(lambda: all(map(is_in_sync, (first, second, third))), "backups are in sync")
+        congested_links += first._member.require_node()._require_peers().links.outgoing.values()
+        await third.stop()
+        await second.set_many({f"key{number}": number for number in range(20)})

@@ -121,6 +121,7 @@ def test_failover_loses_no_write_and_serves_no_stale_value() -> None:
         "homes_returned",
         "records_copied",
         "relayed",
+        "shared_frames",
         "replayed_done",
         "hits",
     ):

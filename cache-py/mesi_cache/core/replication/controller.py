@@ -62,7 +62,6 @@ class Replication:
         view: The installed view.
         placement: The roles of the members in that view.
         successor: A member list that this member should get agreed. The caller sets it.
-        stopped_peers: The peers that are known not to be running. The caller sets it.
         is_retired: Whether the member list is being replaced. See `retire`.
         is_leaving: Whether the other members should take over this member's keys.
     """
@@ -94,7 +93,6 @@ class Replication:
         )
         self.copy = self._new_copy()
         self.successor: Members | None = None
-        self.stopped_peers: Collection[str] = ()
         self.is_leaving = False
         self.is_running = False
         self.is_retired = False
@@ -389,6 +387,13 @@ class Replication:
     def install(self, step: Step, view: View) -> None:
         """Switch to a view that is stored durably."""
         is_new_term = view.term != self.view.term
+        # When other members fail, this one holds the same keys as before.
+        holds_same_keys = (
+            self.view.is_settled
+            and self.is_in_view
+            and view.number == self.view.number + 1
+            and self._me in view.intact
+        )
         self.view, self.placement = view, ViewPlacement(self._members, view)
         self.may_have_missed_views = False
         if view.successor is not None:
@@ -404,7 +409,8 @@ class Replication:
             return
         if self.agreement.state.is_blank:
             self.agreement.update(step, replace(self.agreement.state, is_blank=False))
-        self._directory.outcomes.retain(self.holds)
+        if not holds_same_keys:  # Hashing the key of every outcome would delay the failover.
+            self._directory.outcomes.retain(self.holds)
         step.prune = view.number
 
     def holds(self, key: str) -> bool:
@@ -449,7 +455,7 @@ class Replication:
             self.shipper.may_forward = (
                 not self._settings.syncs_writes and self.detector.is_fully_connected(now_ms)
             )
-            self._advance_stage()
+            self._advance_stage(step)
         is_granting = self._may_vote()
         if self._is_active:
             self._send_heartbeats(step)
@@ -476,20 +482,17 @@ class Replication:
         """Start to serve in view 0 once the peers have reported that they are in view 0 too.
 
         Every connected peer must have reported. A member that is configured for backups also waits
-        for a majority, unless no other member is running, as when a cluster starts node by node.
+        for a majority. On its own, it cannot distinguish a first start from a lost disk, and after
+        a lost disk the returning peers would discard the writes that it has acknowledged.
         """
         statuses = self._statuses(now_ms)
         awaited = self._awaited_peers - {*statuses, *self.detector.silent_peers(now_ms)}
-        lacks_majority = (
-            self._wants_backups
-            and len(statuses) <= len(self._members.names) // 2
-            and not {*self._peers} <= {*statuses, *self.stopped_peers}
-        )
+        lacks_majority = self._wants_backups and len(statuses) <= len(self._members.names) // 2
         has_views = any(status.view_number for status in statuses.values())
         if not (awaited or lacks_majority or has_views or self.agreement.chosen_number):
             self.may_have_missed_views = False
 
-    def _advance_stage(self) -> None:
+    def _advance_stage(self, step: Step) -> None:
         view = self.view
         if not view.can_copy or not self.is_in_view or self._me not in view.homes:
             return
@@ -507,7 +510,9 @@ class Replication:
             for name in view.homes
             if name != self._me
         )
-        if self._is_draining and self.shipper.is_drained and self._directory.is_idle():
+        # The writes of this step reach the shipper only in `finish`.
+        is_confirmed = self.shipper.is_drained and not step.log
+        if self._is_draining and is_confirmed and self._directory.is_idle():
             self._stage = CopyStage.DRAINED
 
     def _send_heartbeats(self, step: Step) -> None:

@@ -18,6 +18,7 @@ from mesi_cache.core.replication.view import ViewPlacement
 from mesi_cache.core.step import Step
 
 NEVER = float("inf")
+MAX_BATCH_BYTES = 1 << 20  # A batch ends at this size, because links drop oversized messages.
 MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with each confirmation.
 MAX_HELD_MESSAGES = 10_000  # Per batch. Further messages are dropped, and the requesters retry.
 ENTRY_OVERHEAD_BYTES = 100
@@ -25,7 +26,7 @@ _RESPONSES = (BackupAck, Grant)  # The only messages that reveal a write.
 
 
 class _Batch:
-    """The log entries of one step that have the same followers."""
+    """Log entries of one step that have the same followers."""
 
     __slots__ = ("entries", "forwarded", "held", "index", "waiting")
 
@@ -80,7 +81,8 @@ class LogShipper:
                 groups.setdefault(followers, []).append(entry)
         first_new_index = self.last_index + 1
         for followers, entries in groups.items():
-            self._add_batch(step, followers, entries)
+            for part in _split(entries) if len(entries) > 1 else (entries,):
+                self._add_batch(step, followers, part)
         if self.unconfirmed:
             self._hold_revealing_messages(step, first_new_index)
 
@@ -180,7 +182,7 @@ class LogShipper:
             )
             batch.take_back_forwarded()
             step.send.append((follower, message))
-            previous, size = batch.index, size + sum(_sizes(entries))
+            previous, size = batch.index, size + sum(map(_size, entries))
 
     def has_confirmed(self, follower: str, index: int) -> bool:
         """Return whether `follower` has logged all of its batches up to `index`."""
@@ -199,6 +201,16 @@ class LogShipper:
                 self.resend(step, follower)
 
 
-def _sizes(entries: list[LogEntry]) -> Iterator[int]:
-    for entry in entries:
-        yield ENTRY_OVERHEAD_BYTES + len(entry.record.value or b"" if entry.record else b"")
+def _size(entry: LogEntry) -> int:
+    return ENTRY_OVERHEAD_BYTES + len(entry.record.value or b"" if entry.record else b"")
+
+
+def _split(entries: list[LogEntry]) -> Iterator[list[LogEntry]]:
+    """Divide `entries` into parts that exceed `MAX_BATCH_BYTES` by at most one entry."""
+    start = size = 0
+    for index, entry in enumerate(entries):
+        if size >= MAX_BATCH_BYTES:
+            yield entries[start:index]
+            start, size = index, 0
+        size += _size(entry)
+    yield entries[start:]

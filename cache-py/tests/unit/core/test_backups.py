@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from cache_support.replicated_cluster import LEASE_MS, ReplicatedCluster
-from mesi_cache.core.messages import Replicate
+from mesi_cache.core.messages import FetchAck, Replicate
 from mesi_cache.core.records import Incr, Outcome, Write
 from mesi_cache.core.replication.controller import NO_HOLDER, NO_MAJORITY
-from mesi_cache.core.step import Found, Response, Unavailable, WriteResult
+from mesi_cache.core.replication.messages import CopyStage, Heartbeat
+from mesi_cache.core.step import Found, Response, Step, Unavailable, WriteResult
 
 
 @pytest.fixture
@@ -158,3 +160,41 @@ def test_full_disk_at_the_backup_rejects_only_its_keys(cluster: ReplicatedCluste
     assert isinstance(response, Unavailable)
     assert response.definite
     assert isinstance(cluster.call("a", cluster.key_stored_by("a", "c"), Write(b"1")), WriteResult)
+
+
+def test_writes_of_one_step_are_shipped_in_messages_of_bounded_size(
+    cluster: ReplicatedCluster,
+) -> None:
+    """A link drops an oversized message, which would block all later writes to that backup."""
+    node, key, value = cluster.nodes["a"], cluster.key_stored_by("a", "b"), b"1" * (1 << 20)
+    cluster.call("a", key, Write(b"1"))
+    step = Step(cluster.now_ms, cluster.now_ms)
+    for _ in range(4):
+        node.machine.cache.submit(step, key, Write(value))
+    node.receive_frame("a", [(node.machine.epoch, message) for _, message in step.send])
+    batches = [message for *_, message in node.outbox if isinstance(message, Replicate)]
+    assert sum(len(batch.entries) for batch in batches) == 4
+    assert max(len(msgspec.msgpack.encode(batch)) for batch in batches) < 3 * len(value)
+
+
+def test_home_does_not_report_drained_in_the_step_that_logs_a_write(
+    cluster: ReplicatedCluster,
+) -> None:
+    key = cluster.key_stored_by("a", "b")
+    cluster.crash("a")
+    cluster.run_until(cluster.is_in_sync)
+    cluster.call("c", key, Write(b"1"))
+    cluster.submit("b", key, Write(b"2"))
+    cluster.start("a")
+    home, delayed = cluster.nodes["b"], {}
+    while home.machine.can_serve_as_home(cluster.now_ms):  # Until the home starts to drain.
+        if (event := cluster.next_event()) is None:
+            continue
+        if (event.source, event.target) == ("c", "b"):
+            delayed[type(event.message)] = (event.epoch, event.message)
+        if not isinstance(event.message, FetchAck):
+            cluster.handle(event)
+    home.receive_frame("c", [delayed[FetchAck], delayed[Heartbeat]])
+    sent = [message for *_, message in home.outbox]
+    assert any(isinstance(message, Replicate) for message in sent)
+    assert CopyStage.DRAINED not in [item.stage for item in sent if isinstance(item, Heartbeat)]
