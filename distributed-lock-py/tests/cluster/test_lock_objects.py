@@ -378,3 +378,50 @@ async def test_block_that_acquires_again_does_not_end_the_block_of_another_task(
         await asyncio.create_task(pause_inside_block())
         holders = await cyd.holders("async again")
         assert [holder.fencing_token for holder in holders] == [held.fencing_token]
+
+
+async def test_async_lock_is_available_again_without_awaiting_release(cyd):
+    lock = cyd.lock("unawaited")
+    for _ in range(3):
+        assert await lock.acquire(blocking=False)
+        lock.release()
+
+
+async def test_closing_async_client_releases_acquired_lock(lock_cluster, cyd):
+    async with lock_manager.LockClient(lock_cluster.urls) as client:
+        lock = client.lock("left held", ttl_ms=None)
+        await lock.acquire()
+    assert lock.held.lost
+    assert await cyd.holders("left held") == []
+
+
+def test_lock_is_locked_during_minimum_hold_time(ann, bob):
+    name = "reserved/../?#é"
+    with ann.lock(name, min_hold=600):
+        pass
+    assert bob.lock(name).locked()
+
+
+@pytest.mark.parametrize("option", [{"min_hold": 60}, {"value": "inner"}, {"permits": 2}])
+def test_reentering_does_not_ignore_options(ann, option):
+    options = {"lock_type": "semaphore", "limit": 3, "reentrant": True}
+    with (
+        ann.lock("reentered", **options),
+        pytest.raises(blocking.InvalidArgument, match=next(iter(option))),
+    ):
+        ann.lock("reentered", **options, **option).acquire()
+
+
+def test_decorator_guards_static_and_class_methods(ann, bob):
+    class Jobs:
+        @ann.lock("static")
+        @staticmethod
+        def static():
+            return bob.lock("static").locked()
+
+        @ann.lock(lambda cls: cls.__name__)
+        @classmethod
+        def by_class(cls):
+            return bob.lock("Jobs").locked()
+
+    assert (Jobs().static(), Jobs().by_class()) == (True, True)

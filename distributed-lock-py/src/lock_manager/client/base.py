@@ -243,6 +243,11 @@ def require_spec(source: SpecSource) -> LockSpec:
     raise TypeError("a lock whose name is a function can be used only as a decorator")
 
 
+def spec_for_call(source: SpecSource, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LockSpec:
+    """Return a lock's request for one call of the function that it decorates."""
+    return source if isinstance(source, LockSpec) else source(*args, **kwargs)
+
+
 def _copy_client(
     client_class: type[BaseClient[L]], client_id: str | None, arguments: dict[str, Any]
 ) -> BaseClient[L]:

@@ -13,13 +13,15 @@ from types import TracebackType
 from typing import Any, TypeVar, cast
 
 from lock_manager.client import handles, locks
-from lock_manager.client.base import SpecSource, require_spec
+from lock_manager.client.base import SpecSource, require_spec, spec_for_call
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
-from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
+from lock_manager.client.errors import LockError, lease_lost
 from lock_manager.client.holds import (
     Hold,
     acquire_wait_ms,
     find_reentered,
+    is_busy,
+    require_hold,
     select_block,
     select_hold,
 )
@@ -170,13 +172,17 @@ class Lock:
     def locked(self) -> bool:
         """Return whether any client holds the lock, or one of the locks.
 
+        A lock that was released early counts as held until its minimum hold time ends.
+
         Raises:
             Unavailable: No node responded in time.
         """
         if any(not hold.handle.lost for hold in list(self._holds)):
             return True
         protocol = self._get_session().protocol
-        return any(run_inline(protocol.holders(name)) for name in require_spec(self._source).names)
+        return any(
+            run_inline(protocol.is_locked(name)) for name in require_spec(self._source).names
+        )
 
     def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
         """Acquire the lock, and keep it until `release` is called.
@@ -192,15 +198,15 @@ class Lock:
         Raises:
             DeadlockDetected: Waiting would have caused a deadlock.
             Refused: The server rejected the request.
-            Unavailable: No node responded in time.
+            Unavailable: No node responded within the wait plus the client's `timeout`.
         """
         spec = require_spec(self._source)
         try:
             self._acquire(spec, acquire_wait_ms(spec, blocking, timeout), is_block=False)
-        except NestedLock:
+        except LockError as error:
+            if is_busy(error):
+                return False
             raise
-        except (LockHeld, LockTimeout):
-            return False
         return True
 
     def release(self) -> None:
@@ -210,7 +216,7 @@ class Lock:
             LeaseLost: The lock had been lost, so another client may have held it in the meantime.
             RuntimeError: The lock is not held.
         """
-        self._release(self._current_hold(), report_loss=True)
+        self._release(require_hold(self._holds, threading.get_ident()), report_loss=True)
 
     def __enter__(self) -> LockHandle:
         spec = require_spec(self._source)
@@ -224,11 +230,12 @@ class Lock:
         statement: _Statement | None = None,
     ) -> None:
         hold = None if statement is None else statement.hold
-        if hold not in self._holds:
+        if hold is None or hold not in self._holds:
             # The caller is an exit stack or a wrapper, or the block has called `release`.
+            caller = threading.get_ident()
             unguarded = [each for each in list(self._holds) if each.guard is None]
-            hold = cast("_ThreadHold | None", select_block(unguarded, threading.get_ident()))
-        self._release(hold or self._current_hold(), report_loss=exc_type is None)
+            hold = select_block(unguarded, caller) or require_hold(self._holds, caller)
+        self._release(hold, report_loss=exc_type is None)
 
     __exit__ = _GuardedExit(_exit)
 
@@ -238,12 +245,13 @@ class Lock:
         A generator holds the lock from its first step until it ends or is closed. A coroutine
         waits for the lock without blocking its event loop.
         """
+        if isinstance(function, staticmethod | classmethod):
+            return cast("F", type(function)(self(function.__func__)))
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
             return self._create_async_lock(self._source)(function)
 
         def new_lock(*args: Any, **kwargs: Any) -> Lock:
-            source = self._source
-            spec = source if isinstance(source, LockSpec) else source(*args, **kwargs)
+            spec = spec_for_call(self._source, args, kwargs)
             return Lock(self._get_session, self._create_async_lock, spec)
 
         original = inspect.unwrap(function)
@@ -298,12 +306,6 @@ class Lock:
             self._abandon(hold)
             raise
         return hold
-
-    def _current_hold(self) -> _ThreadHold:
-        hold = select_hold(self._holds, threading.get_ident())
-        if hold is None:
-            raise RuntimeError("cannot release a lock that is not held")
-        return cast("_ThreadHold", hold)
 
     def _release(self, hold: _ThreadHold, *, report_loss: bool) -> None:
         claim = hold.claim

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
-from lock_manager.client.errors import InvalidArgument, LockHeld, NestedLock
+from lock_manager.client.errors import InvalidArgument, LockError, LockHeld, LockTimeout, NestedLock
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_milliseconds
 
@@ -39,22 +39,36 @@ class Hold(Generic[C, H]):
         self.is_block = is_block
 
 
+T = TypeVar("T", bound=Hold[Any, Any])
+
+
 def find_reentered(own_claims: Iterable[C], spec: LockSpec, wait_ms: int | None) -> C | None:
     """Return the caller's claim that a reentrant request shares, or None if it needs its own.
 
     Raises:
         NestedLock: An enclosing block holds a conflicting lock, so waiting would be futile.
         LockHeld: The same, if the caller chose not to wait.
+        InvalidArgument: The request has an option that the shared hold would silently ignore.
     """
     for claim in own_claims:
         if spec.options.reentrant and claim.spec.covers(spec):
+            if (field := spec.option_beyond(claim.spec)) is not None:
+                raise InvalidArgument(field, "must also be given where the lock is first acquired")
             return claim
         if claim.is_block and (name := claim.spec.conflict_with(spec)) is not None:
             raise LockHeld([]) if wait_ms == 0 else NestedLock(name, claim.client_id)
     return None
 
 
-def select_hold(holds: Sequence[Hold[C, H]], caller: object) -> Hold[C, H] | None:
+def require_hold(holds: Sequence[T], caller: object) -> T:
+    """Return the hold that `release` ends. Raise `RuntimeError` if there is none."""
+    hold = select_hold(holds, caller)
+    if hold is None:
+        raise RuntimeError("cannot release a lock that is not held")
+    return hold
+
+
+def select_hold(holds: Sequence[T], caller: object) -> T | None:
     """Return the caller's latest hold or, as any thread may release a `threading.Lock`, another."""
     candidates = list(holds)
     own_holds = [hold for hold in candidates if hold.caller == caller]
@@ -62,7 +76,7 @@ def select_hold(holds: Sequence[Hold[C, H]], caller: object) -> Hold[C, H] | Non
     return own_holds[-1] if own_holds else others[0] if others else None
 
 
-def select_block(holds: Sequence[Hold[C, H]], caller: object) -> Hold[C, H] | None:
+def select_block(holds: Sequence[T], caller: object) -> T | None:
     """Return the hold that the caller ends by exiting a block.
 
     The caller's own holds come first, because it may have released the lock inside the block and
@@ -72,6 +86,11 @@ def select_block(holds: Sequence[Hold[C, H]], caller: object) -> Hold[C, H] | No
     own_holds = [hold for hold in reversed(candidates) if hold.caller == caller]
     # `max` returns the first block, or the first hold if there is no block.
     return max(own_holds or candidates, key=lambda hold: hold.is_block, default=None)
+
+
+def is_busy(error: LockError) -> bool:
+    """Return whether `acquire` reports this error by returning false instead of raising it."""
+    return isinstance(error, LockHeld | LockTimeout) and not isinstance(error, NestedLock)
 
 
 def acquire_wait_ms(spec: LockSpec, blocking: bool, timeout: Duration | None) -> int | None:

@@ -11,13 +11,15 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
-from lock_manager.client.base import SpecSource, require_spec
-from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
+from lock_manager.client.base import SpecSource, require_spec, spec_for_call
+from lock_manager.client.errors import LockError, lease_lost
 from lock_manager.client.handles import LockHandle, create_handle
 from lock_manager.client.holds import (
     Hold,
     acquire_wait_ms,
     find_reentered,
+    is_busy,
+    require_hold,
     select_block,
     select_hold,
 )
@@ -131,15 +133,15 @@ class Lock:
         Raises:
             DeadlockDetected: Waiting would have caused a deadlock.
             Refused: The server rejected the request.
-            Unavailable: No node responded in time.
+            Unavailable: No node responded within the wait plus the client's `timeout`.
         """
         spec = require_spec(self._source)
         try:
             await self._acquire(spec, acquire_wait_ms(spec, blocking, timeout), is_block=False)
-        except NestedLock:
+        except LockError as error:
+            if is_busy(error):
+                return False
             raise
-        except (LockHeld, LockTimeout):
-            return False
         return True
 
     def release(self) -> Awaitable[None]:
@@ -152,7 +154,7 @@ class Lock:
         Raises:
             RuntimeError: The lock is not held.
         """
-        return self._end(self._current_hold())[0]
+        return self._end(require_hold(self._holds, asyncio.current_task()))[0]
 
     async def __aenter__(self) -> LockHandle:
         spec = require_spec(self._source)
@@ -164,8 +166,8 @@ class Lock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        block = select_block(self._holds, asyncio.current_task())
-        hold = cast("_TaskHold", block or self._current_hold())
+        task = asyncio.current_task()
+        hold = select_block(self._holds, task) or require_hold(self._holds, task)
         release, was_canceled_by_loss = self._end(hold)
         await release.wait()
         is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)
@@ -178,12 +180,13 @@ class Lock:
         A generator holds the lock from its first step until it ends or is closed. If the lock is
         lost, its next step raises `LeaseLost`.
         """
+        if isinstance(function, staticmethod | classmethod):
+            return cast("F", type(function)(self(function.__func__)))
         if inspect.isgeneratorfunction(function):
             raise TypeError("use lock_manager.blocking.LockClient to guard a synchronous generator")
 
         def new_lock(*args: Any, **kwargs: Any) -> Lock:
-            source = self._source
-            spec = source if isinstance(source, LockSpec) else source(*args, **kwargs)
+            spec = spec_for_call(self._source, args, kwargs)
             return Lock(self._get_session, spec)
 
         async def guarded(*args: Any, **kwargs: Any) -> Any:
@@ -240,12 +243,6 @@ class Lock:
             self._end(hold)
             raise lease_lost(spec.names)
         return hold
-
-    def _current_hold(self) -> _TaskHold:
-        hold = select_hold(self._holds, asyncio.current_task())
-        if hold is None:
-            raise RuntimeError("cannot release a lock that is not held")
-        return cast("_TaskHold", hold)
 
     def _end(self, hold: _TaskHold) -> tuple[_Release, bool]:
         """Start releasing a hold. Also return whether its loss alone has canceled the task."""

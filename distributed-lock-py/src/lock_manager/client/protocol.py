@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
+from urllib.parse import quote
 
 from lock_manager.client.cluster import Cluster, Reply
 from lock_manager.client.errors import (
@@ -312,6 +313,14 @@ class LockProtocol:
     async def holders(self, name: str) -> list[Holder]:
         """Return the current holders of a lock."""
         return (await self._watch(check_name(name), None))[1]
+
+    async def is_locked(self, name: str) -> bool:
+        """Return whether a lock has a holder, or a minimum hold time keeps it unavailable."""
+        path = f"/locks/{quote(name, safe='')}"
+        reply = await self.cluster.get(path, {}, timeout_s=self._timeout_s)
+        if reply.status != 200:
+            raise_for_response(reply.status, reply.body)
+        return bool(reply.body["holders"])
 
     async def leader(self, name: str) -> Holder | None:
         """Return the holder of a lock, or the earliest one if there are several."""

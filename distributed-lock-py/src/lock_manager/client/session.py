@@ -181,7 +181,9 @@ class Session:
             claim.resolve(claim.settled, None)
             return
         self._claims[claim] = None
-        claim.task = asyncio.create_task(self._run_claim(claim), name=f"lock {claim.spec.names}")
+        claim.task = asyncio.create_task(
+            self._run_claim(claim), name=f"lock {', '.join(claim.spec.names)}"
+        )
         claim.task.add_done_callback(lambda task: self._on_settled(claim, task))
 
     def _on_settled(self, claim: Claim, task: asyncio.Task[None]) -> None:
@@ -229,6 +231,8 @@ class Session:
     async def _acquire_mutexes(self, claim: Claim) -> MutexGuard:
         """Take the local mutexes for a claim, or switch a shareable claim to a new client ID."""
         names = claim.spec.names
+        if claim.wait_ms == 0 and not claim.mutexes.are_free(names):
+            await self._wait_for_releases(names)
         if claim.spec.is_shareable and not claim.mutexes.are_free(names):
             claim.client_id, claim.mutexes = derive_client_id(self.client_id), LocalMutexes()
         try:
@@ -238,6 +242,18 @@ class Session:
             if not claim.wait_ms:
                 raise LockHeld([]) from None
             raise LockTimeout(f"another task of this client holds {', '.join(names)}") from None
+
+    async def _wait_for_releases(self, names: tuple[str, ...]) -> None:
+        """Let the releases of these locks finish, because their callers need not await them."""
+        releases = [
+            claim.task
+            for claim in self._claims
+            if claim.task is not None
+            and claim.ended.is_set()
+            and any(name in claim.spec.types for name in names)
+        ]
+        if releases:
+            await asyncio.wait(releases, timeout=RELEASE_TIMEOUT_S)
 
     async def _acquire(self, claim: Claim, wait_ms: int | None) -> Lease:
         """Acquire the locks and return the lease. Clean up on the cluster if that fails."""
@@ -285,6 +301,8 @@ class Session:
             if claim.is_tracked and claim.lease is not None:
                 claim.lease.mark_lost()
                 self._check_lease(claim, claim.lease)
+            if not claim.is_block:  # A block ends its own claim, once it has been canceled.
+                self._end(claim)
         tasks = [claim.task for claim in self._claims if claim.task is not None]
         if tasks:
             _, unfinished = await asyncio.wait(

@@ -72,6 +72,13 @@ class LockSpec(NamedTuple):
             for name, lock_type in other.types.items()
         )
 
+    def option_beyond(self, held: LockSpec) -> str | None:
+        """Return the name of a field of this request that a hold of `held` does not satisfy."""
+        for field, default in (("min_hold_ms", 0), ("permits", 1)):
+            if self.fields.get(field, default) > held.fields.get(field, default):
+                return field
+        return None if self.fields.get("value") in (None, held.fields.get("value")) else "value"
+
     def conflict_with(self, other: LockSpec) -> str | None:
         """Return the name of a lock that the two requests cannot hold at the same time, if any."""
         for name, lock_type in other.types.items():
