@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
+from message_queue.api.access import Access, ScopedEventHub
 from message_queue.api.routes import NAME, build_api
 from message_queue.api.stream import Streams
 from message_queue.config import Config, parse
@@ -32,7 +33,6 @@ from message_queue.vendor.nodekit.config.reloading import accept_reload_signal
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.config.tls import TlsContexts
 from message_queue.vendor.nodekit.http.auth import Tokens
-from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.observability import logs
@@ -112,7 +112,7 @@ async def start_node(
         open_data_dir(config.data_dir, bootstrap.identity(config, assignment))
     ) as data_dir:
         free_space_for_startup(config.data_dir / "log")
-        metrics, events = Metrics(), EventHub()
+        metrics, events = Metrics(), ScopedEventHub(Access(tokens))
         try:
             bootstrap.save_ring(config.data_dir, assignment.ring)
             opening = asyncio.ensure_future(

@@ -6,16 +6,18 @@ check of the token's name patterns, which needs the name from the request.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import wraps
 from typing import Any, Final, cast
 
+from aiohttp import web
 from msgspec import Struct
 
 from message_queue.core.operations import QueuePatterns
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Token, Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.events import EventHub, Subscriber
 from message_queue.vendor.nodekit.http.routes import Route
 
 
@@ -81,3 +83,27 @@ class Access:
             return handler(request)
 
         return replace(route, handler=check_and_handle)
+
+
+class ScopedEventHub(EventHub):
+    """An event hub that sends no `lecture` events to limited tokens, because they name queues."""
+
+    def __init__(self, access: Access) -> None:
+        super().__init__()
+        self._access = access
+
+    async def serve(
+        self,
+        request: web.BaseRequest,
+        subscriber: Subscriber,
+        on_open: Callable[[Subscriber], bytes | None],
+    ) -> web.StreamResponse:
+        """Serve a stream with the events that the caller may see."""
+        if self._access.scope(request.headers) is not UNLIMITED:
+            subscriber = _LimitedSubscriber(subscriber.kinds)
+        return await super().serve(request, subscriber, on_open)
+
+
+class _LimitedSubscriber(Subscriber):
+    def wants(self, kind: str, explicit_only: bool = False) -> bool:
+        return kind != "lecture" and super().wants(kind, explicit_only)

@@ -25,14 +25,16 @@ from message_queue.api.schemas import (
     to_api_error,
 )
 from message_queue.api.service import Service
+from message_queue.api.topics import check_filter
 from message_queue.clock import wall_ms
 from message_queue.core.backup_records import BackupRecord, MessageRecord, QueueRecord, TopicRecord
+from message_queue.core.ids import WireLsn, lsn_from_wire
 from message_queue.core.operations import (
     MAX_BATCH,
+    Configure,
     ConfigureTopic,
     Export,
     ExportPage,
-    Lsn,
     NewMessage,
     Response,
     Subscribe,
@@ -107,9 +109,9 @@ class Restored(Struct, frozen=True):
 class _Cursor(Struct, array_like=True):
     step: Annotated[int, Meta(ge=0, lt=PASSES * PARTITIONS)]
     """The number of partitions that have been read, in all passes together."""
-    upto: Lsn
+    upto: WireLsn
     """The LSN at which the current pass over the current partition ends, or 0 at its start."""
-    positions: Annotated[list[Lsn], Meta(min_length=PARTITIONS, max_length=PARTITIONS)]
+    positions: Annotated[list[WireLsn], Meta(min_length=PARTITIONS, max_length=PARTITIONS)]
 
 
 class _Origin(Struct, forbid_unknown_fields=True):
@@ -153,7 +155,7 @@ class BackupHandlers:
             records += page.records
             size += sum(map(len, page.records))
             cursor.positions[partition], cursor.upto = page.position, page.upto
-            if page.position >= page.upto:
+            if lsn_from_wire(page.position) >= lsn_from_wire(page.upto):
                 cursor.step, cursor.upto = cursor.step + 1, 0
         next_field = b""
         if cursor.step < PASSES * PARTITIONS:
@@ -193,8 +195,10 @@ class BackupHandlers:
     async def _declare(self, record: QueueRecord | TopicRecord) -> None:
         service = self._service
         if isinstance(record, QueueRecord):
+            # Skip the check for dead-letter cycles. A queue that is not restored yet has default
+            # settings, which can form a cycle that the complete backup does not have.
             changes = msgspec.json.encode(record.settings)
-            _require_success(await service.configure(record.queue, changes))
+            _require_success(await service.execute(Configure(record.queue, changes)))
             return
         _require_success(await service.execute(ConfigureTopic(record.topic, {**record.attributes})))
         subscribes = [Subscribe(record.topic, *item) for item in record.subscriptions.items()]
@@ -222,12 +226,15 @@ def _check_record(record: BackupRecord) -> None:
     """Apply the checks of the ordinary routes to a record. Raise `ApiError` (400) if one fails."""
     if isinstance(record, TopicRecord):
         check_name(record.topic, "topic")
-        for queue in record.subscriptions:
+        for queue, subscription in record.subscriptions.items():
             check_name(queue, "queue")
+            check_filter(subscription.filter)
         return
     check_name(record.queue, "queue")
     if isinstance(record, QueueRecord):
         check_name(record.settings.dead_letter or "", "dead_letter")
+        if record.settings.dead_letter == record.queue:
+            raise ApiError(400, "Dead letter cycle", field="dead_letter", path=[record.queue] * 2)
         native_settings = msgspec.structs.replace(record.settings, sqs=msgspec.UNSET)
         decode_json(msgspec.json.encode(native_settings), msgspec.json.Decoder(SettingsBody))
         return

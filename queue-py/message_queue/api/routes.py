@@ -225,10 +225,13 @@ class Handlers:
         name, scope = self._queue_name(request), self._access.scope(request.headers)
         if scope is not UNLIMITED:
             await self._check_sources(name, scope)
-        respond(await self._service.redrive(name, limit, query.forward), request)
+        respond(await self._service.redrive(name, limit, query.forward, scope.patterns), request)
 
     async def _check_sources(self, queue: str, scope: Scope) -> None:
-        """Raise `ApiError` if a redrive of `queue` could move messages out of `scope`."""
+        """Raise `ApiError` if `queue` is the dead-letter queue of a queue outside `scope`.
+
+        This only gives the caller a clear error. The redrive itself checks each message's source.
+        """
         listing = await self._service.queues()
         if not listing["complete"]:
             raise ApiError(503, "No quorum", headers={"Retry-After": "1"}, definite=True)

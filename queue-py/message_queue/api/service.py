@@ -10,7 +10,13 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from message_queue.core.delivery.message import Settings
-from message_queue.core.operations import Consume, DirectOperation, Operation, Response
+from message_queue.core.operations import (
+    Consume,
+    DirectOperation,
+    Operation,
+    QueuePatterns,
+    Response,
+)
 from message_queue.core.operations import Delivered as Delivered
 from message_queue.vendor.nodekit.http.health import MonitoredNode
 
@@ -43,11 +49,13 @@ class Service(MonitoredNode, Protocol):
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Response:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
 
-    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Response:
+    async def redrive(
+        self, queue: str, limit: int | None, forward: bool = True, queues: QueuePatterns = None
+    ) -> Response:
         """Move a queue's dead letters back to it.
 
         If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
-        `limit` of None moves all of them.
+        `limit` of None moves all of them. Only the queues that match `queues` receive messages.
         """
 
     def local_settings(self, queue: str) -> Settings | None:

@@ -42,6 +42,8 @@ from message_queue.core.operations import (
     TopicOperation,
     Unsubscribe,
 )
+from message_queue.core.topic_filter import parse_filter
+from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 
@@ -95,7 +97,7 @@ class TopicHandlers:
     async def subscribe(self, request: Request) -> None:
         """Handle `PUT /topics/{topic}/subscriptions/{queue}`."""
         body = decode_json(request.body or b"null", _subscription_decoder) or SubscriptionBody()
-        subscription = Subscription(body.filter, body.envelope)
+        subscription = Subscription(check_filter(body.filter), body.envelope)
         operation = Subscribe(self._name(request), self._name(request, "queue"), subscription)
         respond(await self._execute(operation, request), request)
 
@@ -118,6 +120,15 @@ class TopicHandlers:
             topic = hide_subscriptions(msgspec.json.decode(response.body), scope)
             response = Response(200, _encode(topic))
         respond(response, request)
+
+
+def check_filter(document: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return a filter, or raise `ApiError` (400) before it is forwarded to the topic's leader."""
+    try:
+        parse_filter(document or {})
+    except ValueError as error:
+        raise ApiError(400, "Invalid field", field="filter", detail=str(error)) from None
+    return document
 
 
 def hide_subscriptions(topic: dict[str, Any], scope: Scope) -> dict[str, Any]:

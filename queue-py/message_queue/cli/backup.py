@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 import secrets
 import tempfile
@@ -29,6 +30,8 @@ MAX_DECLARATIONS: Final = 100
 OUTAGE_TIMEOUT_S: Final = 30.0
 """How long a backup or restore that has started waits for the cluster to recover."""
 RETRY_S: Final = 0.5
+_RANDOM_BITS: Final = 30
+_CHECK_BITS: Final = 22
 
 
 class _Cluster:
@@ -135,9 +138,13 @@ def restore(
     The whole file is checked first. Its settings and subscriptions replace existing ones with the
     same names. The messages get new IDs.
     """
-    run_number = run or 1 + secrets.randbelow(2**53)
 
     async def load(contents: Contents) -> int:
+        if run is not None and run != _run_number(run >> _CHECK_BITS, contents):
+            commands.fail(
+                f"--resume {run} does not belong to {file}: check the number and the file", 1
+            )
+        run_number = run or _run_number(1 + secrets.randbits(_RANDOM_BITS), contents)
         cluster = _Cluster(url, token)
         counts = await cluster.message_counts()
         occupied = sorted(queue for queue in contents.queues if counts.get(queue))
@@ -172,10 +179,20 @@ def restore(
     terminal.echo(f"Restored {_describe(contents)}.{skipped}")
 
 
+def _run_number(random_part: int, contents: Contents) -> int:
+    """Return the number of a restore, which ends in a checksum of its random part and the backup.
+
+    Resuming with a mistyped number would store messages twice. Resuming with another backup would
+    skip messages.
+    """
+    digest = hashlib.sha256(f"{random_part}/{contents.sha256}".encode()).digest()
+    return random_part << _CHECK_BITS | int.from_bytes(digest) % (1 << _CHECK_BITS)
+
+
 def _check(path: Path) -> Contents:
     contents = Contents()
-    records = progress.track("Checking", read_records(path), path.stat().st_size, lambda r: r[1])
-    for record, _ in records:
+    records = read_records(path, contents)
+    for record, _ in progress.track("Checking", records, path.stat().st_size, lambda r: r[1]):
         contents.add(record)
     return contents
 

@@ -49,6 +49,7 @@ class Contents:
     topics: set[str] = field(default_factory=set)
     messages: int = 0
     has_pending: bool = False
+    sha256: str = ""
 
     def add(self, record: BackupRecord) -> None:
         """Count a record."""
@@ -90,8 +91,10 @@ class BackupWriter:
         self._file.flush()
 
 
-def read_records(path: Path) -> Iterator[tuple[BackupRecord, int]]:
-    """Yield each record of a backup with its size in bytes.
+def read_records(
+    path: Path, contents: Contents | None = None
+) -> Iterator[tuple[BackupRecord, int]]:
+    """Yield each record of a backup with its size in bytes, and finally set `contents.sha256`.
 
     Raises:
         InvalidBackupError: The file is invalid. Damage may be detected only after the last record.
@@ -113,6 +116,8 @@ def read_records(path: Path) -> Iterator[tuple[BackupRecord, int]]:
                     raise InvalidBackupError("the checksum is wrong, so the file has been changed")
                 if not all(rest.isspace() for rest in lines):
                     raise InvalidBackupError(f"more data follows the end at line {number}")
+                if contents is not None:
+                    contents.sha256 = record.sha256
                 return
             digest.update(line.strip())
             yield record, len(line)

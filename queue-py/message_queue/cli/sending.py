@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from functools import cache, partial
 from io import BufferedIOBase
 from typing import Any, cast
 
@@ -11,8 +12,16 @@ import click
 
 from message_queue.blocking import Published, QueueClient
 from message_queue.cli.lines import Line, LineError, read_lines
-from message_queue.cli.program import F, Seconds, connection_options, exit_on_client_error, main
+from message_queue.cli.program import (
+    F,
+    Seconds,
+    connection_options,
+    exit_on_client_error,
+    main,
+    path_of,
+)
 from message_queue.vendor.nodekit.cli import commands, terminal
+from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.formats.json_codec import to_json
 
 MAX_BATCH_MESSAGES = 100
@@ -96,6 +105,7 @@ def send(queue: str, as_json: bool, **arguments: Any) -> None:
     _send(
         lambda client, body, **options: print_ids([client.produce(queue, body, **options)]),
         lambda client, bodies, **options: print_ids(client.produce_many(queue, bodies, **options)),
+        cache(partial(_batch_limit, arguments["url"], arguments["token"], queue)),
         as_json=as_json,
         **arguments,
     )
@@ -122,6 +132,7 @@ def publish(topic: str, as_json: bool, **arguments: Any) -> None:
     _send(
         lambda client, body, **options: count(client.publish(topic, body, **options)),
         lambda client, bodies, **options: count(client.publish_many(topic, bodies, **options)),
+        lambda: MAX_BATCH_MESSAGES,
         as_json=as_json,
         **arguments,
     )
@@ -131,6 +142,7 @@ def publish(topic: str, as_json: bool, **arguments: Any) -> None:
 def _send(
     send_one: Callable[..., None],
     send_many: Callable[..., None],
+    batch_limit: Callable[[], int],
     *,
     url: tuple[str, ...],
     token: str | None,
@@ -156,7 +168,7 @@ def _send(
             send_one(client, value, idempotency_key=key, **options)
             return
         for available_lines in read_lines(cast("BufferedIOBase", sys.stdin.buffer).read1):
-            for batch in _split_into_batches(available_lines, as_json):
+            for batch in _split_into_batches(available_lines, as_json, batch_limit):
                 first, last = min(batch), max(batch)
                 with exit_on_client_error(
                     f"line {first}: " if first == last else f"lines {first} to {last}: "
@@ -164,7 +176,28 @@ def _send(
                     send_many(client, list(batch.values()), **options)
 
 
-def _split_into_batches(lines: list[Line], as_json: bool) -> Iterator[dict[int, Any]]:
+def _batch_limit(url: tuple[str, ...], token: str | None, queue: str) -> int:
+    """Return the number of messages per request.
+
+    A queue stores a batch only if all of it fits, so a queue with a `max_length` gets small ones.
+    """
+
+    async def fetch_max_length() -> int | None:
+        try:
+            stats = await admin_client.request(
+                url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
+            )
+        except admin_client.RejectedError:  # The produce creates the queue or reports the error.
+            return None
+        return cast("int | None", stats["settings"]["max_length"])
+
+    max_length = commands.run_or_exit(fetch_max_length())
+    return min(MAX_BATCH_MESSAGES, max_length // 10 + 1) if max_length else MAX_BATCH_MESSAGES
+
+
+def _split_into_batches(
+    lines: list[Line], as_json: bool, batch_limit: Callable[[], int]
+) -> Iterator[dict[int, Any]]:
     """Yield the bodies by line number, in batches that fit in one request.
 
     Raises:
@@ -182,7 +215,7 @@ def _split_into_batches(lines: list[Line], as_json: bool) -> Iterator[dict[int, 
                 yield batch
             raise LineError(number, error.message) from None
         size = len(to_json(body, "body"))
-        if batch and (len(batch) == MAX_BATCH_MESSAGES or batch_bytes + size > MAX_BATCH_BYTES):
+        if batch and (len(batch) == batch_limit() or batch_bytes + size > MAX_BATCH_BYTES):
             yield batch
             batch, batch_bytes = {}, 0
         batch[number] = body

@@ -10,6 +10,9 @@ bootstrapped again reaches the same epochs a second time. Each leader therefore 
 *tag* for its epoch, which IDs carry in the upper bits of the epoch field (see `tag_lsn`). The
 functions that build and parse IDs work with these tagged LSNs. IDs of earlier releases have tag 0.
 
+An LSN has no upper limit, and exceeds 64 bits after 16,384 elections. A tagged LSN contains only
+its low 64 bits, and the leader recovers the rest from the tag (see `EpochTags.resolve`).
+
 SQS clients see the same information in the form of a UUID (see `message_uuid`).
 """
 
@@ -20,14 +23,16 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 from zlib import crc32
+
+from msgspec import Meta
 
 SEQ_BITS = 40
 _SEQ_MASK = (1 << SEQ_BITS) - 1
 MAX_EPOCH = 1 << 53
 TAG_SHIFT: Final = 64
-"""The position of the tag in a tagged LSN. The LSN itself must fit a MessagePack integer."""
+"""The position of the tag in a tagged LSN. The bits below it fit a MessagePack integer."""
 TAG_BITS: Final = 29
 LSN_MASK: Final = (1 << TAG_SHIFT) - 1
 _ID: Final = re.compile(
@@ -37,6 +42,9 @@ _ID: Final = re.compile(
 _UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-8[0-9a-f]{3}-[0-9a-f]{12}")
 _UUID_PAYLOAD_BITS: Final = 100
 """The bits of a UUID that hold the partition (7) and the tagged LSN (93)."""
+
+WireLsn = Annotated[int, Meta(ge=0)] | Annotated[bytes, Meta(max_length=12)]
+"""An untagged LSN in a form that MessagePack can encode. See `lsn_to_wire`."""
 
 
 class ParsedId(NamedTuple):
@@ -59,9 +67,19 @@ def unpack_lsn(lsn: int) -> tuple[int, int]:
     return lsn >> SEQ_BITS, lsn & _SEQ_MASK
 
 
+def lsn_to_wire(lsn: int) -> WireLsn:
+    """Return an LSN unchanged, as earlier releases expect, or as bytes if it exceeds 64 bits."""
+    return lsn if lsn <= LSN_MASK else lsn.to_bytes(12)
+
+
+def lsn_from_wire(value: WireLsn) -> int:
+    """Reverse `lsn_to_wire`."""
+    return value if isinstance(value, int) else int.from_bytes(value)
+
+
 def tag_lsn(lsn: int, tag: int) -> int:
-    """Combine an LSN with the tag of its epoch."""
-    return tag << TAG_SHIFT | lsn
+    """Combine the low 64 bits of an LSN with the tag of its epoch."""
+    return tag << TAG_SHIFT | lsn & LSN_MASK
 
 
 def untag_lsn(tagged_lsn: int) -> tuple[int, int]:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Literal, final
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.core.ids import tag_lsn
+from message_queue.core.ids import WireLsn, tag_lsn
 from message_queue.core.messages import RING_PARTITION, PartitionId, Position
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.sequence_sets import Count
@@ -207,6 +207,8 @@ class Redrive(Struct, frozen=True, array_like=True, tag=10):
     """None means all dead letters that are currently in the queue."""
     must_exist: bool = False
     """Whether to leave dead letters whose source queue was deleted, instead of re-creating it."""
+    queues: QueuePatterns = None
+    """The source queues that the caller may use. The dead letters of other queues stay."""
 
 
 class ListQueues(Struct, frozen=True, array_like=True, tag=11):
@@ -332,7 +334,7 @@ class Transfer(Struct, frozen=True, array_like=True, tag=22):
     topic: Name
     origin: Count
     """The random number that identifies the bootstrap of the topic's partition."""
-    positions: tuple[Lsn, ...]
+    positions: tuple[WireLsn, ...]
     """The untagged LSN of each message in the topic's partition, in ascending order."""
     messages: Annotated[tuple[NewMessage, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     must_exist: bool = False
@@ -348,16 +350,16 @@ class Export(Struct, frozen=True, array_like=True, tag=23):
     """
 
     partition: PartitionId
-    after: Lsn
-    upto: Lsn
+    after: WireLsn
+    upto: WireLsn
 
 
 class ExportPage(Struct, frozen=True, array_like=True):
     """The result of an `Export`: JSON records, and the `after` and `upto` for the next page."""
 
     records: list[bytes]
-    position: int
-    upto: int
+    position: WireLsn
+    upto: WireLsn
 
 
 TopicOperation = Publish | ConfigureTopic | DeleteTopic | Subscribe | Unsubscribe | ShowTopic

@@ -17,9 +17,13 @@ from decimal import Decimal
 from math import isfinite
 from typing import Any, Final, TypeGuard
 
+import msgspec
+
 MAX_CONDITIONS: Final = 150
 """The limit of SNS. It bounds the time that matching one message takes."""
 MAX_OR_DEPTH: Final = 5
+MAX_FILTER_BYTES: Final = 32 << 10
+"""The limit on a filter's JSON text. Every election transfers all filters of the partition."""
 _MISSING: Final = object()
 """Stands for the value of a header that the message does not have."""
 _COMPARISONS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
@@ -70,6 +74,8 @@ def parse_filter(document: object) -> Filter:
     result = _parse(document, depth=0)
     if result.count_conditions() > MAX_CONDITIONS:
         raise ValueError(f"A filter can have at most {MAX_CONDITIONS} conditions")
+    if len(msgspec.json.encode(document)) > MAX_FILTER_BYTES:
+        raise ValueError(f"A filter can have at most {MAX_FILTER_BYTES:,} bytes")
     return result
 
 
@@ -143,6 +149,8 @@ def _parse_range(operand: object) -> _Condition:
         and all(map(_is_number, operand[1::2]))
     ):
         raise ValueError('numeric: Expected one or two comparisons, such as [">", 0, "<=", 5]')
+    if any(type(bound) is int and bound.bit_length() > 63 for bound in operand[1::2]):
+        raise ValueError("An integer must fit in 64 bits")  # Peers exchange filters as MessagePack.
     bounds = [
         (_COMPARISONS[name], _to_comparable(bound))
         for name, bound in zip(operand[::2], operand[1::2], strict=True)

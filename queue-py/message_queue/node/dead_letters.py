@@ -28,6 +28,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from message_queue.api.moves import produce_leading
+from message_queue.core.delivery.acks import matches_any
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import (
     MessageEntry,
@@ -36,11 +38,11 @@ from message_queue.core.delivery.message import (
     Verdict,
     dead_letter_queue,
 )
-from message_queue.core.ids import message_id
+from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire, message_id
 from message_queue.core.operations import (
     NewMessage,
     Operation,
-    Produce,
+    QueuePatterns,
     Redrive,
     Response,
     error_response,
@@ -79,6 +81,12 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     priority: int = 0
     group_id: str | None = None
     """Set only by earlier releases, whose dead letters had no group of their own."""
+    topic: str | None = None
+    """The topic to which the original message was published, if any."""
+
+
+class _TopicOrigin(msgspec.Struct):
+    topic: str | None = None
 
 
 class DeadLetterMove(msgspec.Struct, frozen=True, array_like=True):
@@ -87,7 +95,7 @@ class DeadLetterMove(msgspec.Struct, frozen=True, array_like=True):
     Each item of `letters` is a pair of a log sequence number (LSN) and an attempt count.
     """
 
-    letters: tuple[tuple[int, int], ...]
+    letters: tuple[tuple[WireLsn, int], ...]
 
 
 class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
@@ -95,14 +103,22 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
 
     source: str | None
     """The queue whose dead letters are moved, or None to move those of every queue."""
-    upto: int
+    upto: WireLsn
     """LSN of the last message to move. Messages that are dead-lettered during the redrive stay."""
     limit: int | None
     """Maximum number of messages to move, or None for all. The count restarts after a failover."""
     must_exist: bool = False
+    queues: QueuePatterns = None
+
+    def includes(self, source: str) -> bool:
+        """Return whether the dead letters of the queue `source` are to be moved."""
+        return self.source in (None, source) and (
+            self.queues is None or matches_any(source, self.queues)
+        )
 
 
 _origin_decoder = msgspec.json.Decoder(Origin)
+_topic_decoder = msgspec.json.Decoder(_TopicOrigin)
 _move_decoder = msgspec.msgpack.Decoder(DeadLetterMove)
 _redrive_decoder = msgspec.msgpack.Decoder(RedriveTask)
 _msgpack = msgspec.msgpack.Encoder()
@@ -183,7 +199,8 @@ class DeadLetterMover:
         queues = leader.machine.queues
         key = DEAD_LETTER_NOTE + queue
         retry_s, status = _RETRY_RANGE_S[0], 503
-        note = _msgpack.encode(DeadLetterMove(tuple((entry.lsn, entry.attempt) for entry in batch)))
+        letters = tuple((lsn_to_wire(entry.lsn), entry.attempt) for entry in batch)
+        note = _msgpack.encode(DeadLetterMove(letters))
         note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
         while not leader.ended and (remaining := [entry for entry in batch if _is_moving(entry)]):
@@ -197,12 +214,18 @@ class DeadLetterMover:
                 break
             if not note_stored:
                 note_stored = await leader.store_note(key, note)
-            elif (status := await self._store_letters(target, remaining)) in _STORED_STATUSES:
-                moved = [entry.lsn for entry in remaining if entry.move is Move.STARTED]
-                leader.metrics.dead_lettered += len(moved)
-                leader.machine.remove(moved, key)
-                leader.process_output()
-                return
+            else:
+                status, sent = await self._store_letters(target, remaining)
+                if status in _STORED_STATUSES:
+                    moved = {entry.lsn for entry in sent}
+                    batch = [entry for entry in remaining if entry.lsn not in moved]
+                    leader.metrics.dead_lettered += len(moved)
+                    leader.machine.remove(sorted(moved), None if batch else key)
+                    leader.process_output()
+                    if not batch:
+                        return
+                    retry_s = _RETRY_RANGE_S[0]
+                    continue
             await asyncio.sleep(retry_s)
             retry_s = next_pause_s(retry_s, status)
         if not leader.ended:
@@ -210,19 +233,25 @@ class DeadLetterMover:
             leader.machine.store_note(0, key, b"")
             leader.process_output()
 
-    async def _store_letters(self, target: str, entries: Sequence[MessageEntry]) -> int:
-        """Produce `entries` to `target`. Return the status, or 0 if their bodies cannot be read."""
+    async def _store_letters(
+        self, target: str, entries: Sequence[MessageEntry]
+    ) -> tuple[int, Sequence[MessageEntry]]:
+        """Produce `entries` to `target`, or the leading ones if it is almost full.
+
+        Return the status, which is 0 if the bodies cannot be read, and the entries that it is for.
+        """
         leader = self._leader
         bodies = await leader.reader.bodies(entries)
         if bodies is None:
-            return 0
+            return 0, ()
         letters = [
             self._dead_letter(entry, body)
             for entry, body in zip(entries, bodies, strict=True)
             if _is_moving(entry)
         ]
         if not letters:
-            return 200
+            return 200, ()
+        entries = list(filter(_is_moving, entries))
         queue = entries[0].queue
         # An SQS queue exists only if it was created. The default dead-letter queue never is.
         must_exist = leader.machine.queues.settings(
@@ -231,10 +260,11 @@ class DeadLetterMover:
         first_attempts = [entry for entry in entries if entry.move is Move.PLANNED]
         for entry in first_attempts:
             entry.move = Move.STARTED
-        response = await self._node.execute(Produce(target, tuple(letters), True, must_exist))
-        if response.status not in _STORED_STATUSES and not has_unknown_outcome(response):
-            for entry in filter(_is_moving, first_attempts):
-                entry.move = Move.PLANNED
+        count, response = await produce_leading(self._node.execute, target, letters, must_exist)
+        may_be_stored = response.status in _STORED_STATUSES or has_unknown_outcome(response)
+        unstored = set(entries[count:] if may_be_stored else entries)
+        for entry in filter(_is_moving, unstored.intersection(first_attempts)):
+            entry.move = Move.PLANNED
         if response.status not in (*_STORED_STATUSES, 404):
             log.warning(
                 "cannot store %d dead letters in %s (status %d), will retry",
@@ -242,12 +272,18 @@ class DeadLetterMover:
                 target,
                 response.status,
             )
-        return response.status
+        return response.status, entries[:count]
 
     def _dead_letter(self, entry: MessageEntry, body: bytes) -> NewMessage:
         source_id = self._id_of(entry)
+        topic = entry.origin and _topic_decoder.decode(b"{%b}" % entry.origin).topic
         origin = Origin(
-            source_id, entry.queue, "max_deliveries", entry.counted_attempts, entry.priority
+            source_id,
+            entry.queue,
+            "max_deliveries",
+            entry.counted_attempts,
+            entry.priority,
+            topic=topic or None,
         )
         return NewMessage(
             body,
@@ -274,7 +310,8 @@ class DeadLetterMover:
         if op.queue in self.redriving:
             return error_response(409, "A redrive is under way", queue=op.queue)
         self.redriving.add(op.queue)
-        task = RedriveTask(op.source, leader.machine.last_lsn, op.limit, op.must_exist)
+        upto = lsn_to_wire(leader.machine.last_lsn)
+        task = RedriveTask(op.source, upto, op.limit, op.must_exist, op.queues)
         note_stored = await leader.store_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task))
         if not note_stored:
             self.redriving.discard(op.queue)
@@ -301,7 +338,8 @@ class DeadLetterMover:
         for key, value in notes.items():
             try:
                 if key.startswith(DEAD_LETTER_NOTE) and value:
-                    machine.exhaust(_move_decoder.decode(value).letters)
+                    letters = _move_decoder.decode(value).letters
+                    machine.exhaust((lsn_from_wire(lsn), attempts) for lsn, attempts in letters)
                 elif key.startswith(REDRIVE_NOTE) and value:
                     queue = key.removeprefix(REDRIVE_NOTE)
                     task = _redrive_decoder.decode(value)
@@ -357,10 +395,9 @@ class DeadLetterMover:
         )
         ready = queues.browse(queue, len(skipped) + limit)
         ready += queues.browse_behind(queue, ready, len(skipped) + limit)
-        candidates = [
-            entry for entry in ready if entry.lsn not in skipped and entry.lsn <= task.upto
-        ]
-        skipped.update(entry.lsn for entry in ready if entry.lsn > task.upto)
+        upto = lsn_from_wire(task.upto)
+        candidates = [entry for entry in ready if entry.lsn not in skipped and entry.lsn <= upto]
+        skipped.update(entry.lsn for entry in ready if entry.lsn > upto)
         batch = _select_batch(candidates[:limit], queue)
         if not batch or len(skipped) > _MAX_SKIPPED:
             return None
@@ -372,7 +409,7 @@ class DeadLetterMover:
             origin = _decode_origin(entry)
             if (
                 origin is None
-                or task.source not in (None, origin.source)
+                or not task.includes(origin.source)
                 or origin.source in progress.missing
             ):
                 skipped.add(entry.lsn)
@@ -383,6 +420,7 @@ class DeadLetterMover:
                 priority=origin.priority,
                 dedupe_id=f"redrive/{self._id_of(entry)}",
                 group_id=entry.group or origin.group_id,
+                origin=b'"topic":' + _json.encode(origin.topic) if origin.topic else None,
                 moved=True,
             )
             by_source.setdefault(origin.source, []).append((entry, message))
@@ -400,7 +438,7 @@ class DeadLetterMover:
         task: RedriveTask,
         progress: _RedriveProgress,
     ) -> bool:
-        """Move `letters` to `source`. Return False if the source did not store them."""
+        """Move `letters` to `source`. Return False if the source stored none of them."""
         leader = self._leader
         queues = leader.machine.queues
         # Skip messages that a consumer has leased since they were read. `settle` puts the others in
@@ -415,24 +453,25 @@ class DeadLetterMover:
             return True
         for entry, _ in claimed:
             entry.move = Move.STARTED
-        stored = False
+        stored = 0
         try:
-            messages = tuple(message for _, message in claimed)
-            response = await self._node.execute(Produce(source, messages, True, task.must_exist))
+            messages = [message for _, message in claimed]
+            count, response = await produce_leading(
+                self._node.execute, source, messages, task.must_exist
+            )
             if response.status == 404:
                 progress.missing.add(source)
-            stored = response.status in _STORED_STATUSES
+            stored = count if response.status in _STORED_STATUSES else 0
             progress.rejection_status = 0 if stored else response.status
         finally:
             if not leader.ended:
                 if stored:
-                    leader.machine.remove([entry.lsn for entry, _ in claimed])
-                    progress.moved += len(claimed)
-                else:
-                    for entry, _ in claimed:
-                        queues.unsettle(entry.lsn, self._node.cluster_ms())
+                    leader.machine.remove([entry.lsn for entry, _ in claimed[:stored]])
+                    progress.moved += stored
+                for entry, _ in claimed[stored:]:
+                    queues.unsettle(entry.lsn, self._node.cluster_ms())
                 leader.process_output()
-        return stored or source in progress.missing
+        return stored > 0 or source in progress.missing
 
 
 class _RedriveProgress:

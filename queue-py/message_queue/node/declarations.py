@@ -98,21 +98,32 @@ class Declarations:
                 )
             for name, entry in document.topics.items():
                 declarations.topics[name] = _parse_entry("topic", name, partial(_topic, entry))
-            declarations._check_dead_letter_cycles()
+            declarations._add_named_queues()
+            declarations.queues_in_stages()  # Check for dead-letter cycles.
         except OSError as error:
             raise ConfigError(f"--queues_file: cannot read {path}: {error.strerror}") from None
         except (ValueError, RecursionError) as error:
             raise ConfigError(f"--queues_file: {path}: {error}") from None
-        # SQS clients cannot use a queue before it exists, so create every queue that is named.
-        for changes in list(declarations.queues.values()):
-            if (target := changes.get("dead_letter")) is not None:
-                declarations.queues.setdefault(target, {"sqs": {}} if "sqs" in changes else {})
-        for subscriptions in declarations.topics.values():
-            for queue in subscriptions:
-                declarations.queues.setdefault(queue, {})
         return declarations
 
-    def _check_dead_letter_cycles(self) -> None:
+    def _add_named_queues(self) -> None:
+        """Declare every queue that is named, because SQS clients can use only existing queues."""
+        for changes in list(self.queues.values()):
+            if (target := changes.get("dead_letter")) is not None:
+                self.queues.setdefault(target, {"sqs": {}} if "sqs" in changes else {})
+        for subscriptions in self.topics.values():
+            for queue in subscriptions:
+                self.queues.setdefault(queue, {})
+
+    def queues_in_stages(self) -> list[list[str]]:
+        """Group the queues so that each one comes in a later stage than its dead-letter queue.
+
+        In any other order, the settings that are not replaced yet could form a dead-letter cycle.
+
+        Raises:
+            ValueError: The declared settings form a cycle.
+        """
+        stages: dict[int, list[str]] = {}
         for queue in self.queues:
             chain = [queue]
             while (name := chain[-1]) in self.queues:
@@ -122,6 +133,8 @@ class Declarations:
                 if target in chain:
                     raise ValueError(f"dead letters would circle: {' -> '.join([*chain, target])}")
                 chain.append(target)
+            stages.setdefault(len(chain), []).append(queue)
+        return [stages[length] for length in sorted(stages)]
 
 
 class DeclaringService(NodeService):
@@ -148,9 +161,13 @@ class DeclaringService(NodeService):
             await asyncio.sleep(POLL_INTERVAL_S)
         self._not_ready_until_s = asyncio.get_running_loop().time() + MAX_NOT_READY_S
         queues, topics = self._declarations.queues, self._declarations.topics
-        await asyncio.gather(
-            *(self._store(f"queue {name}", partial(self._configure_queue, name)) for name in queues)
-        )
+        for stage in self._declarations.queues_in_stages():
+            await asyncio.gather(
+                *(
+                    self._store(f"queue {name}", partial(self._configure_queue, name))
+                    for name in stage
+                )
+            )
         await asyncio.gather(*map(self._store_topic, topics))
         self._not_ready_until_s = 0.0
         log.info("--queues_file: applied %d queues and %d topics", len(queues), len(topics))

@@ -14,7 +14,7 @@ import msgspec
 from message_queue.core.backup_records import BackupRecord, MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
 from message_queue.core.delivery.topics import logged_message_decoder
-from message_queue.core.ids import pack_lsn, unpack_lsn
+from message_queue.core.ids import lsn_from_wire, lsn_to_wire, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
     MAX_BATCH,
     Export,
@@ -54,8 +54,8 @@ class ExportingLeader(MovingLeader, Protocol):
 
 async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     """Return the next page of a partition, or None if the leadership ended meanwhile."""
-    upto = op.upto or leader.machine.committed_lsn
-    lsns = _next_lsns(leader, op.after, upto)
+    upto = lsn_from_wire(op.upto) or leader.machine.committed_lsn
+    lsns = _next_lsns(leader, lsn_from_wire(op.after), upto)
     puts = await leader.reader.read(lsns)
     if leader.ended:
         return None
@@ -73,7 +73,9 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
             lsns = lsns[: lsns.index(lsn) + 1]
             break
     page = ExportPage(
-        [_json.encode(record) for record in records], lsns[-1] if lsns else upto, upto
+        [_json.encode(record) for record in records],
+        lsn_to_wire(lsns[-1] if lsns else upto),
+        lsn_to_wire(upto),
     )
     return Response(200, msgspec.msgpack.encode(page))
 

@@ -1,9 +1,9 @@
 """Delivery of published messages from a topic's log to the subscribed queues.
 
 `core/delivery/topics.py` describes the protocol. Each subscriber has its own task and its own
-position in the log, so a queue that is full or unreachable delays no other queue. The positions are
-kept only in memory. A new leader starts at the beginning of the log, and each subscriber's first
-response moves it to where its predecessor stopped.
+position in the log, so a queue that is full or unreachable delays no other queue. A new leader
+starts at the stored progress or at the beginning of the log, and each subscriber's first response
+moves it to where its predecessor stopped.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from message_queue.core.delivery.topics import (
     logged_message_decoder,
     position_decoder,
 )
+from message_queue.core.ids import lsn_from_wire, lsn_to_wire
 from message_queue.core.operations import (
     MAX_BATCH,
     NewMessage,
@@ -196,7 +197,7 @@ class Fanout:
                     subscriber.queue,
                     topic.name,
                     leader.machine.origin,
-                    tuple(copies),
+                    tuple(map(lsn_to_wire, copies)),
                     tuple(copies.values()),
                     subscriber.options.must_exist,
                 )
@@ -205,7 +206,7 @@ class Fanout:
             if response.status not in (200, 201, 404):
                 return response.status
             if response.status != 404:
-                position = position_decoder.decode(response.body)
+                position = lsn_from_wire(position_decoder.decode(response.body))
         subscriber.position = position
         return 200
 
@@ -214,12 +215,17 @@ class Fanout:
         leader = self._leader
         while True:
             await asyncio.sleep(TRIM_INTERVAL_S)
-            subscribers = (self.topics.by_name.get(name) or Topic(name)).subscribers.values()
+            if leader.ended:
+                break
+            topic = self.topics.by_name.get(name) or Topic(name)
+            self.topics.store_progress(topic)
             upto = min(
-                [subscriber.position for subscriber in subscribers],
+                [subscriber.position for subscriber in topic.subscribers.values()],
                 default=leader.machine.committed_lsn,
             )
-            if leader.ended or not leader.machine.trim(TOPIC_LOG_PREFIX + name, upto):
+            is_unfinished = leader.machine.trim(TOPIC_LOG_PREFIX + name, upto)
+            if leader.machine.batched:
+                leader.process_output()
+            if not is_unfinished:
                 break
-            leader.process_output()
         self._trimming.discard(name)

@@ -24,6 +24,7 @@ from message_queue.core.operations import (
     ListQueues,
     ListTopics,
     Peek,
+    QueuePatterns,
     Redrive,
     Response,
     ShowQueue,
@@ -79,19 +80,22 @@ class NodeService:
             target = settings["dead_letter"]
         return await self.execute(Configure(queue, changes), forward)
 
-    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Response:
+    async def redrive(
+        self, queue: str, limit: int | None, forward: bool = True, queues: QueuePatterns = None
+    ) -> Response:
         """Move a queue's dead letters back to it.
 
         If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
-        `limit` of None moves all of them.
+        `limit` of None moves all of them. Only the queues that match `queues` receive messages.
         """
         stats_response = await self.execute(ShowQueue(queue))
         if stats_response.status not in (200, 404):
             return stats_response
         settings = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"]
         target = settings["dead_letter"]
+        to_sources = Redrive(queue, None, limit, queues=queues)
         if target is None:
-            return await self.execute(Redrive(queue, None, limit), forward)
+            return await self.execute(to_sources, forward)
         response = await self.execute(Redrive(target, queue, limit), forward)
         if response.status == 200 and not msgspec.json.decode(response.body)["messages"]:
             # The queue has no dead letters, but it may be the dead-letter queue of other queues.
@@ -100,7 +104,7 @@ class NodeService:
                 "source_id" in message
                 for message in _peek_decoder.decode(peek_response.body)["messages"]
             ):
-                return await self.execute(Redrive(queue, None, limit), forward)
+                return await self.execute(to_sources, forward)
         return response
 
     def local_settings(self, queue: str) -> Settings | None:

@@ -17,8 +17,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from message_queue.api.moves import produce_leading
 from message_queue.api.service import Service
-from message_queue.core.operations import Consume, NewMessage, Produce, Redrive, Response, Settle
+from message_queue.core.operations import Consume, NewMessage, QueuePatterns, Redrive, Settle
 from message_queue.sqs import attributes
 from message_queue.sqs.errors import (
     SqsError,
@@ -134,7 +135,8 @@ class MoveTaskActions:
             token_hex(16), now_ms, int(stats["ready"]), target, rate or 0, updated_ms=now_ms
         )
         await self._save_tasks(queue, [task, *tasks])
-        runner = asyncio.create_task(self._run(queue, task), name=f"move task of {queue}")
+        patterns = None if request.token is None else request.token.names
+        runner = asyncio.create_task(self._run(queue, task, patterns), name=f"move task of {queue}")
         self._running.add(runner)
         runner.add_done_callback(self._running.discard)
         request.respond({"TaskHandle": _encode_handle(queue, task)})
@@ -167,7 +169,7 @@ class MoveTaskActions:
 
     # --- Running a task ---------------------------------------------------------------------------
 
-    async def _run(self, queue: str, task: MoveTask) -> None:
+    async def _run(self, queue: str, task: MoveTask, patterns: QueuePatterns) -> None:
         """Move messages until the task completes, stalls or is canceled.
 
         The task moves only as many messages as the queue held at its start. Messages that fail
@@ -178,7 +180,9 @@ class MoveTaskActions:
         try:
             while task.status == "RUNNING":
                 limit = min(task.rate or BATCH_SIZE, task.to_move - task.moved)
-                moved, stall_reason = await self._move(queue, task, limit) if limit else (0, "")
+                moved, stall_reason = (
+                    await self._move(queue, task, limit, patterns) if limit else (0, "")
+                )
                 task.moved += moved
                 stalled_steps_left = MAX_STALLED_STEPS if moved else stalled_steps_left - 1
                 stats = await self._cache.stats(queue)
@@ -209,7 +213,9 @@ class MoveTaskActions:
         except SqsError as error:
             log.warning("queue %s: cannot save the final state of its move task: %s", queue, error)
 
-    async def _move(self, queue: str, task: MoveTask, limit: int) -> tuple[int, str]:
+    async def _move(
+        self, queue: str, task: MoveTask, limit: int, patterns: QueuePatterns
+    ) -> tuple[int, str]:
         """Move up to `limit` messages.
 
         Return the number moved, and the reason why the move stalled, which is "" if it did not.
@@ -217,7 +223,9 @@ class MoveTaskActions:
         """
         if task.destination:
             return await self._move_to(queue, task.destination, limit)
-        response = await self._service.execute(Redrive(queue, None, limit, must_exist=True))
+        response = await self._service.execute(
+            Redrive(queue, None, limit, must_exist=True, queues=patterns)
+        )
         if response.status == 409:
             return 0, "Another redrive is in progress"
         if response.status != 200:
@@ -252,22 +260,26 @@ class MoveTaskActions:
             )
             for message in messages
         )
-        produce_response: Response = await self._service.execute(
-            Produce(target, letters, batch=True, must_exist=True)
+        count, produce_response = await produce_leading(
+            self._service.execute, target, letters, must_exist=True
         )
         if produce_response.status not in (200, 201):
             delivered.undo()
             if produce_response.status == 404:
                 raise no_such_queue()
             return 0, to_sqs_error(produce_response).message
-        handles = [parse_handle(encode_handle(message), message.queue) for message in messages]
+        handles = [
+            parse_handle(encode_handle(message), message.queue) for message in messages[:count]
+        ]
         ack = Settle(
             handles[0].partition,
             tuple([handle.lsn for handle in handles]),
             tuple([handle.receipt for handle in handles]),
         )
         response = await self._service.execute(ack)
-        return len(messages), "" if response.status == 200 else to_sqs_error(response).message
+        if count < len(messages):
+            delivered.undo()  # This releases only the messages that are still leased.
+        return count, "" if response.status == 200 else to_sqs_error(response).message
 
     # --- Stored state -----------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 import tarfile
 from itertools import count
@@ -97,6 +98,9 @@ async def test_backup_is_restored_into_a_cluster_of_another_size(tmp_path: Path)
         (tmp_path / name).mkdir()
     async with queue_cluster(tmp_path / "old") as cluster, cluster.client(0) as client:
         await fill(client)
+        for queue in "abcdef":  # These would be cycles if the first queue had default settings.
+            await call(client, "PUT", f"/queues/{queue}", {"dead_letter": None})
+            await call(client, "PUT", f"/queues/{queue}.dead", {"dead_letter": queue})
         await produce(client, "raw", msgspec.Raw(SPACED_BODY))
         await produce(client, "later", 1, delay_ms=3_600_000)
         for first in (0, 1000):
@@ -107,9 +111,17 @@ async def test_backup_is_restored_into_a_cluster_of_another_size(tmp_path: Path)
         assert (code, "2,008 messages" in output) == (0, True), output
         assert (await run_command(cluster, "backup", file))[0] == 1
     async with queue_cluster(tmp_path / "new", size=1) as cluster, cluster.client(0) as client:
-        for _ in range(2):  # Resuming stores nothing twice.
-            code, output = await run_command(cluster, "restore", file, "--resume", 7)
-            assert code == 0, output
+        code, output = await run_command(cluster, "restore", file)
+        assert code == 0, output
+        number = int(re.findall(r"--resume (\d+)", output)[0])
+        # Resuming stores nothing twice, and needs the right number and file.
+        for path, run, expected_code in (
+            (file, number, 0),
+            (file, number + 1, 1),
+            (FIXTURES / "backup_version_1.jsonl", number, 1),
+        ):
+            code, output = await run_command(cluster, "restore", path, "--resume", run)
+            assert code == expected_code, output
         code, output = await run_command(cluster, "restore", file)
         assert (code, "--merge" in output) == (1, True), output
         await check_filled(client)

@@ -23,6 +23,8 @@ DECLARATIONS = {
     "queues": {
         "declared": {"visibility_ms": 5000},
         "declared.fifo": {"sqs": {"ContentBasedDeduplication": True}},
+        "retry.dead": {"dead_letter": "retry"},  # A cycle, until the next entry has been applied.
+        "retry": {"dead_letter": None},
     },
     "topics": {"declared": {"subscriptions": {"declared": {"filter": {"kind": "a"}}}}},
 }
@@ -121,6 +123,21 @@ async def test_blank_lines_are_skipped_and_a_bad_line_is_named(cluster: Cluster)
     assert (result.exit_code, "line 2" in result.stderr) == (1, True)
 
 
+async def test_lines_fill_a_queue_that_is_smaller_than_a_batch(cluster: Cluster) -> None:
+    await rows(cluster, "create", "narrow", "--max-length=3")
+    lines = "".join(f"{number}\n" for number in range(8))
+    sent, received = await asyncio.gather(
+        *[
+            (await spawn(cluster, *args)).communicate(lines.encode())
+            for args in (
+                ("send", "narrow", "--lines"),
+                ("receive", "narrow", "--max=8", f"--wait={DEADLINE_S}"),
+            )
+        ]
+    )
+    assert received[0].decode().split() == lines.split(), sent
+
+
 async def test_worker_is_not_idle_while_its_commands_run(cluster: Cluster) -> None:
     await run(cluster, "send", "slow", "--lines", text="1\n2\n3\n")
     job = (sys.executable, "-c", "import time; time.sleep(0.5); print(input())")
@@ -142,6 +159,7 @@ async def test_declarations_exist_when_ready_and_are_safe_to_apply_again(cluster
     async with cluster.client(0) as client:
         fifo_settings = (await get(client, "/queues/declared.fifo")).json["settings"]
         assert fifo_settings["sqs"]["ContentBasedDeduplication"] == "true"
+        assert (await get(client, "/queues/retry.dead")).json["settings"]["dead_letter"] == "retry"
         await put(client, "/queues/declared", {"visibility_ms": 1, "max_length": 9})
     for body, kind in (("1", "b"), ("2", "a")):
         await rows(cluster, "publish", "declared", body, f"--header=kind={kind}")

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 from message_queue.core.operations import (
     ConfigureTopic,
     DeleteTopic,
     NewMessage,
+    Produce,
     Publication,
     Publish,
     Purge,
@@ -21,6 +24,7 @@ from message_queue.core.operations import (
     Subscription,
     Unsubscribe,
 )
+from message_queue.core.placement.ring import partition_of
 from message_queue.node.service import NodeService
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
@@ -129,5 +133,40 @@ def test_deleted_queue_stays_deleted_if_it_must_exist(tmp_path: Path) -> None:
         assert await pending(cluster) == {"inbox": 0}
         invalid = Subscribe("orders", "inbox", Subscription({"kind": {"unknown": 1}}))
         assert (await cluster.request(invalid)).status == 400
+
+    run_script(tmp_path, script)
+
+
+def test_next_leader_knows_the_progress_of_subscribers_ahead_of_a_full_one(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        limits = {"slow": 1, "faster": 3, "deleted": None}
+        for queue, max_length in limits.items():
+            await cluster.configure(queue, max_length=max_length)
+            await cluster.call(Subscribe("orders", queue))
+        await cluster.call(publish(*range(5)))
+        await cluster.sleep(0.5)
+        await cluster.call(Purge("deleted", delete=True))
+        cluster.power_cut()
+        await cluster.start_all()
+        assert await cluster.consume("deleted", wait_ms=2000) == []
+        assert await pending(cluster) == {"slow": 4, "faster": 2, "deleted": 0}
+
+    run_script(tmp_path, script)
+
+
+def test_log_of_a_topic_is_not_a_queue(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        topic = next(
+            name
+            for name in map(str, count())
+            if partition_of(name) == partition_of(TOPIC_LOG_PREFIX + name)
+        )
+        await cluster.call(Subscribe(topic, "inbox"))
+        await cluster.call(Publish(topic, (Publication(NewMessage(b"1")),)))
+        produce = Produce(TOPIC_LOG_PREFIX + topic, (NewMessage(b"2"),), must_exist=True)
+        assert (await cluster.request(produce)).status == 404
+        owner = cluster.roles(topic)[0].node
+        assert owner is not None
+        assert NodeService(owner).local_settings(produce.queue) is None
 
     run_script(tmp_path, script)

@@ -240,3 +240,20 @@ def test_restart_ends_long_polls_cleanly_and_keeps_a_created_queue(cluster: Clus
         cluster.start(index)
         asyncio.run(cluster.ready(index))
     assert sqs.list_queue_tags(QueueUrl=url)["Tags"] == {"team": "a"}
+
+
+def test_move_task_fills_a_destination_that_has_room_for_only_a_part(
+    cluster: Cluster, sqs: Any
+) -> None:
+    dead_url, target_url = create(sqs, "narrow-dead"), create(sqs, "narrow-target")
+    create(sqs, "narrow", "narrow-dead")
+    native_request(cluster.url(0, "/queues/narrow-target"), {"max_length": 2}, "PUT")
+    for body in "abcde":
+        sqs.send_message(QueueUrl=dead_url, MessageBody=body)
+    sqs.start_message_move_task(
+        SourceArn=queue_arn("narrow-dead"), DestinationArn=queue_arn("narrow-target")
+    )
+    for body in "abcde":
+        [message] = receive(sqs, target_url, WaitTimeSeconds=20)
+        assert message["Body"] == body
+        sqs.delete_message(QueueUrl=target_url, ReceiptHandle=message["ReceiptHandle"])

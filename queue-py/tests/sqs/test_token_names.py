@@ -14,6 +14,7 @@ from urllib.request import Request, urlopen
 
 import boto3
 import pytest
+from aiohttp import ClientResponse, ClientSession, ClientTimeout
 from botocore.exceptions import ClientError
 
 from message_queue import QueueClient, Refused
@@ -229,3 +230,29 @@ def test_sqs_and_sns_reject_other_names(cluster: Cluster) -> None:
         sns.list_subscriptions()["Subscriptions"],
     ):
         assert ("shop-" in str(listing), "bank" in str(listing)) == (True, False)
+
+
+async def read_until(response: ClientResponse, marker: bytes) -> bytes:
+    text = b""
+    while marker not in text:
+        line = await response.content.readline()
+        assert line, text
+        text += line
+    return text
+
+
+async def test_events_do_not_name_other_queues(cluster: Cluster) -> None:
+    address = call(cluster, "ops", "GET", "/queues/bank")[1]["owner"]
+    owner = [view.bind() for view in cluster.views].index(address)
+    node = (owner + 1) % 3
+    call(cluster, "ops", "POST", "/produce", {"queue": "bank", "body": 1}, node)
+    async with ClientSession(timeout=ClientTimeout(3 * DEADLINE_S)) as session:
+        everything, limited = [
+            await session.get(cluster.url(node, "/events"), headers={"Authorization": header})
+            for header in ("Bearer ops", "Bearer shop")
+        ]
+        await cluster.nodes[owner].terminate()
+        await read_until(everything, b"bank")
+        cluster.start(owner)
+        await cluster.ready(owner)
+        assert b"bank" not in await read_until(limited, b"peer_up")

@@ -51,7 +51,7 @@ class AckHandler:
         if patterns is None:
             return lsn
         queue = self._queues.queue_of(lsn)
-        return lsn if queue is None or _matches_any(queue, patterns) else lsn + NEVER_ISSUED
+        return lsn if queue is None or matches_any(queue, patterns) else lsn + NEVER_ISSUED
 
     def settle_messages(self, op: Settle) -> AckResult:
         """Ack individual messages. The response body is `AckStatuses`."""
@@ -128,7 +128,8 @@ def _all_acked(count: int) -> Response:
     return Response(200, _msgpack.encode(AckStatuses((200,) * count)))
 
 
-def _matches_any(queue: str, patterns: Sequence[str]) -> bool:
+def matches_any(queue: str, patterns: Sequence[str]) -> bool:
+    """Return whether a queue's name matches one of a token's patterns."""
     # Only `*` is a wildcard, so the other special characters of `fnmatch` are escaped.
     return any(fnmatchcase(queue, re.sub(r"[?[]", r"[\g<0>]", pattern)) for pattern in patterns)
 

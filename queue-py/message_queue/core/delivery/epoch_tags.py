@@ -2,18 +2,23 @@
 
 A leader stores its tag as a setting, in the same batch as its first message. A later leader deletes
 that setting once no message of the epoch is left.
+
+An ID has room for only the low 24 bits of its epoch. The tag also distinguishes the epochs in which
+those bits are equal.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from message_queue.core.ids import LSN_MASK, SEQ_BITS, TAG_SHIFT
+from message_queue.core.ids import SEQ_BITS, TAG_SHIFT, pack_lsn, tag_lsn, unpack_lsn
 from message_queue.core.replication import SetDraft
 
 TAG_PREFIX: Final = "tag/"
 NEVER_ISSUED: Final = 1 << 100
 """Adding this to an LSN yields one that no partition has stored."""
+_EPOCH_BITS: Final = TAG_SHIFT - SEQ_BITS
+_EPOCH_CYCLE: Final = 1 << _EPOCH_BITS
 
 
 class EpochTags:
@@ -26,11 +31,21 @@ class EpochTags:
 
     def __init__(self, epoch: int, tag: int) -> None:
         self._epoch = epoch
-        self._tags = {epoch: tag}
+        self._tags: dict[int, int] = {}
         """The tags of the current epoch and of all earlier epochs that still hold a put."""
+        self._offsets: dict[int, int] = {}
+        """The difference between an LSN and its tagged form, by the epoch field of those IDs."""
+        tag = tag or epoch >> _EPOCH_BITS  # Tag 0 is unambiguous only in the first cycle of epochs.
+        self._add(epoch, tag)
         self._stored: dict[int, int] = {}
         self.is_proposed = not tag
         """Whether the current tag has been proposed, or does not need to be stored."""
+
+    def _add(self, epoch: int, tag: int) -> None:
+        first = pack_lsn(epoch, 0)
+        tagged = tag_lsn(first, tag)
+        self._tags[epoch] = tag
+        self._offsets[tagged >> SEQ_BITS] = first - tagged
 
     def restore_setting(self, key: str, value: bytes) -> None:
         """Restore a stored tag. Raise `ValueError` if the setting is invalid."""
@@ -39,7 +54,8 @@ class EpochTags:
     def restore_epoch_of(self, lsn: int) -> None:
         """Record that the epoch of `lsn` still holds a put. Restore the settings first."""
         epoch = lsn >> SEQ_BITS
-        self._tags.setdefault(epoch, self._stored.get(epoch, 0))
+        if epoch not in self._tags:
+            self._add(epoch, self._stored.get(epoch, 0))
 
     def drafts(self) -> list[SetDraft]:
         """Return the changes that store the current tag and delete the unused ones."""
@@ -53,12 +69,19 @@ class EpochTags:
 
     def tagged(self, lsn: int) -> int:
         """Return the LSN of a held message with the tag that its ID carries."""
-        return self._tags.get(lsn >> SEQ_BITS, 0) << TAG_SHIFT | lsn
+        return tag_lsn(lsn, self._tags.get(lsn >> SEQ_BITS, 0))
 
     def resolve(self, tagged_lsn: int) -> int:
         """Return the LSN that an ID refers to, or an unused LSN if another history issued it.
 
         Any tag is accepted for an epoch without messages, because such a request changes nothing.
         """
-        lsn, tag = tagged_lsn & LSN_MASK, tagged_lsn >> TAG_SHIFT
-        return lsn if self._tags.get(lsn >> SEQ_BITS, tag) == tag else lsn + NEVER_ISSUED
+        offset = self._offsets.get(tagged_lsn >> SEQ_BITS)
+        if offset is not None:
+            return tagged_lsn + offset
+        # Assume the latest epoch that ends in the same bits.
+        tagged_epoch, seq = unpack_lsn(tagged_lsn)
+        epoch = self._epoch - (self._epoch - tagged_epoch) % _EPOCH_CYCLE
+        if epoch < 0 or epoch in self._tags:
+            return tagged_lsn + NEVER_ISSUED
+        return pack_lsn(epoch, seq)

@@ -17,10 +17,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import accumulate, islice
 from operator import attrgetter
-from typing import Annotated, Final, final
+from typing import Annotated, Any, Final, final
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from message_queue.core.delivery.message import (
     LEASED,
@@ -31,6 +32,7 @@ from message_queue.core.delivery.message import (
     State,
     build_entry,
 )
+from message_queue.core.ids import LSN_MASK
 from message_queue.core.operations import Ticket
 
 MAX_LEASES = 20_000
@@ -241,6 +243,8 @@ class Lease(Struct, frozen=True, array_like=True):
     count: Annotated[int, Meta(ge=1, le=1024)] = 1
     prefetched: bool = False
     ticket: Ticket | None = None
+    high_bits: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    """In the encoded form, the bits of `lsn` that do not fit a MessagePack integer."""
 
 
 _decoder = msgspec.msgpack.Decoder(list[Lease])
@@ -249,7 +253,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightBatch]) -> bytes:
     """Encode the leases of entries and batches, for at most `MAX_LEASES` messages."""
-    leases: list[tuple[object, ...]] = []
+    leases: list[tuple[Any, ...]] = []
     messages = 0
     # Tuples have the same encoding as `Lease` and are faster to build on this frequent path.
     for batch in batches:
@@ -285,7 +289,10 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
                 entry.ticket,
             )
         )
-    return _encoder.encode(leases)
+    try:
+        return _encoder.encode(leases)
+    except OverflowError:
+        return _encoder.encode([(lsn & LSN_MASK, *rest, lsn >> 64) for lsn, *rest in leases])
 
 
 def decode_leases(raw: bytes) -> list[Lease]:
@@ -301,7 +308,9 @@ def decode_leases(raw: bytes) -> list[Lease]:
         return []
     running_totals = accumulate([lease.count for lease in leases])
     return [
-        lease for lease, total in zip(leases, running_totals, strict=True) if total <= MAX_LEASES
+        replace(lease, lsn=lease.high_bits << 64 | lease.lsn) if lease.high_bits else lease
+        for lease, total in zip(leases, running_totals, strict=True)
+        if total <= MAX_LEASES
     ]
 
 

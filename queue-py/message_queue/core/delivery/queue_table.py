@@ -126,7 +126,11 @@ class QueueTable:
     def exists(self, queue_name: str) -> bool:
         """Return whether a queue is in `queue_names`. O(1)."""
         queue = self.by_name.get(queue_name)
-        return queue is not None and (queue.configured or queue.used)
+        return (
+            queue is not None
+            and (queue.configured or queue.used)
+            and not queue_name.startswith(TOPIC_LOG_PREFIX)
+        )
 
     def settings(self, queue_name: str) -> Settings:
         """Return the settings of a queue, or the defaults if it does not exist."""

@@ -13,6 +13,10 @@ The leader then sends the log to each subscriber separately (see `node/fanout.py
 leader stores the messages together with the *position* of the last one, which is its LSN in the
 log. It skips everything up to that position, so a transfer can be repeated after any failure. A
 message leaves the log when all subscribers have it.
+
+While one subscriber lags, the log keeps messages that the others already have. The topic then
+stores its *progress*, the positions of all subscribers, so that the next leader does not start
+over. The queue's own position is not enough, because deleting the queue deletes it too.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ from msgspec.structs import asdict, replace
 
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
+from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire
 from message_queue.core.operations import (
     MAX_BATCH,
     ConfigureTopic,
@@ -52,6 +57,8 @@ TOPIC_PREFIX: Final = "topic/"
 """The key prefix of a topic's attributes. Its subscriptions add `SEPARATOR` and the queue."""
 POSITION_PREFIX: Final = "position/"
 """The key prefix of a queue's position in a topic, followed by queue, `SEPARATOR` and topic."""
+PROGRESS_PREFIX: Final = "progress/"
+"""The key prefix of a topic's progress."""
 SEPARATOR: Final = "\0"
 """A character that no name contains."""
 MAX_SUBSCRIPTIONS: Final = 1000
@@ -112,10 +119,14 @@ class Topic(Struct, eq=False):
     name: str
     attributes: dict[str, str] = {}
     subscribers: dict[str, Subscriber] = {}
+    progress: dict[str, int] = {}
+    """The positions that were last stored, by queue."""
 
 
 logged_message_decoder: Final = msgspec.msgpack.Decoder(LoggedMessage)
-position_decoder: Final = msgspec.msgpack.Decoder(int)
+position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
+_stored_position_decoder = msgspec.msgpack.Decoder(tuple[int, WireLsn])
+_progress_decoder = msgspec.json.Decoder(dict[str, int])
 _subscription_decoder = msgspec.json.Decoder(_StoredSubscription)
 _attributes_decoder = msgspec.json.Decoder(dict[str, str])
 _headers_decoder = msgspec.json.Decoder(dict[str, Any])
@@ -141,6 +152,14 @@ class PartitionTopics:
                     self._apply(key, value)
                 except (msgspec.MsgspecError, ValueError) as error:
                     unreadable.append(f"the setting {key!r}: {error}")
+        for topic in self.by_name.values():
+            key = PROGRESS_PREFIX + topic.name
+            try:
+                topic.progress = _progress_decoder.decode(settings.get(key) or b"{}")
+            except msgspec.MsgspecError as error:
+                unreadable.append(f"the setting {key!r}: {error}")
+            for queue, subscriber in topic.subscribers.items():
+                subscriber.position = max(subscriber.since, topic.progress.get(queue, 0))
         return unreadable
 
     def _apply(self, key: str, value: bytes) -> None:
@@ -219,11 +238,28 @@ class PartitionTopics:
             if op.topic in self.by_name and self.by_name[op.topic].subscribers:
                 self.by_name[op.topic].attributes = {}
                 return
-            self.by_name.pop(op.topic, None)
+            if self.by_name.pop(op.topic, topic).progress:
+                machine.store_note(0, PROGRESS_PREFIX + op.topic, b"")
             machine.purge(0, Purge(TOPIC_LOG_PREFIX + op.topic, delete=True), 0)
 
         response = _status_response("deleted", topic=op.topic)
         machine.change_setting(token, response, SetDraft(_key(op.topic), b""), on_commit=remove)
+
+    def store_progress(self, topic: Topic) -> None:
+        """Store the subscribers' positions if they have changed and a subscriber lags."""
+        subscribers = topic.subscribers.values()
+        progress = {subscriber.queue: subscriber.position for subscriber in subscribers}
+        if len(set(progress.values())) < 2 or progress == topic.progress:
+            return
+        if (
+            any(subscriber.is_stalled for subscriber in subscribers)
+            or self._machine.queues.backlog_count_after(
+                TOPIC_LOG_PREFIX + topic.name, min(progress.values())
+            )
+            > MAX_BATCH
+        ):
+            topic.progress = progress
+            self._machine.store_note(0, PROGRESS_PREFIX + topic.name, _json.encode(progress))
 
     # Messages
 
@@ -278,7 +314,8 @@ class TopicInbox:
         for key, value in settings.items():
             if key.startswith(POSITION_PREFIX) and value:
                 try:
-                    self._positions[key] = msgspec.msgpack.decode(value, type=tuple[int, int])
+                    origin, position = _stored_position_decoder.decode(value)
+                    self._positions[key] = origin, lsn_from_wire(position)
                 except msgspec.MsgspecError as error:
                     unreadable.append(f"the setting {key!r}: {error}")
         return unreadable
@@ -291,17 +328,18 @@ class TopicInbox:
         if key in self._uncommitted:
             return definite_failure("An earlier transfer has not committed yet")
         origin, position = self._positions.get(key, (op.origin, 0))
-        start = bisect_right(op.positions, position) if origin == op.origin else 0
-        if start == len(op.messages):
-            return Response(200, _msgpack.encode(position))
-        # If the queue is full, offer it one message, so that `produce` builds the error response.
+        positions = list(map(lsn_from_wire, op.positions))
+        start = bisect_right(positions, position) if origin == op.origin else 0
         free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
+        if start == len(op.messages) or (start and not free_slots):
+            return Response(200, _msgpack.encode(lsn_to_wire(position)))
+        # If the queue is full, offer it one message, so that `produce` builds the error response.
         count = max(1, min(len(op.messages) - start, free_slots))
         produce = Produce(op.queue, op.messages[start : start + count], True, op.must_exist)
         rejection = machine.produce(0, produce, now_ms, wall_ms, op.ignores_limit)
         if rejection is not None:
             return rejection
-        position = op.positions[start + count - 1]
+        position = positions[start + count - 1]
 
         def commit() -> None:
             self._uncommitted.discard(key)
@@ -310,8 +348,8 @@ class TopicInbox:
         self._uncommitted.add(key)
         machine.change_setting(
             token,
-            Response(201, _msgpack.encode(position), messages=count),
-            SetDraft(key, _msgpack.encode((op.origin, position))),
+            Response(201, _msgpack.encode(lsn_to_wire(position)), messages=count),
+            SetDraft(key, _msgpack.encode((op.origin, lsn_to_wire(position)))),
             on_commit=commit,
             on_reject=partial(self._uncommitted.discard, key),
         )

@@ -7,6 +7,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
+from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, TAG_PREFIX, EpochTags
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import message_id, message_uuid, pack_lsn, parse_id, tag_lsn
@@ -24,6 +25,21 @@ def test_uuid_refers_to_the_same_message(partition: int, tag: int) -> None:
     assert (str(UUID(text)), UUID(text).version) == (text, 4)
     assert parse_id(text) == parse_id(text.upper()) == (partition, tag_lsn(pack_lsn(EPOCH, 7), tag))
     assert parse_id(text[:-1] + "6") is None
+
+
+@pytest.mark.parametrize("tag", [0, TAG])
+def test_ids_distinguish_epochs_with_the_same_low_bits(tag: int) -> None:
+    epochs = [EPOCH + (cycle << 24) for cycle in range(3)]
+    tags = EpochTags(epochs[2], tag)
+    tags.restore_setting(f"{TAG_PREFIX}{epochs[1]:x}", b"7")
+    lsns = [pack_lsn(epoch, 1) for epoch in epochs]
+    for lsn in lsns:
+        tags.restore_epoch_of(lsn)
+    for lsn in lsns:
+        parsed = parse_id(message_uuid(message_id(5, tags.tagged(lsn))))
+        assert parsed is not None
+        assert (parsed.partition, tags.resolve(parsed.lsn)) == (5, lsn)
+    assert tags.resolve(tag_lsn(lsns[0], 8)) >= NEVER_ISSUED
 
 
 def produce(machine: PartitionMachine, now_ms: int, *dedupe_ids: str) -> None:
