@@ -71,6 +71,7 @@ from message_queue.node.forwarding import ForwardHandler
 from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
+from message_queue.node.peer_log_ends import PeerLogEnds
 from message_queue.node.routing import Router
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage import copy_check
@@ -144,6 +145,7 @@ class QueueNode:
         """Set and then replaced whenever a leader or the ring changes. See `wait_for_change`."""
         self.store: Store
         self.replicator: Replicator
+        self._peer_log_ends: PeerLogEnds
         self.links: PeerTransport[AnyMessage]
         self._proposer = Proposer(self)
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
@@ -234,6 +236,7 @@ class QueueNode:
             recovered.clock.cluster_ms,
             now_ms,
         )
+        node._peer_log_ends = PeerLogEnds(data_dir.path, node.replicator.peers)
         node.store.on_damage = node.report_damage
         node.store.position = config.position
         for warning in recovered.warnings:
@@ -262,6 +265,7 @@ class QueueNode:
     def start(self) -> None:
         """Start the store and the timer loop."""
         self.store.start()
+        self.spawn(self._peer_log_ends.save_periodically())
         self._ticker = asyncio.create_task(self._tick_loop(), name="ticker")
 
     async def stop(self) -> None:

@@ -418,6 +418,8 @@ class Peer:
         """When the peer last replied to a heartbeat, which proves that both directions work."""
         self.log_end = self.previous_log_end = 0
         """The last `Heartbeat.log_end` of the peer's current and previous incarnations."""
+        self.stored_log_end = (0, 0)
+        """The peer's (incarnation, `log_end`) that this node stored before it last started."""
         self.relays: tuple[int, ...] = ()
         """The partitions for which the peer offered to relay requests in its last heartbeat."""
         self.alive_since_ms = 0
@@ -443,6 +445,8 @@ class Peer:
 
     def reset(self, incarnation: int) -> None:
         """Forget what the peer reported before it restarted."""
+        if not self.incarnation and self.stored_log_end[0] < incarnation:
+            self.log_end = self.stored_log_end[1]  # The peer has restarted since then too.
         self.incarnation = incarnation
         self.beat = 0
         self.knows_my_incarnation = False
