@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,7 @@ class _PinnedSSLObject(ssl.SSLObject):
     """A TLS connection whose handshake fails unless the certificate is pinned."""
 
     _has_started = False
+    _is_verified = False
     _has_saved_session = False
 
     def do_handshake(self) -> None:
@@ -55,13 +57,17 @@ class _PinnedSSLObject(ssl.SSLObject):
             if state.session is not None:
                 self.session = state.session
         super().do_handshake()
-        certificate = self.getpeercert(binary_form=True) or b""
-        if state.pins and hashlib.sha256(certificate).digest() not in state.pins:
-            raise ssl.SSLCertVerificationError(
-                "the certificate does not match any pinned certificate"
-            )
+        _check_pin(self)
+        self._is_verified = True
+
+    def write(self, data: Any) -> int:
+        if not self._is_verified:  # OpenSSL's implicit handshake would skip the pin.
+            self.do_handshake()
+        return super().write(data)
 
     def read(self, *args: Any, **kwargs: Any) -> bytes:
+        if not self._is_verified:
+            self.do_handshake()
         data = super().read(*args, **kwargs)
         # A TLS 1.3 ticket precedes the first data. Only a connection that has come this far may
         # provide the session: OpenSSL cannot copy that of an unfinished handshake.
@@ -69,6 +75,50 @@ class _PinnedSSLObject(ssl.SSLObject):
             self._has_saved_session = True
             _states[self.context].session = self.session
         return data
+
+
+@cache
+def _pinned_socket_class(base: Any) -> Any:
+    """Return a subclass of the TLS socket class `base` that checks pins.
+
+    The base class is an argument, because gevent replaces it.
+    """
+
+    class PinnedSocket(base):  # type: ignore[misc]
+        _is_verified = False
+
+        def do_handshake(self, *args: Any, **kwargs: Any) -> None:
+            super().do_handshake(*args, **kwargs)
+            _check_pin(self)
+            self._is_verified = True
+
+        def _verify(self) -> None:
+            if not self._is_verified:  # OpenSSL's implicit handshake would skip the pin.
+                self.do_handshake()
+
+        # All other methods that transfer data call one of these three.
+
+        def read(self, *args: Any, **kwargs: Any) -> Any:
+            self._verify()
+            return super().read(*args, **kwargs)
+
+        def write(self, *args: Any, **kwargs: Any) -> Any:
+            self._verify()
+            return super().write(*args, **kwargs)
+
+        def send(self, *args: Any, **kwargs: Any) -> Any:
+            self._verify()
+            return super().send(*args, **kwargs)
+
+    return PinnedSocket
+
+
+def _check_pin(connection: ssl.SSLObject | ssl.SSLSocket) -> None:
+    """Raise `SSLCertVerificationError` if the context has pins and none matches the server."""
+    pins = _states[connection.context].pins
+    certificate = connection.getpeercert(binary_form=True) or b""
+    if pins and hashlib.sha256(certificate).digest() not in pins:
+        raise ssl.SSLCertVerificationError("the certificate does not match any pinned certificate")
 
 
 class Trust:
@@ -111,7 +161,8 @@ class Trust:
         """Create a TLS context for one node.
 
         Returns:
-            A context for asyncio or `wrap_bio`. `wrap_socket` does not check fingerprints.
+            A context that verifies the node, for asyncio, `wrap_bio` or `wrap_socket`. Do not pass
+            it to eventlet's own sockets, which bypass the check of `pin`.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.sslobject_class = _PinnedSSLObject
@@ -119,6 +170,8 @@ class Trust:
         _states[context] = _NodeState(self._pins)
         try:
             if self._pins:
+                socket_class: type = context.sslsocket_class
+                context.sslsocket_class = _pinned_socket_class(socket_class)
                 context.check_hostname = False
                 if self._has_fingerprints:
                     # There is no chain to verify. The handshake proves that the server has the
