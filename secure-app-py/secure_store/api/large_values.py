@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import zlib
 from collections.abc import Iterable
+from functools import partial
 
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -67,6 +68,10 @@ async def resolve(service: Service, text: bytes) -> bytes:
     manifest = parse_manifest(text)
     if manifest is None:
         return text
+    return await service.large_reads.read(text, partial(_load, service, manifest))
+
+
+async def _load(service: Service, manifest: Manifest) -> bytes:
     chunks = []
     for index in range(manifest.chunk_count):
         chunk = service.view.value(f"{chunks_prefix(manifest.upload_id)}{index}", 1)

@@ -19,6 +19,7 @@ import aiohttp
 import msgspec
 
 from secure_store.api.events import EventHub, Subscriber
+from secure_store.api.shared_reads import SharedReads
 from secure_store.api.stored_state import StoredState
 from secure_store.api.watch import WatchHub
 from secure_store.core.changes import Change, PutToken
@@ -128,6 +129,7 @@ class Service(Protocol):
     events: EventHub
     watches: WatchHub
     limiter: AuthFailureLimiter
+    large_reads: SharedReads
 
     @property
     def node_id(self) -> str:
@@ -136,6 +138,10 @@ class Service(Protocol):
     @property
     def peer_id(self) -> str:
         """The peer's name, or "" if it is not known."""
+
+    @property
+    def has_pinned_peer(self) -> bool:
+        """Whether the node was started with `--peer_cert`."""
 
     @property
     def audit(self) -> Audit:

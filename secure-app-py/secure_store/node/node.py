@@ -28,6 +28,7 @@ from secure_store.api.service import (
     RotationRejectedError,
     VersionInfo,
 )
+from secure_store.api.shared_reads import SharedReads
 from secure_store.api.watch import WatchHub, event_id, parse_event_id
 from secure_store.config import Config, ConfigError, command_line
 from secure_store.core import plan
@@ -105,10 +106,12 @@ class StoreNode:
         self._tls = tls
         self._forwarder = Forwarder(tls, self._connected_primary_url)
         self.node_id = config.node_id
+        self.has_pinned_peer = bool(config.peer_certs)
         self.metrics = Metrics()
         self.events = EventHub()
         self.watches = WatchHub()
         self.limiter = AuthFailureLimiter()
+        self.large_reads = SharedReads()
         self._view = StoreView(open_reader(), base_roles)
         self.audit = audit = AuditLog(
             config.node_id,
