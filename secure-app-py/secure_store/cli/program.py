@@ -102,7 +102,7 @@ def exit_on_error() -> Iterator[None]:
     except Unavailable as e:
         commands.fail(str(e), commands.EXIT_UNAVAILABLE)
     except SecureError as e:
-        commands.fail(remote.describe_error(e), 1)
+        commands.fail(str(e), 1)
 
 
 @contextmanager
@@ -113,7 +113,7 @@ def naming(key: str) -> Iterator[None]:
     except Refused as e:
         max_bytes = e.body.get("max_bytes")
         limit = f" (the limit is {max_bytes} bytes of JSON)" if max_bytes else ""
-        raise SecureError(f"{key}: {remote.describe_error(e)}{limit}") from None
+        raise SecureError(f"{key}: {e}{limit}") from None
 
 
 def warn(message: str) -> None:

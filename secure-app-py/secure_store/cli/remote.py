@@ -192,10 +192,4 @@ def run_admin_request(
     try:
         return run_with_client(connection, operation, needs_token=needs_token)
     except SecureError as e:
-        raise CommandError(describe_error(e), "refused") from None
-
-
-def describe_error(error: SecureError) -> str:
-    """Return the error message, followed by the response's `detail` field if it has one."""
-    detail = getattr(error, "body", {}).get("detail")
-    return f"{error} ({detail})" if detail else str(error)
+        raise CommandError(str(e), "refused") from None

@@ -19,6 +19,8 @@ from secure_store.vendor.nodekit.formats import encoding
 _PLAIN_NAME = re.compile(r"[\w./:@+-]+")
 _JSON_TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")(\s*:)?|[{}\[\]\n]')
 _REFERENCE = re.compile(r"\$\{\w[^}]*\}")
+# In double quotes, the `\t` of `C:\temp` is a tab.
+_DAMAGED_WINDOWS_PATH = re.compile(r"[A-Za-z]:(?:\\.*)?[\a\b\f\n\r\t\v]")
 # Word processors replace straight quotes, and Node's dotenv also accepts backticks. python-dotenv
 # would make them part of the value.
 _FOREIGN_QUOTES = "\u201c\u201d\u201e\u2018\u2019`"
@@ -85,6 +87,11 @@ def _to_entry(binding: Binding) -> FileEntry:
     warning = ""
     if opening_quote != "'" and _REFERENCE.search(value):
         warning = f"line {line}: {name} is stored as written, without expanding ${{...}}"
+    elif opening_quote == '"' and _DAMAGED_WINDOWS_PATH.match(value):
+        warning = (
+            f"line {line}: a backslash in {name} became a control character: if the value is a "
+            "Windows path, put it in single quotes"
+        )
     return FileEntry(name, msgspec.Raw(msgspec.json.encode(value)), line, warning)
 
 

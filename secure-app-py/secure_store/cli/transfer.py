@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from secure_store.cli import folders, remote, secret_files, values
+from secure_store.cli import folders, secret_files, values
 from secure_store.cli.environment import to_variables
 from secure_store.cli.folders import Secret
 from secure_store.cli.program import connection_options, exit_on_error, run_or_exit, warn
@@ -101,7 +101,7 @@ async def _describe_rejection(
     store: SecureClient, error: Refused, folder: str, entries: Sequence[FileEntry]
 ) -> str:
     """Explain why the store rejected an import, with the line that caused it if there is one."""
-    reason = remote.describe_error(error)
+    reason = str(error)
     index = error.body.get("index")
     if field_match := _OP_INDEX.match(str(error.body.get("field"))):
         index = int(field_match[1])

@@ -53,6 +53,21 @@ def test_json_numbers_keep_their_digits() -> None:
     assert bytes(entry.value) == b"1.10"
 
 
+@pytest.mark.parametrize(
+    ("value", "is_reported"),
+    [
+        (rb'"C:\temp"', True),
+        (rb'"C:\Users\ana"', True),
+        (rb'"C:\\temp"', False),
+        (rb"'C:\temp'", False),
+        (rb"C:\temp", False),
+    ],
+)
+def test_windows_path_with_an_escape_sequence_is_reported(value: bytes, is_reported: bool) -> None:
+    [entry] = parse(b"DIRECTORY=" + value)
+    assert bool(entry.warning) is is_reported
+
+
 def test_reference_is_not_expanded_but_reported() -> None:
     _, entry = parse(b"A=1\nB=${A}/x")
     assert (bytes(entry.value), entry.warning.startswith("line 2")) == (b'"${A}/x"', True)
