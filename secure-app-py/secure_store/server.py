@@ -20,6 +20,7 @@ from secure_store.api import access
 from secure_store.api.app import SecureApi
 from secure_store.api.demo_tokens import demo_tokens_route
 from secure_store.api.openapi import Route
+from secure_store.api.service import Availability
 from secure_store.config import Config, ConfigError, command_line, parse
 from secure_store.core import machine
 from secure_store.core.changes import Genesis, encode_changes
@@ -325,6 +326,11 @@ def report_startup(
     for path in dict.fromkeys((config.cert, *config.peer_certs, *config.witness_certs)):
         for problem in certificate_problems(path):
             log.warning("%s", problem)
+    if config.peer_certs and node.availability() is Availability.EMPTY:
+        log.warning(
+            "this node has no data, and its first write will start a new cluster: if it is meant "
+            "to be a replica, restart it with --primary"
+        )
     if config.demo_tokens:
         log.warning(
             "DEMO TOKENS ARE ON: any user of this machine can read and write with the two tokens "

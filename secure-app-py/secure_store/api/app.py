@@ -22,14 +22,13 @@ from aiohttp import web
 from secure_store.api import access, availability, forwarding
 from secure_store.api.error_mapping import to_api_error
 from secure_store.api.openapi import Route
+from secure_store.api.origins import StoreOrigins
 from secure_store.api.request import Handler, RequestContext, Response, Stream
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
 from secure_store.config import Config
-from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.http import routes
 from secure_store.vendor.nodekit.http.application import Api, make_response
-from secure_store.vendor.nodekit.http.auth import Origins
 from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
 from secure_store.vendor.nodekit.http.request import Request
 
@@ -50,12 +49,11 @@ class SecureApi(Api):
 
     def __init__(self, service: Service, config: Config, peer_routes: Sequence[Route]) -> None:
         all_routes = (*ROUTES, *peer_routes)
-        own_addresses = (config.addr, parse_address(config.url.removeprefix("https://")))
         super().__init__(
             "secure-store",
             [self._to_nodekit_route(route) for route in all_routes],
             service.metrics,
-            origins=Origins("https", *own_addresses),
+            origins=StoreOrigins(config),
             max_body_bytes=config.max_body_bytes,
             headers=SECURITY_HEADERS,
         )

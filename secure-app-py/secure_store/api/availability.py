@@ -41,7 +41,7 @@ def admit(route: Route, context: RequestContext) -> None:
             or 503 if this node cannot serve it now.
     """
     availability = context.service.availability()
-    if availability is Availability.EMPTY and context.headers.get("X-Existing-Cluster") != "true":
+    if availability is Availability.EMPTY and not _expects_cluster(route, context):
         availability = Availability.SERVING  # A single node starts its cluster at the first write.
     if not route.is_public:
         try:
@@ -61,3 +61,14 @@ def admit(route: Route, context: RequestContext) -> None:
     if route.is_write or read_from == "primary":
         access.require_primary(context.service)
     raise not_ready(availability.value)
+
+
+def _expects_cluster(route: Route, context: RequestContext) -> bool:
+    """Return whether a request must not be served by a new node that could start its own cluster.
+
+    Terraform cannot send `X-Existing-Cluster`, and would recreate every resource after a 404. For
+    its requests, a pinned peer certificate shows that the node is meant to be part of a pair.
+    """
+    if context.headers.get("X-Existing-Cluster") == "true":
+        return True
+    return is_always_forwarded(route) and context.service.has_pinned_peer

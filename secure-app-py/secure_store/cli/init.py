@@ -37,6 +37,7 @@ class Layout:
 
     addresses: dict[str, Address]
     aliases: tuple[str, ...]  # Further host names for both nodes' certificates.
+    relay: Address | None = None  # Where the witness relays clients to the primary.
 
     def url(self, name: str) -> str:
         """Return the URL at which the others reach a process."""
@@ -47,7 +48,7 @@ class Layout:
         listen = f"--addr={_listen_address(self.addresses[name])}"
         identity = ["--cert=node.crt", "--key=node.key"]
         if name == WITNESS:
-            return [WITNESS, listen, *identity, "--peer_cert=nodes.crt"]
+            return [WITNESS, listen, *identity, "--peer_cert=nodes.crt", *self._relay_arguments()]
         arguments = [
             *([] if _is_script() else ["serve"]),
             f"--id={name}",
@@ -63,6 +64,12 @@ class Layout:
             arguments += [f"--witness={self.url(WITNESS)}", "--witness_cert=witness.crt"]
         return arguments
 
+    def _relay_arguments(self) -> list[str]:
+        if self.relay is None:
+            return []
+        nodes = (f"--node={name}={self.url(name)}" for name in NODE_NAMES)
+        return [f"--relay_addr={_listen_address(self.relay)}", *nodes]
+
     def start_command(self, name: str) -> str:
         """Return the shell command that starts a process from inside its directory."""
         script = Path(__file__).resolve().parents[2] / "main.py"
@@ -75,12 +82,20 @@ class Layout:
     cls=Command,
     examples=[
         "main.py init store-a store-b --witness store-c",
+        "main.py init store-a store-b --witness store-c --relay_port 8200",
         "main.py init 10.0.0.1:8200 10.0.0.2:8200 --out production",
     ],
 )
 @click.argument("primary")
 @click.argument("replica")
 @click.option("--witness", metavar="HOST", help="A third host, which enables automatic failover.")
+@click.option(
+    "--relay_port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="A port of the witness that always leads to the primary, for programs that accept only "
+    "one address, such as Terraform.",
+)
 @click.option(
     "--alias",
     "aliases",
@@ -92,7 +107,12 @@ class Layout:
     "--out", default="setup", metavar="DIR", help="The directory to create. Default: setup."
 )
 def init_command(
-    primary: str, replica: str, witness: str | None, aliases: tuple[str, ...], out: str
+    primary: str,
+    replica: str,
+    witness: str | None,
+    relay_port: int | None,
+    aliases: tuple[str, ...],
+    out: str,
 ) -> int:
     """Prepare a new pair for the hosts PRIMARY and REPLICA.
 
@@ -101,14 +121,17 @@ def init_command(
     all keys, certificates and the first token. It then prints the commands that start the pair.
     """
     hosts = {"a": primary, "b": replica} | ({} if witness is None else {WITNESS: witness})
-    layout = Layout(
-        {name: _parse_host(text) for name, text in hosts.items()},
-        tuple(_parse_host(alias).host for alias in aliases),
-    )
-    if len(set(layout.addresses.values())) < len(hosts):
+    addresses = {name: _parse_host(text) for name, text in hosts.items()}
+    if len(set(addresses.values())) < len(hosts):
         raise ConfigError(
             "two hosts have the same address: use other hosts, or add different ports"
         )
+    alias_hosts = tuple(_parse_host(alias).host for alias in aliases)
+    if relay_port is None:
+        layout = Layout(addresses, alias_hosts)
+    else:
+        relay = _relay_address(addresses, relay_port)
+        layout = Layout(addresses, (*alias_hosts, relay.host), relay)
     directory = expand_path(out)
     instructions = _format_instructions(layout, directory)
     try:
@@ -130,6 +153,16 @@ def _parse_host(text: str) -> Address:
         return parse_advertised_address(host)
     except ValueError as e:
         raise ConfigError(f"invalid host {text!r}: {e}") from None
+
+
+def _relay_address(addresses: dict[str, Address], port: int) -> Address:
+    """Return the address of the witness's relay, or raise `ConfigError`."""
+    if WITNESS not in addresses:
+        raise ConfigError("--relay_port requires --witness")
+    relay = Address(addresses[WITNESS].host, port)
+    if relay in addresses.values():
+        raise ConfigError(f"--relay_port: {relay} is already in use: choose another port")
+    return relay
 
 
 def _listen_address(address: Address) -> Address:
@@ -216,6 +249,8 @@ def _format_instructions(layout: Layout, directory: Path) -> str:
         ]
     client = directory.resolve() / "client"
     lines += ["", "2. Configure a client:", "", *_format_client_variables(layout, client)]
+    if layout.relay is not None:
+        lines += ["", f"   Give Terraform and Vault's clients the address https://{layout.relay}."]
     lines += [
         "",
         "3. Keep a copy of both master.key files in a safe place. The data cannot be read without",

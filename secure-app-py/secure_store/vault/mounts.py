@@ -147,6 +147,9 @@ def _implicit_mount(path: str, user_agent: str) -> str:
     would send the writes for `shop/prod` and `shop/staging` to the same keys. Reporting the whole
     path is correct in both cases, because Vault's Go clients then request `shop/prod/data/<key>` or
     `shop/prod/data`. Other clients require the mount to be shorter than the path of the secret.
+
+    The reported mount ends before the name of an endpoint. Otherwise a request for the secret
+    `team/data/db` would have two such segments, and would reach another key.
     """
     first_segment, *segments = path.split("/")
     mount = first_segment

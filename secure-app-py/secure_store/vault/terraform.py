@@ -45,6 +45,8 @@ LOCK_SUFFIX = ".lock"
 MAX_STATE_BYTES = 32 << 20
 MAX_ATTEMPTS = 16
 PAGE_SIZE = 1000
+# By default, Terraform retries a request only twice. The two pauses must outlast a failover.
+RETRY_AFTER_S = "3"
 OK = Response(b"")
 # Used to search for a lock by its ID, which must not depend on the caller's `list` permission.
 _LOCK_FINDER = Principal("", ("admin",))
@@ -97,7 +99,10 @@ def find_token(headers: Mapping[str, str]) -> str:
 
 def error_response(request: RequestContext, error: ApiError) -> Response:
     """Render an error in the store's own format."""
-    return Response(error.to_json(), error.status, error.headers)
+    headers = error.headers
+    if error.status == 503:
+        headers = (*(h for h in headers if h[0] != "Retry-After"), ("Retry-After", RETRY_AFTER_S))
+    return Response(error.to_json(), error.status, headers)
 
 
 DIALECT = Dialect(find_token, error_response)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, Address
+from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, Address, ConfigError
 from secure_store.vendor.nodekit.config import addresses, settings
 from secure_store.vendor.nodekit.config.settings import LOG_LEVEL, one_of, path, setting
 
@@ -16,6 +16,15 @@ ABOUT = (
     "Run a witness, which lets a pair of nodes fail over automatically. It stores no secrets and "
     "needs no master key.\nStart both nodes with --witness=https://<this address>."
 )
+
+
+def _parse_node(text: str) -> tuple[str, Address]:
+    """Parse `ID=host:port` or `ID=https://host:port`."""
+    node_id, _, url = text.partition("=")
+    if not (node_id and url):
+        raise ValueError(f"expected ID=https://host:port, got {text!r}")
+    address = url.removeprefix("https://").removesuffix("/")
+    return node_id, addresses.parse_advertised_address(address)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +50,19 @@ class WitnessConfig:
         many=True,
         default_text="the witness's own certificate",
     )
+    relay_addr: Address | None = setting(
+        addresses.parse_address,
+        "Address (host:port) on which to relay clients' encrypted connections to the current "
+        "primary. It gives programs such as Terraform one address that survives a failover.",
+        default=None,
+    )
+    nodes: tuple[tuple[str, Address], ...] = setting(
+        _parse_node,
+        "A node's --id and URL for --relay_addr, as ID=https://host:port. Repeat the flag for both "
+        "nodes.",
+        flag="node",
+        many=True,
+    )
     log_format: str = setting(
         one_of("text", "json"), "Format of the log on stderr: text or json.", default="text"
     )
@@ -53,6 +75,17 @@ class WitnessConfig:
         values["make_cert"] = self.addr.is_loopback and values["cert"] is values["key"] is None
         values["cert"] = values["cert"] or Path(DEFAULT_CERT)
         values["key"] = values["key"] or Path(DEFAULT_KEY)
+        if self.relay_addr is not None:
+            self._check_relay(self.relay_addr)
+        elif self.nodes:
+            raise ConfigError("--node requires --relay_addr")
+
+    def _check_relay(self, relay_addr: Address) -> None:
+        if len(dict(self.nodes)) != 2 or len(self.nodes) != 2:
+            raise ConfigError("--relay_addr requires two --node flags with different IDs")
+        for node_id, address in self.nodes:
+            if address in (relay_addr, self.addr):
+                raise ConfigError(f"--node: the address {address} of {node_id} is the witness's")
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> WitnessConfig:

@@ -1,7 +1,7 @@
 """Startup, request handling and shutdown of a witness.
 
 Only nodes with a pinned certificate can send requests. Other clients can reach nothing but the
-health checks.
+health checks, and the primary through the optional relay.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 from aiohttp import web
@@ -37,6 +38,7 @@ from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.system import process
 from secure_store.witness.config import WitnessConfig, parse
 from secure_store.witness.record_file import load_record, save_record
+from secure_store.witness.relay import Relay
 
 log = logging.getLogger(__name__)
 
@@ -46,14 +48,17 @@ DRAIN_TIMEOUT_S = 0.5
 class WitnessServer:
     """The handler of the nodes' requests. `on_fatal` is called if the record cannot be stored."""
 
-    def __init__(self, data_dir: Path, tls: Tls, on_fatal: Callable[[], None]) -> None:
+    def __init__(
+        self, data_dir: Path, tls: Tls, relay: Relay, on_fatal: Callable[[], None]
+    ) -> None:
         self._data_dir = data_dir
         self._tls = tls
+        self._relay = relay
         self._on_fatal = on_fatal
         self._state = witness.start(load_record(data_dir), monotonic_ms())
         self.has_failed = False
         self.links = create_links(tls, self._on_requests)
-        log.info("%s", _describe(self._state.record))
+        self._announce(self._state.record)
 
     def routes(self) -> list[Route]:
         """Return the route for the nodes' connections, and the health checks."""
@@ -98,13 +103,18 @@ class WitnessServer:
             self.has_failed = True
             self._on_fatal()
             return False
-        log.info("%s", _describe(record))
+        self._announce(record)
         return True
+
+    def _announce(self, record: WitnessRecord) -> None:
+        log.info("%s", _describe(record))
+        self._relay.set_primary(record.primary_id)
 
 
 def _not_a_node_error() -> ApiError:
     """Return the error for a client's request. A 404 would mean that the key does not exist."""
-    return ApiError(421, "This is a witness", detail="Send requests to one of the two nodes")
+    detail = "Send requests to one of the two nodes, or to the witness's --relay_addr"
+    return ApiError(421, "This is a witness", detail=detail)
 
 
 def _describe(record: WitnessRecord) -> str:
@@ -122,36 +132,52 @@ def main(argv: Sequence[str]) -> int:
     def configure_and_run() -> int:
         config = parse(argv)
         logs.configure("witness", config.log_format, config.log_level)
-        with process.bind(config.addr, "--addr") as listening_socket:
+        with ExitStack() as stack:
+            listening_socket = stack.enter_context(process.bind(config.addr, "--addr"))
+            relay_socket = None
+            if config.relay_addr is not None:
+                relay_socket = stack.enter_context(process.bind(config.relay_addr, "--relay_addr"))
             if ensure_certificate(config):
                 log.warning("generated the certificate %s and its key %s", config.cert, config.key)
             tls = Tls(config)
             data_dir = open_data_dir(config.data_dir, Identity("secure_store_witness", "witness"))
             try:
                 with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-                    return runner.run(serve(config, listening_socket, tls))
+                    return runner.run(serve(config, listening_socket, relay_socket, tls))
             finally:
                 data_dir.close()
 
     return process.run_main(configure_and_run)
 
 
-async def serve(config: WitnessConfig, listening_socket: socket.socket, tls: Tls) -> int:
+async def serve(
+    config: WitnessConfig,
+    listening_socket: socket.socket,
+    relay_socket: socket.socket | None,
+    tls: Tls,
+) -> int:
     """Serve until a signal or a fault, and return the exit code."""
     stop = process.create_stop_event()
-    server = WitnessServer(config.data_dir, tls, stop.set)
-    max_descriptors = process.raise_descriptor_limit()
-    http_server = HttpServer(WITNESS_SERVICE, max_descriptors // 2)
+    # The HTTP server and unfinished handshakes get a quarter of the descriptors each. The relay
+    # gets the other half, and needs two for each connection.
+    max_connections = process.raise_descriptor_limit() // 4
+    relay = Relay(dict(config.nodes), max_connections)
+    server = WitnessServer(config.data_dir, tls, relay, stop.set)
+    http_server = HttpServer(WITNESS_SERVICE, max_connections)
     http_server.serve(
         Api(WITNESS_SERVICE, server.routes(), Metrics(), fallback_error=_not_a_node_error)
     )
     # The nodes report failed handshakes themselves, together with the flag to correct.
-    listener = Listener(lambda: tls.server, lambda *_: None, max_descriptors // 2)
+    listener = Listener(lambda: tls.server, lambda *_: None, max_connections)
     reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")
     try:
         await http_server.listen(listening_socket, None, listener.accept)
         log.info("listening on https://%s", config.addr)
+        if relay_socket is not None:
+            await relay.start(relay_socket)
+            log.info("relaying https://%s to the primary", config.relay_addr)
         await stop.wait()
+        await relay.stop()
         await server.links.stop()
         await http_server.stop(DRAIN_TIMEOUT_S)
     finally:

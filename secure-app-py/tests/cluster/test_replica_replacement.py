@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from secure_store import SecureClient, Trust
+from secure_store.transport.tls import make_certificate
 from store_support.cluster import (
     eventually,
     http_get,
@@ -66,3 +67,22 @@ async def test_client_skips_empty_node_that_could_start_own_cluster(tmp_path: Pa
         async with SecureClient(urls, "token-admin-123", tls=trust) as store:
             await store.set("new", "y")
         assert (await http_get(primary, "/get?key=new")).json["value"] == "y"
+
+
+async def test_empty_node_with_pinned_peer_reports_no_missing_state(tmp_path: Path) -> None:
+    cluster = make_pair(tmp_path, "--peer_cert=server.crt", proxied=True)
+    make_certificate(tmp_path / "server.crt", tmp_path / "server.key", ())
+    async with cluster, cluster.client(1) as new_node:
+        cluster.cut(0, 1)
+        cluster.kill(1)
+        remove_tree(tmp_path / "data" / "nodeB")
+        cluster.start(1)
+        await cluster.ready(1)
+        response = await http_get(new_node, "/terraform/prod")
+        assert response.status == 503
+        assert 2 * int(response.headers["retry-after"]) > 3, "two retries must outlast a failover"
+        assert (await http_request(new_node, "LOCK", "/terraform/prod", {"ID": "a"})).status == 503
+
+        # A node that is meant to run alone still starts its cluster at the first write.
+        assert (await set_value(new_node, "first", "x")).status == 200
+        assert (await http_get(new_node, "/terraform/prod")).status == 404

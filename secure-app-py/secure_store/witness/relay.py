@@ -1,0 +1,128 @@
+"""The witness's relay, which gives clients one address that always leads to the primary.
+
+Terraform and Vault's clients accept only one address, so they lose the store together with that
+machine. The relay copies bytes between such a client and the primary. TLS ends at the primary, so
+the witness sees neither tokens nor secrets.
+
+The witness starts every epoch, so the relay needs no health checks. When the primary changes, the
+relay closes its connections to the old one, which may never respond again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Mapping
+
+from secure_store.config import Address
+
+log = logging.getLogger(__name__)
+
+CONNECT_TIMEOUT_S = 0.5  # For the first attempt. It doubles after each timeout.
+RETRY_INTERVAL_S = 0.1
+WAIT_TIMEOUT_S = 8.0  # How long a client waits for a primary. Go ends a handshake after 10 s.
+IDLE_TIMEOUT_S = 120.0
+CHUNK_BYTES = 64 << 10
+
+
+class Relay:
+    """A TCP proxy for the current primary. `nodes` maps each node's ID to its address."""
+
+    def __init__(self, nodes: Mapping[str, Address], max_connections: int) -> None:
+        self._nodes = nodes
+        self._max_connections = max_connections
+        self._primary_id = ""
+        self._server: asyncio.Server | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        # The idle timeout of each connection that has reached the primary.
+        self._timeouts: set[asyncio.Timeout] = set()
+
+    def set_primary(self, node_id: str) -> None:
+        """Relay new connections to this node, and close all connections to the other one."""
+        if node_id == self._primary_id:
+            return
+        self._primary_id = node_id
+        if self._nodes and node_id not in self._nodes:
+            log.error("cannot relay to the primary: add --node %s=https://host:port", node_id)
+        while self._timeouts:
+            timeout = self._timeouts.pop()
+            if not timeout.expired():
+                timeout.reschedule(0)
+
+    async def start(self, listening_socket: socket.socket) -> None:
+        """Start accepting clients."""
+        self._server = await asyncio.start_server(self._accept, sock=listening_socket)
+
+    async def stop(self) -> None:
+        """Stop accepting clients, and close all connections."""
+        if self._server is not None:
+            self._server.close()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._tasks) >= self._max_connections:
+            writer.transport.abort()
+            return
+        task = asyncio.create_task(self._serve(reader, writer), name="relay")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers = [writer]
+        try:
+            node_reader, node_writer = await self._connect()
+            writers.append(node_writer)
+            async with asyncio.timeout(IDLE_TIMEOUT_S) as timeout, asyncio.TaskGroup() as group:
+                self._timeouts.add(timeout)
+                sending = group.create_task(self._copy(reader, node_writer, timeout))
+                try:
+                    await self._copy(node_reader, writer, timeout)
+                    # Closing now could reset the connection and lose the end of the response.
+                    await sending
+                    writer.close()
+                    await writer.wait_closed()
+                    writers.remove(writer)
+                finally:
+                    self._timeouts.discard(timeout)
+        except* OSError as errors:  # This includes TimeoutError.
+            log.debug("a relayed connection has ended: %r", errors.exceptions[0])
+        finally:
+            for open_writer in writers:
+                open_writer.transport.abort()
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to the primary, waiting for a failover if necessary. Raise `TimeoutError`."""
+        timeout_s = CONNECT_TIMEOUT_S
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while True:
+                address = self._nodes.get(self._primary_id)
+                if address is not None:
+                    try:
+                        async with asyncio.timeout(timeout_s):
+                            streams = await asyncio.open_connection(address.host, address.port)
+                    except TimeoutError:
+                        timeout_s *= 2
+                    except OSError as e:
+                        log.debug("cannot connect to the primary at %s: %s", address, e)
+                    else:
+                        if address == self._nodes.get(self._primary_id):
+                            return streams
+                        streams[1].transport.abort()
+                await asyncio.sleep(RETRY_INTERVAL_S)
+
+    async def _copy(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, timeout: asyncio.Timeout
+    ) -> None:
+        """Copy one direction of a connection until it ends, and postpone the idle timeout."""
+        loop = asyncio.get_running_loop()
+        while (data := await reader.read(CHUNK_BYTES)) and not writer.is_closing():
+            if timeout in self._timeouts and not timeout.expired():
+                timeout.reschedule(loop.time() + IDLE_TIMEOUT_S)
+            writer.write(data)
+            await writer.drain()
+        if not writer.is_closing():
+            writer.write_eof()
