@@ -9,7 +9,7 @@ import asyncio
 from typing import NamedTuple
 
 from mesi_cache.api.service import Service
-from mesi_cache.core.records import Cas, Delete, Outcome
+from mesi_cache.core.records import Cas, Delete, Outcome, WriteId
 from mesi_cache.core.step import Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
 
@@ -25,7 +25,9 @@ class ClearProgress(NamedTuple):
     next_cursor: str | None
 
 
-async def touch(service: Service, key: str, ttl_ms: int) -> WriteResult | Unavailable:
+async def touch(
+    service: Service, key: str, ttl_ms: int, write_id: WriteId | None = None
+) -> WriteResult | Unavailable:
     """Replace the expiry time of `key`, by writing its value again with compare-and-set."""
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
@@ -37,7 +39,8 @@ async def touch(service: Service, key: str, ttl_ms: int) -> WriteResult | Unavai
                     return WriteResult(Outcome("absent", 0))
                 if found.value == UNREADABLE:  # The placeholder must not replace the real value.
                     return Unavailable(True, UNREADABLE_REASON)
-                response = await service.change(key, Cas(found.version, found.value, ttl_ms))
+                operation = Cas(found.version, found.value, ttl_ms)
+                response = await service.change(key, operation, None, write_id)
                 if isinstance(response, Unavailable) or response.outcome.status == "done":
                     return response
     except TimeoutError:

@@ -10,7 +10,7 @@ from typing import Literal, assert_never
 
 import msgspec
 
-from mesi_cache.core.records import Cas, Claim, Delete, Incr, Operation, Write
+from mesi_cache.core.records import Cancel, Cas, Claim, Delete, Incr, Operation, Outcome, Write
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
 from mesi_cache.vendor.nodekit.http.errors import ApiError
@@ -102,6 +102,33 @@ class ClearResponse(msgspec.Struct, frozen=True):
     next: str | None
 
 
+class CancelResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What became of the write of one key.
+
+    Attributes:
+        key: The key. Example: "city"
+        status: `applied` if the write has changed the key. `canceled` if it has not, and never
+            will.
+        version: The version that the write created, or 0 for a delete. Example: 1
+        value: The sum, if the write was an increment. Example: 1
+    """
+
+    key: str
+    status: Literal["applied", "canceled"]
+    version: int | None = None
+    value: int | None = None
+
+
+class CancelResponse(msgspec.Struct, frozen=True):
+    """The body of a `POST /cancel` response.
+
+    Attributes:
+        results: One result for each key, in order.
+    """
+
+    results: list[CancelResult]
+
+
 ResponseBody = ReadResponse | WriteResponse | DeleteResponse
 
 
@@ -145,13 +172,21 @@ def _build_write_body(key: str, operation: Operation, response: WriteResult) -> 
             return DeleteResponse("ok", key, outcome.status == "done")
         case Write(value) | Cas(_, value):
             return WriteResponse("ok", key, msgspec.Raw(value), "M", outcome.version)
-        case Incr() | Claim():
+        case Incr() | Claim() | Cancel():
             if outcome.status == "not_integer" or outcome.value is None:
                 error = "Value is not an integer in range"
                 raise ApiError(409, error, key=key, version=outcome.version)
             return WriteResponse("ok", key, msgspec.Raw(outcome.value), "M", outcome.version)
         case _:
             assert_never(operation)
+
+
+def cancel_result(key: str, outcome: Outcome) -> CancelResult:
+    """Return the result for the outcome of a `Cancel`."""
+    if outcome.status != "done":
+        return CancelResult(key, "canceled")
+    total = None if outcome.value is None else int(outcome.value)
+    return CancelResult(key, "applied", outcome.version, total)
 
 
 def unavailable(response: Unavailable, key: str) -> ApiError:

@@ -64,6 +64,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             "Write a key",
             "write",
             description="Stores a value. After the response, no node serves the previous value.",
+            query=schemas.WriteQuery,
             body=schemas.Write,
             headers=_IDEMPOTENT,
             response_types=(responses.WriteResponse,),
@@ -76,6 +77,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             "Write a key if it is absent",
             "write",
             description="Atomically stores a value unless the key already has one.",
+            query=schemas.WriteQuery,
             body=schemas.Write,
             body_example={"key": "country", "value": "Indonesia", "ttl_ms": 10_000},
             headers=_IDEMPOTENT,
@@ -90,6 +92,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             "write",
             description="Atomically stores a value if the key is at `expected_version`. On a "
             "mismatch, the error contains the current `version`.",
+            query=schemas.WriteQuery,
             body=schemas.Cas,
             headers=_IDEMPOTENT,
             response_types=(responses.WriteResponse,),
@@ -102,6 +105,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             "Replace the expiry time of a key",
             "write",
             description="Keeps the value, sets a new time to live and increases the version.",
+            query=schemas.WriteQuery,
             body=schemas.Touch,
             response_types=(responses.VersionResponse,),
             responses={200: "The new version", 404: "Key not found", **_COMMON_ERRORS},
@@ -113,6 +117,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             "Delete a key",
             "write",
             description="Deletes a value. After the response, no node serves it.",
+            query=schemas.WriteQuery,
             body=schemas.Delete,
             headers=_IDEMPOTENT,
             response_types=(responses.DeleteResponse,),
@@ -125,6 +130,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             "Add to an integer",
             "write",
             description="Atomically adds to an integer of up to 64 bits, and returns the sum.",
+            query=schemas.WriteQuery,
             body=schemas.Incr,
             headers=_IDEMPOTENT,
             response_types=(responses.WriteResponse,),
@@ -186,6 +192,7 @@ def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
             "write",
             description="Writes up to 1000 keys. The batch is not a transaction, so check the "
             "result of each key.",
+            query=schemas.WriteQuery,
             body=schemas.WriteMany,
             response_types=(documented.BatchResponse,),
             responses=_BATCH_RESPONSES,
@@ -198,9 +205,27 @@ def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
             "write",
             description="Deletes up to 1000 keys. The batch is not a transaction, so check the "
             "result of each key.",
+            query=schemas.WriteQuery,
             body=schemas.ReadMany,
             response_types=(documented.BatchResponse,),
             responses=_BATCH_RESPONSES,
+        ),
+        Route(
+            "POST",
+            "/cancel",
+            handlers.cancel,
+            "Cancel a write whose response was lost",
+            "write",
+            description="Reports for each key whether the request with this `write_id` has changed "
+            "it. If not, the request can no longer change it. Send this within five minutes of "
+            "that request, and before the session's next one. It is safe to repeat.",
+            body=schemas.CancelWrites,
+            response_types=(responses.CancelResponse,),
+            responses={
+                200: "One result per key",
+                409: "The cluster keeps no backups",
+                **_COMMON_ERRORS,
+            },
         ),
         Route(
             "POST",

@@ -18,7 +18,7 @@ import msgspec
 from mesi_cache.api import compound, responses, schemas
 from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
 from mesi_cache.api.route_table import build_routes
-from mesi_cache.api.schemas import check_key, convert, decode_json
+from mesi_cache.api.schemas import check_key, convert, decode_json, queried_write_id
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
 from mesi_cache.core.records import Delete, Operation, Write
@@ -48,6 +48,7 @@ _SIMPLE_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many_decoder = msgspec.json.Decoder(schemas.ReadMany)
 _touch_decoder = msgspec.json.Decoder(schemas.Touch)
 _clear_decoder = msgspec.json.Decoder(schemas.Clear)
+_cancel_decoder = msgspec.json.Decoder(schemas.CancelWrites)
 _join_decoder = msgspec.json.Decoder(schemas.Join)
 _leave_decoder = msgspec.json.Decoder(schemas.Leave)
 _encode = msgspec.json.Encoder().encode
@@ -136,8 +137,9 @@ class Handlers:
         idempotency_key = schemas.idempotency_key(request.headers) if request.headers else None
         if idempotency_key is not None:
             return self._apply_write(request, key, operation, idempotency_key)
+        write_id = queried_write_id(request.target)
         writer = _ResponseWriter(request, key, operation, self._metrics)
-        self._service.begin(shorten_key(key), operation, writer)
+        self._service.begin(shorten_key(key), operation, writer, write_id)
         return None
 
     async def _handle_large_write(
@@ -149,7 +151,13 @@ class Handlers:
     async def _apply_write(
         self, request: Request, key: str, operation: Operation, idempotency_key: str | None
     ) -> None:
-        response = await self._service.change(shorten_key(key), operation, idempotency_key)
+        write_id = queried_write_id(request.target)
+        if write_id is not None and idempotency_key is not None:
+            detail = "Send either write_id or an Idempotency-Key"
+            raise ApiError(400, "Invalid field", field="write_id", detail=detail)
+        response = await self._service.change(
+            shorten_key(key), operation, idempotency_key, write_id
+        )
         request.respond(_encode(response_body(key, operation, response)))
 
     async def touch(self, request: Request) -> None:
@@ -157,7 +165,8 @@ class Handlers:
         _reject_idempotency_key(request)
         body = decode_json(request.body, _touch_decoder)
         key = check_key(body.key)
-        response = await compound.touch(self._service, shorten_key(key), body.ttl_ms)
+        write_id = queried_write_id(request.target)
+        response = await compound.touch(self._service, shorten_key(key), body.ttl_ms, write_id)
         if isinstance(response, Unavailable):
             raise unavailable(response, key)
         if response.outcome.status == "absent":
@@ -224,13 +233,29 @@ class Handlers:
 
     async def _apply_batch(self, request: Request, changes: Sequence[schemas.KeyOperation]) -> None:
         writes = await self._service.change_many(
-            [(shorten_key(key), operation) for key, operation in changes]
+            [(shorten_key(key), operation) for key, operation in changes],
+            schemas.item_write_ids(queried_write_id(request.target), len(changes)),
         )
         results = [
             batch_item(key, operation, response)
             for (key, operation), response in zip(changes, writes, strict=True)
         ]
         request.respond(_encode({"results": results}))
+
+    async def cancel(self, request: Request) -> None:
+        """Handle `POST /cancel`."""
+        body = decode_json(request.body, _cancel_decoder)
+        keys = _check_keys(body.keys)
+        write_ids = schemas.item_write_ids(schemas.parse_write_id(body.write_id), len(keys))
+        cancels = await self._service.cancel_writes([shorten_key(key) for key in keys], write_ids)
+        if cancels is None:
+            raise ApiError(409, "Cannot cancel writes", detail="The cluster keeps no backups")
+        results = []
+        for key, response in zip(keys, cancels, strict=True):
+            if isinstance(response, Unavailable):
+                raise unavailable(response, key)
+            results.append(responses.cancel_result(key, response.outcome))
+        request.respond(_encode(responses.CancelResponse(results)))
 
     async def clear(self, request: Request) -> None:
         """Handle `POST /clear`."""
@@ -355,7 +380,10 @@ def _queried_key(request: Request) -> str:
 
 
 def _decode_keys(body: bytes) -> list[str]:
-    keys = decode_json(body, _read_many_decoder).keys
+    return _check_keys(decode_json(body, _read_many_decoder).keys)
+
+
+def _check_keys(keys: list[str]) -> list[str]:
     return [check_key(key, f"keys[{i}]") for i, key in enumerate(keys)]
 
 

@@ -16,6 +16,7 @@ from mesi_cache.validation import HEADER_SAFE_TEXT
 from mesi_cache.vendor.nodekit.formats import encoding
 from mesi_cache.vendor.nodekit.http import json_body
 from mesi_cache.vendor.nodekit.http.errors import ApiError
+from mesi_cache.vendor.nodekit.http.request import parse_query
 
 MAX_NAME_LENGTH = 256  # Of an address, a cursor or a search text.
 MAX_BATCH = 1000
@@ -27,15 +28,19 @@ IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
                "examples": ["visit-1"]},
     "description": "Makes the request safe to retry on any node for one hour",
 }  # fmt: skip
+WRITE_ID_PATTERN = "([0-9A-Za-z]{16,32})-([0-9]{1,18})"
 MAX_TTL_MS = 10 * 365 * 86_400_000
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_BYTES)]
 Ttl = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
 Address = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
 TtlOrZero = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
+WriteIdText = Annotated[str, Meta(pattern=f"^{WRITE_ID_PATTERN}$")]
 Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
+_WRITE_ID = re.compile(WRITE_ID_PATTERN)
+_ONLY_WRITE_ID = re.compile(rf"/[a-z]+\?write_id={WRITE_ID_PATTERN}")
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
 # Searching for a long run of digits first lets most values skip the slower regex. Every digit is
 # translated to "0" beforehand, so a substring search finds any such run.
@@ -146,6 +151,17 @@ class WriteMany(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     items: Annotated[list[Write], Meta(max_length=MAX_BATCH)]
 
 
+class CancelWrites(ReadMany, frozen=True):
+    """The body of `POST /cancel`.
+
+    Attributes:
+        keys: The keys of the request to cancel, in the same order. Example: ["city"]
+        write_id: The `write_id` of that request. Example: "5f2b9c0d41e7a386-1"
+    """
+
+    write_id: WriteIdText
+
+
 class Join(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /admin/join`.
 
@@ -176,6 +192,17 @@ class KeyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     key: Key
+
+
+class WriteQuery(msgspec.Struct, frozen=True):
+    """The query of the routes that write JSON values.
+
+    Attributes:
+        write_id: A random session name and an increasing number, with which `POST /cancel` can
+            identify this request. Example: "83a7e14d0c9b2f56-1"
+    """
+
+    write_id: WriteIdText | None = None
 
 
 class BytesQuery(KeyQuery, frozen=True):
@@ -333,6 +360,31 @@ def idempotency_key(headers: Mapping[str, str]) -> str | None:
         detail = "Expected a single header with 1 to 256 visible ASCII characters"
         raise ApiError(400, "Invalid field", field=IDEMPOTENCY_KEY, detail=detail)
     return values[0]
+
+
+def queried_write_id(target: str) -> records.WriteId | None:
+    """Return the `write_id` in the query of a request target, or raise a 400 `ApiError`."""
+    if match := _ONLY_WRITE_ID.fullmatch(target):  # The usual case, which needs no decoding.
+        return records.WriteId(match[1], int(match[2]))
+    text = parse_query(target).get("write_id") if "write_id" in target else None
+    return None if text is None else parse_write_id(text)
+
+
+def parse_write_id(text: str) -> records.WriteId:
+    """Parse a `write_id`, or raise a 400 `ApiError`."""
+    match = _WRITE_ID.fullmatch(text)
+    if match is None:
+        detail = "Expected 16 to 32 letters or digits, a hyphen and a number"
+        raise ApiError(400, "Invalid field", field="write_id", detail=detail)
+    return records.WriteId(match[1], int(match[2]))
+
+
+def item_write_ids(write_id: records.WriteId | None, count: int) -> list[records.WriteId]:
+    """Return the ID of each write in a request. The first write has the request's own ID."""
+    if write_id is None:
+        return []
+    session, number = write_id.session, write_id.number
+    return [records.WriteId(f"{session}.{i}" if i else session, number) for i in range(count)]
 
 
 def check_key(value: str, field: str = "key", max_bytes: int = MAX_KEY_BYTES) -> str:

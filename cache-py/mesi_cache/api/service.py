@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol
 
-from mesi_cache.core.records import Operation
+from mesi_cache.core.records import Operation, WriteId
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.vendor.nodekit.http.health import MonitoredNode
 
@@ -40,7 +40,13 @@ class Service(MonitoredNode, Protocol):
     def lookup(self, key: str) -> Found | None:
         """Return a cache hit without sending any message, or None on a miss."""
 
-    def begin(self, key: str, operation: Operation | None, listener: Listener) -> None:
+    def begin(
+        self,
+        key: str,
+        operation: Operation | None,
+        listener: Listener,
+        write_id: WriteId | None = None,
+    ) -> None:
         """Start a read (if `operation` is None) or a write without an idempotency key.
 
         `listener` gets the response within 5 s, possibly before this method returns. The operation
@@ -51,21 +57,35 @@ class Service(MonitoredNode, Protocol):
         """Read `key` from this cache or from its home, within 5 s."""
 
     async def change(
-        self, key: str, operation: Operation, idempotency_key: str | None = None
+        self,
+        key: str,
+        operation: Operation,
+        idempotency_key: str | None = None,
+        write_id: WriteId | None = None,
     ) -> WriteResult | Unavailable:
         """Apply `operation` exactly once, and return within 5 s.
 
         The write continues if the caller is canceled. A retry with the same `idempotency_key` on
-        any node returns the original result.
+        any node returns the original result. `write_id` is used only without that key.
         """
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:
         """Read several keys, with one round trip to each home."""
 
     async def change_many(
-        self, changes: Sequence[tuple[str, Operation]]
+        self, changes: Sequence[tuple[str, Operation]], write_ids: Sequence[WriteId] = ()
     ) -> list[WriteResult | Unavailable]:
         """Apply several writes, with one round trip to each home, in order for each key."""
+
+    async def cancel_writes(
+        self, keys: Sequence[str], write_ids: Sequence[WriteId]
+    ) -> list[WriteResult | Unavailable] | None:
+        """Cancel the write of each key, unless it has been applied.
+
+        Returns:
+            The outcome of each write, with the status "absent" if the write will never be applied.
+            The result is None if the cluster keeps no backups.
+        """
 
     async def list_keys(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
         """Return a page of the cluster's keys that start with `prefix`. The first cursor is "".

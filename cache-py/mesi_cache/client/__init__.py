@@ -2,6 +2,7 @@
 
 `http_client.py` is the public API. `protocol.py` translates between operations and HTTP messages,
 `cluster.py` sends those messages with retries, and `routing.py` finds the home of each key.
+`write_ids.py` provides the labels that make it safe to retry a write.
 """
 
 from mesi_cache.client.http_client import CacheClient

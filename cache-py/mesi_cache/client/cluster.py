@@ -4,17 +4,22 @@ A request that fails without any effect is retried until the client's timeout, w
 or a failover. If that does not help, the key's *home* (the member that stores it) is considered
 down. Later requests for its keys try each node once and then fail, until one of them succeeds. An
 outage thus costs one wait rather than one wait per call.
+
+A write whose outcome is unknown is canceled through another node. That reveals whether the write
+was applied, and if it was not, ensures that it never will be. Only then is it sent again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from mesi_cache.client.protocol import RESPONSE_FULL, Row, parse_response
+from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_request, parse_response
 from mesi_cache.client.routing import HomeRouter
-from mesi_cache.errors import Untrusted, WrongService
+from mesi_cache.client.write_ids import release_session, take_session
+from mesi_cache.errors import CacheError, Untrusted, WrongService
 from mesi_cache.vendor.nodekit.client.arguments import Settings
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
 from mesi_cache.vendor.nodekit.client.failover import Limits
@@ -25,7 +30,9 @@ from mesi_cache.vendor.nodekit.client.transport import Transport
 
 MAX_BATCH = 1000
 BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
-BATCH_RETRY_S = 0.1
+RETRY_S = 0.1
+CANCEL_WINDOW_S = 300.0  # Half of the time for which the nodes remember a session's latest write.
+_ONCE = Safety.ONCE  # Looking up an enum member is slow in Python 3.11.
 _NO_NODE_RESPONDS = Row(definite=True, reason="no node is responding")
 
 
@@ -61,25 +68,85 @@ class Cluster:
         self._down_homes: set[str] = set()
 
     async def send(self, key: str, request: Request, fail_after_s: float | None = None) -> Row:
-        """Send a request about `key`, first to the key's home."""
-        router = self.router
-        url = request.prefer = router.choose_url(key)
+        """Send a read or an idempotent write of `key`, first to the key's home."""
         is_usual = fail_after_s is None and not self._down_homes
         limits = self._limits if is_usual else self._choose_limits(key, fail_after_s)
+        row = await self._send_to_home(key, request, limits)
+        if row.definite is not None and fail_after_s is None:
+            self._down_homes.add(self.router.home(key))
+        return row
+
+    async def send_write(self, key: str, path: str, body: bytes) -> Row:
+        """Send a write of `key` that has no idempotency key, and apply it at most once."""
+        session, deadline_s = take_session(), self._now() + self._timeout_s
+        limits = self._choose_limits(key, None) if self._down_homes else self._limits
+        pause_s = 0.0
+        while True:
+            write_id, sent_at = session.next_id(), time.time()
+            request = Request("POST", f"{path}?write_id={write_id}", _ONCE, body)
+            row = await self._send_to_home(key, request, limits)
+            if row.definite is not False:
+                break
+            row = (await self._cancel(write_id, {key: row}, sent_at, deadline_s))[key]
+            remaining_s = deadline_s - self._now() - pause_s
+            if not row.definite or remaining_s <= 0:
+                break
+            await self.group.sleep(pause_s)
+            limits, pause_s = Limits(remaining_s), RETRY_S
+        if row.definite is not False:
+            release_session(session)
+        if row.definite is not None:
+            self._down_homes.add(self.router.home(key))
+        return row
+
+    async def _send_to_home(self, key: str, request: Request, limits: Limits | None) -> Row:
         if limits is None:
             return _NO_NODE_RESPONDS
+        router = self.router
+        url = request.prefer = router.choose_url(key)
         try:
             response = await self.group.send(request, limits)
         except NodeError as error:
-            row = self._interpret_failure(error)
-            if fail_after_s is None:
-                self._down_homes.add(router.home(key))
-            return row
+            return self._interpret_failure(error)
         if response.url != url or response.sent_s >= router.refresh_at_s:
             self._record_response(url, response)
         if self._down_homes:
             self._down_homes.discard(router.home(key))
         return parse_response(response)
+
+    async def _cancel(
+        self, write_id: str, rows: dict[str, Row], sent_at: float, deadline_s: float
+    ) -> dict[str, Row]:
+        """Try to determine the outcomes that a write request has left unknown.
+
+        Args:
+            write_id: The ID of the request.
+            rows: The result of each key of the request, in order.
+            sent_at: The wall-clock time at which the request was sent.
+            deadline_s: When to give up, on the transport's clock.
+
+        Returns:
+            The same rows, with each unknown outcome replaced by a success or a definite failure if
+            that was possible.
+        """
+        keys = list(rows)
+        limits, remaining_s = self._choose_limits(keys[0], None), deadline_s - self._now()
+        if limits is None or remaining_s <= 0:
+            return rows
+        try:
+            result, _ = await self._deliver(
+                cancel_request(write_id, keys), replace(limits, timeout_s=remaining_s)
+            )
+        except CacheError:  # The cluster keeps no backups, or runs an earlier release.
+            return rows
+        # The wall clock also advances while the machine is suspended.
+        if len(result.results) != len(keys) or abs(time.time() - sent_at) > CANCEL_WINDOW_S:
+            return rows
+        return rows | {
+            key: outcome if outcome.status == APPLIED else Row(definite=True, reason=row.reason)
+            for (key, row), outcome in zip(rows.items(), result.results, strict=True)
+            if row.definite is False
+        }
 
     async def send_to_any_node(self, request: Request) -> Row:
         """Send a request that concerns all homes."""
@@ -143,15 +210,17 @@ class Cluster:
         deadline_s = self._now() + (self._timeout_s if fail_after_s is None else fail_after_s)
         while keys:
             body = b'{"%b":[%b]}' % (route.field, b",".join([items[key] for key in keys]))
-            request = Request("POST", route.path, route.safety, body, prefer=url)
             limits = self._choose_limits(keys[0], fail_after_s)
             if limits is not None and rows:
-                limits = replace(limits, timeout_s=max(deadline_s - self._now(), BATCH_RETRY_S))
-            result, served_by = await self._deliver(request, limits)
+                limits = replace(limits, timeout_s=max(deadline_s - self._now(), RETRY_S))
+            request = Request("POST", route.path, route.safety, body, prefer=url)
+            if route.safety is Safety.READ:
+                result, served_by = await self._deliver(request, limits)
+            else:
+                result, served_by = await self._deliver_writes(request, keys, limits, deadline_s)
+            rows |= _rows_by_key(keys, result)
             if result.definite is not None:
-                rows |= dict.fromkeys(keys, result)
                 break
-            rows |= dict(zip(keys, result.results, strict=True))
             if any(rows[key].error == RESPONSE_FULL for key in keys):
                 deadline_s = self._now() + self._timeout_s  # The node is making progress.
                 keys = [key for key in keys if _may_resend(route, rows[key])]
@@ -167,10 +236,26 @@ class Cluster:
                 ):
                     break
                 tried_urls.clear()
-                await self.group.sleep(BATCH_RETRY_S)
+                await self.group.sleep(RETRY_S)
         if fail_after_s is None:
             self._update_down_homes(rows)
         return rows
+
+    async def _deliver_writes(
+        self, request: Request, keys: Sequence[str], limits: Limits | None, deadline_s: float
+    ) -> tuple[Row, str]:
+        """Do the same as `_deliver` for a batch of writes, and cancel those with no outcome."""
+        session = take_session()
+        write_id, sent_at = session.next_id(), time.time()
+        request.target += f"?write_id={write_id}"
+        result, served_by = await self._deliver(request, limits)
+        rows = _rows_by_key(keys, result)
+        if any(row.definite is False for row in rows.values()):
+            rows = await self._cancel(write_id, rows, sent_at, deadline_s)
+            result = Row(results=tuple(rows.values()))
+        if all(row.definite is not False for row in rows.values()):
+            release_session(session)
+        return result, served_by
 
     def _first_untried_url(self, tried_urls: set[str]) -> str | None:
         candidates = self.group.monitor.candidates()
@@ -182,6 +267,13 @@ class Cluster:
         self._down_homes.update(
             [self.router.home(key) for key, row in rows.items() if row.definite is not None]
         )
+
+
+def _rows_by_key(keys: Sequence[str], result: Row) -> dict[str, Row]:
+    """Return the row of each key of a batch. If the whole request failed, each gets that row."""
+    if result.definite is not None:
+        return dict.fromkeys(keys, result)
+    return dict(zip(keys, result.results, strict=True))
 
 
 def _may_resend(route: BatchRoute, row: Row) -> bool:

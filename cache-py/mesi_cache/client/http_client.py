@@ -1,7 +1,8 @@
 """An HTTP client with the same methods and exceptions as `CacheNode`.
 
 The client does not add idempotency keys automatically. A node retains up to 100,000 of them for an
-hour, so sending one with every write would fill that table at only 28 writes per second.
+hour, so sending one with every write would fill that table at only 28 writes per second. It uses
+the much cheaper IDs of `write_ids.py` instead.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ class CacheClient(CacheOperations, Memoizer):
     """An asyncio client for a running cache cluster.
 
     The client caches nothing locally, and connects on first use. It retries a failed request on the
-    other nodes until `timeout`, unless the request is a write that may have been applied and has no
-    idempotency key.
+    other nodes until `timeout`. A write is never applied twice. If its response is lost and the
+    cluster keeps no backups, the write is retried only if it has an idempotency key.
 
     Every method can raise `CacheUnavailable` if no node can serve the request, `Untrusted` or
     `WrongService` if the settings do not match the server, `CacheError` if the token lacks the
@@ -148,7 +149,12 @@ class CacheClient(CacheOperations, Memoizer):
     async def _write(
         self, key: str, operation: Operation, idempotency_key: str | None
     ) -> WriteResponse:
-        row = await self._cluster.send(key, protocol.write_request(key, operation, idempotency_key))
+        path, body = protocol.encode_write(key, operation)
+        if idempotency_key is None:
+            row = await self._cluster.send_write(key, path, body)
+        else:
+            request = protocol.idempotent_request(path, body, idempotency_key)
+            row = await self._cluster.send(key, request)
         return protocol.to_write_response(operation, row)
 
     async def _write_many(
@@ -164,7 +170,7 @@ class CacheClient(CacheOperations, Memoizer):
 
     async def _touch(self, key: str, ttl_ms: int) -> WriteResponse:
         body = encode_json({"key": key, "ttl_ms": ttl_ms})
-        row = await self._cluster.send(key, Request("POST", "/touch", Safety.ONCE, body))
+        row = await self._cluster.send_write(key, "/touch", body)
         if row.definite is not None:
             return Unavailable(row.definite, row.reason)
         return WriteResult(Outcome("absent" if row.error else "done", row.version))
@@ -206,7 +212,7 @@ class _MemoizeCache:
         return found_or_raise(protocol.to_read_response(row), key)
 
     async def change(self, key: str, operation: Operation) -> Outcome:
-        row = await self._cluster.send(key, protocol.write_request(key, operation, None))
+        row = await self._cluster.send_write(key, *protocol.encode_write(key, operation))
         return outcome_or_raise(protocol.to_write_response(operation, row), key)
 
     async def delete(self, key: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Sequence
 from urllib.parse import quote
 
 import msgspec
@@ -20,6 +21,7 @@ NOT_FOUND = "Key not found"
 RESPONSE_FULL = "Answer is full"
 CANNOT_READ = "Value cannot be read"
 KEY_REUSED = "Idempotency-Key was used for another request"
+APPLIED = "applied"  # The `status` of a write that was applied before it could be canceled.
 
 _URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
 _BYPASS_PROXY_CACHES = encode_headers({"Cache-Control": "no-cache"})
@@ -60,15 +62,18 @@ def read_request(key: str) -> Request:
     return Request("GET", target, _READ, b"", _BYPASS_PROXY_CACHES)
 
 
-def write_request(key: str, operation: Operation, idempotency_key: str | None) -> Request:
-    """Return the request that applies `operation`, or raise ValueError."""
-    path, body = encode_write(key, operation)
-    if idempotency_key is None:
-        return Request("POST", path, Safety.ONCE, body)
+def idempotent_request(path: str, body: bytes, idempotency_key: str) -> Request:
+    """Return the request for a write with an idempotency key, or raise ValueError."""
     if not HEADER_SAFE_TEXT.fullmatch(idempotency_key):
         raise ValueError("idempotency_key: expected visible ASCII characters")
     headers = encode_headers({"Idempotency-Key": idempotency_key})
     return Request("POST", path, Safety.IDEMPOTENT, body, headers)
+
+
+def cancel_request(write_id: str, keys: Sequence[str]) -> Request:
+    """Return the request that cancels the write of `keys` that had the ID `write_id`."""
+    body = encode_json({"write_id": write_id, "keys": keys})
+    return Request("POST", "/cancel", Safety.IDEMPOTENT, body)
 
 
 def encode_write(key: str, operation: Operation) -> tuple[str, bytes]:
@@ -141,7 +146,7 @@ def to_write_response(operation: Operation, row: Row) -> WriteResult | Unavailab
     if row.error == KEY_REUSED:
         return WriteResult(Outcome("reused", 0))
     if isinstance(operation, Delete):
-        return WriteResult(Outcome("done" if row.deleted else "absent", 0))
+        return WriteResult(Outcome("done" if row.deleted or row.status == APPLIED else "absent", 0))
     if isinstance(operation, Incr):
         value = bytes(row.value) or None
         return WriteResult(Outcome("not_integer" if row.error else "done", row.version, value))

@@ -3,7 +3,7 @@
 Each key has one *home*, the member whose directory stores the key and grants copies of it. An
 *epoch* is a member's durable start counter, which other members call its *incarnation*.
 
-Both `node/node.py` and the simulation drive the machine like this:
+Both `node/executor.py` and the simulation drive the machine like this:
 
     step = Step(now_ms, wall_ms)
     machine.receive(step, source, incarnation, message)  # Any number of inputs.
@@ -68,7 +68,7 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Outcome, Record
-from mesi_cache.core.replication.controller import Replication
+from mesi_cache.core.replication.controller import NO_MAJORITY, Replication
 from mesi_cache.core.replication.messages import (
     AnyReplicationMessage,
     Heartbeat,
@@ -488,7 +488,7 @@ class Machine:
     def set_link_error(self, step: Step, name: str, reason: str) -> None:
         """Report why there is no connection to member `name`, or "" if there is one again."""
         if reason:
-            self._link_errors[name] = f"{HOME_UNRESPONSIVE}: {reason}"
+            self._link_errors[name] = reason
         else:
             self._link_errors.pop(name, None)
         self.sync_with_replication(step)
@@ -497,9 +497,10 @@ class Machine:
         """Apply a change of the member lease or of the members' health to waiting calls."""
         replication = self.replication
         self.cache.lease_limit_ms = replication.lease_until_ms
+        refusals = replication.refusals(step.now_ms)
         # With backups, calls wait for the failover instead of failing with the connection.
-        refusals = {} if replication.view.has_backups else dict(self._link_errors)
-        refusals |= replication.refusals(step.now_ms)
+        if self._link_errors and not replication.view.has_backups:
+            refusals |= self._refusals_for_link_errors()
         if refusals != self._refusals:
             previous, self._refusals = self._refusals, refusals
             for home in previous.keys() - refusals.keys():
@@ -511,6 +512,15 @@ class Machine:
             requests, self._waiting_requests = self._waiting_requests, {}
             for (source, _), (incarnation, message) in requests.items():
                 self._on_request(step, source, incarnation, message)
+
+    def _refusals_for_link_errors(self) -> dict[str, str]:
+        """Return the homes that cannot serve because connections fail, each with a reason."""
+        errors, names = self._link_errors, self.membership.members.names
+        refusals = {name: f"{HOME_UNRESPONSIVE}: {reason}" for name, reason in errors.items()}
+        reasons = [errors[name] for name in names if name in errors]
+        if self.replication.awaits_first_majority and len(names) - len(reasons) <= len(names) // 2:
+            return dict.fromkeys(names, f"{NO_MAJORITY}: {', '.join(reasons)}")
+        return refusals
 
     def finish(self, step: Step) -> None:
         """Complete `step` after its last input. Its effects must not be executed before this."""

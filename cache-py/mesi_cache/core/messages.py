@@ -21,7 +21,7 @@ from typing import Literal
 import msgspec
 
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome, Record
+from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome, Record, WriteId
 from mesi_cache.core.replication.messages import (
     AnyReplicationMessage,
     Replicated,
@@ -54,6 +54,7 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     floor: int  # The sender is no longer waiting for any operation below this ID.
     operation: Operation
     idempotency_key: IdempotencyKey | None = None
+    write_id: WriteId | None = None  # Earlier releases ignore this field.
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -140,6 +141,7 @@ class Backup(msgspec.Struct, frozen=True, array_like=True, tag=True):
     version: int
     expires_ms: int
     outcome: Outcome
+    write_id: WriteId | None = None  # Earlier releases ignore this field.
 
 
 class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -83,7 +83,20 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     ttl_ms: int
 
 
-Operation = Write | Cas | Delete | Incr | Claim
+class WriteId(msgspec.Struct, frozen=True, array_like=True):
+    """A client's label for one attempt of a write. See `directory/write_sessions.py`."""
+
+    session: str
+    number: int  # Increases with each write of the session.
+
+
+class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Return the outcome of a write if it was applied, or else "absent" and prevent the write."""
+
+    write_id: WriteId
+
+
+Operation = Write | Cas | Delete | Incr | Claim | Cancel
 
 
 class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
@@ -126,7 +139,8 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     """One entry of the home's write log: a new record and the operation that produced it.
 
     `record` is None if the operation had no effect but its outcome must survive a restart, because
-    the client may retry it with the same idempotency key.
+    the client may retry it with the same idempotency key. A write with a `WriteId` is logged with
+    the idempotency key of its session.
     """
 
     key: str
@@ -173,6 +187,8 @@ def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outc
             if record.value is not None:
                 return Outcome("taken", record.version, record.value), None
             return Outcome("done", version, value), Record(value, version, int(wall_ms) + ttl_ms)
+        case Cancel():  # The home replaces this outcome if it has applied the write.
+            return Outcome("absent", 0), None
 
 
 def _expiry_ms(ttl_ms: int, record: Record, wall_ms: float) -> int:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Literal
 
 from mesi_cache.core.machine import Machine
@@ -58,11 +59,15 @@ class BackupStatus:
             state = "in_sync" if name in view.intact else "catching_up"
         return {"name": name, "serving": name in view.intact, "state": state}
 
-    def not_ready_reason(self, now_ms: float, started_ms: float) -> str | None:
+    def not_ready_reason(
+        self, now_ms: float, started_ms: float, stopped_peers: Collection[str]
+    ) -> str | None:
         """Return why this node cannot serve, or has not finished starting."""
         replication = self._machine.replication
         if replication.is_leaving:
             return "This node is stopping"
+        if self._is_early_starter(stopped_peers):
+            return None
         if self.state(now_ms) == "unknown":
             is_isolated = NO_MAJORITY in replication.refusals(now_ms).values()
             return NO_MAJORITY if is_isolated else "Waiting for a lease from the other members"
@@ -70,6 +75,19 @@ class BackupStatus:
             pages = replication.copy.pages_stored
             return f"Catching up with the other members: {pages} pages of keys copied"
         return None
+
+    def _is_early_starter(self, stopped_peers: Collection[str]) -> bool:
+        """Return whether this looks like a new cluster in which no majority has started yet.
+
+        Such a node serves no key, but it counts as ready. A script that waits for each node before
+        it starts the next one would otherwise wait forever.
+        """
+        replication, names = self._machine.replication, self._machine.membership.members.names
+        return (
+            replication.awaits_first_majority
+            and len({*names} - {*stopped_peers}) <= len(names) // 2
+            and not any(status.view_number for status in replication.detector.heartbeats.values())
+        )
 
     def _is_catching_up(self, now_ms: float, started_ms: float) -> bool:
         """Return whether this node is waiting for keys, so that no other node should stop yet.
@@ -100,6 +118,8 @@ class BackupStatus:
             )
             verb = "is" if len(down) == 1 else "are"
             warnings.append(f"{self._node_ids(down)} {verb} down: {effect}")
+        if replication.awaits_first_majority:
+            warnings.append("no key is served until a majority of the members has started")
         if state == "copying":
             warnings.append("keys are being copied: do not stop another member yet")
         heartbeats = replication.detector.live_heartbeats(now_ms)

@@ -9,7 +9,7 @@ from mesi_cache.core.step import Step
 
 
 class Driver(Protocol):
-    """The part of `NodeDriver` that its background activities depend on."""
+    """The part of `StepExecutor` that the node's background activities depend on."""
 
     def step(self) -> Step:
         """Create an empty step at the current time."""
@@ -22,9 +22,6 @@ class Driver(Protocol):
 
     def load_locally(self, keys: Sequence[str]) -> None:
         """Load `keys` from this node's own main memory."""
-
-    def on_conflict(self, reason: str) -> None:
-        """Stop serving clients because of a configuration conflict."""
 
     def halt(self) -> None:
         """Stop the node after a fatal error."""

@@ -13,7 +13,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.records import Delete, Operation
 from mesi_cache.core.step import Response, WriteResult
 from mesi_cache.metrics import Metrics
 from mesi_cache.storage.main_memory import MainMemory
@@ -23,26 +22,26 @@ MAX_CANDIDATES = 1_000  # Keys that one round examines.
 HEADROOM = 0.02  # The share of the limit to free in addition, so that rounds are not tiny.
 RETRY_S = 0.25  # The pause after a round that could not delete anything.
 
-SubmitMany = Callable[[Sequence[tuple[str, Operation]]], Awaitable[list[Response]]]
+DeleteMany = Callable[[Sequence[str]], Awaitable[Sequence[Response]]]
 
 
 class Evictor:
     """The background task that deletes the least recently used values."""
 
     def __init__(
-        self, machine: Machine, memory: MainMemory, metrics: Metrics, submit_many: SubmitMany
+        self, machine: Machine, memory: MainMemory, metrics: Metrics, delete_many: DeleteMany
     ) -> None:
         self._machine = machine
         self._memory = memory
         self._metrics = metrics
-        self._submit_many = submit_many
+        self._delete_many = delete_many
 
     async def run(self, usage: StoreUsage) -> None:
         """Evict values whenever `usage` exceeds its limit, until canceled."""
         while True:
             await self._memory.wait_until_over_limit()
             victims = self._choose_victims(usage)
-            responses = await self._submit_many([(key, Delete()) for key in victims])
+            responses = await self._delete_many(victims)
             deleted = [
                 key
                 for key, response in zip(victims, responses, strict=True)

@@ -37,6 +37,7 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.step import Step
 from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.node.tasks import BackgroundTasks
@@ -62,12 +63,18 @@ class MembershipChanges:
     """The background work of joining, leaving and handing over keys."""
 
     def __init__(
-        self, config: Config, machine: Machine, memory: MainMemory, driver: Driver
+        self,
+        config: Config,
+        machine: Machine,
+        memory: MainMemory,
+        driver: Driver,
+        conflicts: Conflicts,
     ) -> None:
         self._config = config
         self._machine = machine
         self._memory = memory
         self._driver = driver
+        self._conflicts = conflicts
         self._peers: Peers | None = None
         self._cluster = memory.members_file.state.cluster
         self._adopting: Members | None = None  # The member list that is being stored.
@@ -246,7 +253,7 @@ class MembershipChanges:
             self._joining_cluster = hello.cluster
         local_members = self._machine.membership.members
         if members.version == local_members.version and members.previous != local_members.previous:
-            self._driver.on_conflict(
+            self._conflicts.report(
                 "Several nodes accepted writes before --peers was corrected: stop all nodes, and "
                 "empty all data directories except one"
             )

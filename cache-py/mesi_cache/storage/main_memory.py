@@ -127,9 +127,10 @@ class MainMemory:
             entry.key: entry.record for entry in logged if entry.record is not None
         }
         self._read_cache = ReadCache(READ_CACHE_BYTES if isinstance(store, SqliteStore) else 0)
-        self._new_idempotency_rows: list[IdempotencyRow] = [
-            row for entry in logged if (row := _idempotency_row(entry))
-        ]
+        # By name, because each write of a client session replaces the session's row.
+        self._new_idempotency_rows: dict[str, IdempotencyRow] = {
+            row[0]: row for entry in logged if (row := _idempotency_row(entry))
+        }
         self.usage: StoreUsage | None = None
         self._size_changes: deque[SizeChange] = deque()
         self._over_limit = asyncio.Event()
@@ -150,7 +151,7 @@ class MainMemory:
                     if entry.source
                 ),
             ],
-            [*stored.idempotency_rows, *self._new_idempotency_rows],
+            [*stored.idempotency_rows, *self._new_idempotency_rows.values()],
         )
         self._has_origin = config.has_origin
         self._dropped_segment = 0
@@ -312,7 +313,7 @@ class MainMemory:
                 if self.usage is not None:
                     self._record_size(self.usage, entry.key, value_size(entry.record))
             if entry.idempotency_key is not None and (row := _idempotency_row(entry)):
-                self._new_idempotency_rows.append(row)
+                self._new_idempotency_rows[row[0]] = row
         self._appended += 1
         if self._sync_every_write and self._log is not None:
             (self._store_now if self._write_through else self._sync_now).set()
@@ -437,7 +438,7 @@ class MainMemory:
 
     async def _save_locked(self) -> bool:
         position, records = self._appended, list(self._pending.items())
-        idempotency_rows = list(self._new_idempotency_rows)
+        idempotency_rows = list(self._new_idempotency_rows.values())
         batch = SaveBatch(
             records, self._applied_rows(), idempotency_rows, time.time() * 1000, not self.is_copying
         )
@@ -453,7 +454,9 @@ class MainMemory:
             self._read_cache.put(key, record)  # A newer record in `_pending` takes precedence.
             if self._pending.get(key) is record:
                 del self._pending[key]
-        del self._new_idempotency_rows[: len(idempotency_rows)]
+        for row in idempotency_rows:
+            if self._new_idempotency_rows.get(row[0]) is row:
+                del self._new_idempotency_rows[row[0]]
         self._apply_size_changes()
         if self._write_through and not self._store.is_lagging:
             self._commit_up_to(position)

@@ -31,6 +31,7 @@ PROTOCOL_VERSIONS = (1, 3)  # Versions of the peer protocol that this node suppo
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
 MIN_REPLICATION_VERSION = 3  # The first version that has the following messages.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord, StartAnnouncement)
+_TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
 
 PeerLink = Link[str, "PeerHello", WireMessage]
 
@@ -185,6 +186,11 @@ class Peers:
     def replicating(self) -> list[str]:
         """The connected members whose protocol version supports backups."""
         return self._connected_with(MIN_REPLICATION_VERSION)
+
+    @property
+    def stopped(self) -> list[str]:
+        """The members to which a connection fails with an error, as opposed to timing out."""
+        return [name for name, reason in self._unreachable.items() if reason != _TIMED_OUT]
 
     def _connected_with(self, version: int) -> list[str]:
         return [name for name, link in self.links.outgoing.items() if link.version >= version]

@@ -11,11 +11,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from cache_support.replicated_node import DurabilityChecker, NodeDisk, ReplicatedNode
+from mesi_cache.core.directory.write_sessions import cancel_operation
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.membership.members import initial_members
 from mesi_cache.core.messages import Message
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import IdempotencyKey, Operation
+from mesi_cache.core.records import IdempotencyKey, Operation, WriteId
 from mesi_cache.core.replication.view import View
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Response, Unavailable, WriteResult
@@ -88,14 +89,35 @@ class ReplicatedCluster:
     # --- Clients ---
 
     def submit(
-        self, name: str, key: str, operation: Operation | None = None, once: str = ""
+        self,
+        name: str,
+        key: str,
+        operation: Operation | None = None,
+        once: str = "",
+        write_id: WriteId | None = None,
     ) -> Call:
         """Start a call on node `name`. `once` is an optional idempotency key."""
-        call = Call(key, operation, self.durability.versions.get(key, 0))
         idempotency_key = (
             IdempotencyKey.for_operation(once, key, operation) if once and operation else None
         )
-        result = self._node(name).submit(key, operation, idempotency_key)
+        return self._start_call(name, key, operation, idempotency_key, write_id)
+
+    def cancel(self, name: str, key: str, write_id: WriteId) -> Response | None:
+        """Cancel a write through node `name`, and return the response."""
+        call = self._start_call(name, key, *cancel_operation(write_id), None)
+        self.run_until(lambda: call.response)
+        return call.response
+
+    def _start_call(
+        self,
+        name: str,
+        key: str,
+        operation: Operation | None,
+        idempotency_key: IdempotencyKey | None,
+        write_id: WriteId | None,
+    ) -> Call:
+        call = Call(key, operation, self.durability.versions.get(key, 0))
+        result = self._node(name).submit(key, operation, idempotency_key, write_id)
         if isinstance(result, Found):
             self._complete(call, result)
         else:

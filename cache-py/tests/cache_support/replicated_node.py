@@ -1,8 +1,8 @@
 """A node with backups whose storage is in memory, and whose caller schedules all of its work.
 
 The simulation, the model checker and the litmus tests all drive this node. It executes a `Step` as
-`node/node.py` and `node/failover.py` do, except that each background task is a *job* that runs only
-when the caller calls `run_job`. Its disk survives a crash, as a real one survives `kill -9`.
+`node/executor.py` and `node/failover.py` do, except that each background task is a *job* that runs
+only when the caller calls `run_job`. Its disk survives a crash, as a real one survives `kill -9`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from mesi_cache.core.messages import (
     RecordRequest,
     RecordResponse,
 )
-from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Record
+from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Record, WriteId
 from mesi_cache.core.replication.controller import Replication
 from mesi_cache.core.replication.messages import CopyPage, CopyRequest
 from mesi_cache.core.replication.state import ViewState
@@ -123,14 +123,18 @@ class ReplicatedNode:
         self.run(self.machine.tick)
 
     def submit(
-        self, key: str, operation: Operation | None, idempotency_key: IdempotencyKey | None = None
+        self,
+        key: str,
+        operation: Operation | None,
+        idempotency_key: IdempotencyKey | None = None,
+        write_id: WriteId | None = None,
     ) -> int | Found:
         """Start a client call and return its token, or return the response to a hit."""
         line = self.machine.cache.lookup(key, self.now_ms) if operation is None else None
         if line is not None:
             assert line.record.value is not None
             return Found(line.record.value, line.record.version, "", True)
-        return int(self.run(self.machine.cache.submit, key, operation, idempotency_key))
+        return int(self.run(self.machine.cache.submit, key, operation, idempotency_key, write_id))
 
     def change_members(self, kind: str, name: str) -> None:
         """Handle an operator's "join", "leave" or "lost" request as the real node does."""

@@ -9,10 +9,11 @@ from typing import Any
 
 from cache_support.replicated_node import DurabilityChecker, NodeDisk, ReplicatedNode
 from cache_support.simulated_cluster import KEYS, LEASE_MS, NODES, CacheHarness
+from mesi_cache.core.directory.write_sessions import cancel_operation
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import Message, Relay
-from mesi_cache.core.records import IdempotencyKey, Incr, Operation
+from mesi_cache.core.records import IdempotencyKey, Incr, Operation, WriteId
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 from testkit.sim import Disk, Host, World
@@ -94,12 +95,13 @@ class FailoverNode:
         operation: Operation | None,
         reply: Any,
         idempotency_key: IdempotencyKey | None = None,
+        write_id: WriteId | None = None,
     ) -> None:
         members = self.machine.membership.members
         if not members.version or self.host.name not in members.names:
             reply.resolve(Unavailable(True, "not a member"))
             return
-        result = self.node.submit(key, operation, idempotency_key)
+        result = self.node.submit(key, operation, idempotency_key, write_id)
         if isinstance(result, Found):
             self.host.cover("hits")
             reply.resolve(result)
@@ -199,6 +201,69 @@ class FailoverHarness(CacheHarness):
         super().finish()
         views = {name: node.machine.replication.view for name, node in self.world.nodes.items()}
         assert self.is_in_sync(), f"the backups are not in sync at the end: {views}"
+
+
+class CancelingHarness(FailoverHarness):
+    """Impatient clients that cancel a write with an unknown outcome, as `CacheClient` does.
+
+    Some writes reach their node only after the client has given up. The history records a canceled
+    write as failed, so the linearizability check fails if that write takes effect.
+    """
+
+    def __init__(self, world: World[Any]) -> None:
+        super().__init__(world)
+        self._idle_ids: list[WriteId] = []  # The latest ID of each idle session.
+        self._session_count = 0
+
+    async def _call(
+        self,
+        target: str,
+        key: str,
+        operation: Operation | None,
+        idempotency_key: IdempotencyKey | None,
+    ) -> Any:
+        if operation is None or idempotency_key is not None:
+            return await super()._call(target, key, operation, idempotency_key)
+        world, write_id = self.world, self._next_write_id()
+        reply = world.promise(timeout_ms=world.rng.choice((2, 50, 500)))
+        world.spawn(self._deliver(target, key, operation, reply, write_id))
+        response = await reply
+        for _ in range(3):
+            if _is_known(response):
+                break
+            result = await super()._call(
+                world.rng.choice(self.names), key, *cancel_operation(write_id)
+            )
+            if isinstance(result, WriteResult):
+                was_applied = result.outcome.status == "done"
+                world.coverage.hit("found_applied" if was_applied else "canceled")
+                response = result if was_applied else Unavailable(True, "canceled")
+            elif self._is_winding_down():
+                break
+        if _is_known(response):
+            self._idle_ids.append(write_id)
+        return response
+
+    def _next_write_id(self) -> WriteId:
+        if self._idle_ids:
+            latest = self._idle_ids.pop()
+            return WriteId(latest.session, latest.number + 1)
+        self._session_count += 1
+        return WriteId(f"session{self._session_count}", 1)
+
+    async def _deliver(
+        self, target: str, key: str, operation: Operation, reply: Any, write_id: WriteId
+    ) -> None:
+        world = self.world
+        if world.rng.random() < 0.2:
+            await world.sleep_ms(world.rng.uniform(0, 800))
+        world.submit(target, lambda node: node.submit(key, operation, reply, None, write_id))
+
+
+def _is_known(response: Any) -> bool:
+    """Return whether `response` determines the outcome of a write."""
+    is_rejection = isinstance(response, Unavailable) and response.definite
+    return is_rejection or isinstance(response, WriteResult)
 
 
 class FiveNodeHarness(FailoverHarness):

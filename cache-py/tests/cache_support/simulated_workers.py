@@ -24,7 +24,7 @@ import pytest
 from mesi_cache import CacheNode, clock
 from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
-from mesi_cache.node import member, membership, node
+from mesi_cache.node import executor, member, membership
 from mesi_cache.node.member import MemberResources, PortInUseError
 from mesi_cache.storage import main_memory
 from testkit.sim.streams import StreamLoop, run_streaming
@@ -95,7 +95,7 @@ class Workers:
         monkeypatch.setattr(lifecycle, "running_members", PerProcessSet())
         monkeypatch.setattr(clock, "seconds", self.now_s)
         monkeypatch.setattr(cache_node, "seconds", self.now_s)
-        for module in (node, membership, main_memory):
+        for module in (executor, membership, main_memory):
             monkeypatch.setattr(module, "time", SimpleNamespace(time=self._wall_s))
 
     def _wall_s(self) -> float:

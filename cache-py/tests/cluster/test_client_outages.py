@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
 import pytest
 
+from cache_support.load import killed, paused
 from cache_support.processes import argv, until, wait_connected, wait_for_backups
 from mesi_cache import CacheClient, CacheUnavailable, blocking
 from mesi_cache.core.placement import Placement
@@ -54,6 +56,48 @@ async def test_rolling_restart_fails_no_call(tmp_path: Path) -> None:
                 is_finished = True
                 rounds = await callers
         assert min(rounds) > 0
+
+
+@pytest.mark.parametrize("fault", [killed, paused])
+async def test_writes_in_flight_are_applied_once_when_their_node_vanishes(
+    tmp_path: Path, fault: Callable[[Cluster, int], AbstractAsyncContextManager[object]]
+) -> None:
+    rounds = dict.fromkeys(range(8), 0)
+    is_finished = False
+
+    async def write_until_finished(number: int) -> None:
+        key, batch = f"key{number}", [f"batch{number}:{index}" for index in range(4)]
+        while not is_finished:
+            count = rounds[number] + 1
+            assert await cache.incr(f"count{number}") == count
+            assert await cache.add(key, 0)
+            assert await cache.set(key, count) == 4 * count - 2
+            assert await cache.touch(key, 600)
+            assert await cache.delete(key)
+            versions = await cache.set_many(dict.fromkeys(batch, count))
+            assert versions == dict.fromkeys(batch, 2 * count - 1)
+            assert await cache.delete_many(batch) == len(batch)
+            rounds[number] = count
+
+    async def wait_for_two_rounds() -> None:
+        before = dict(rounds)
+
+        async def has_advanced() -> bool:
+            return all(rounds[number] > before[number] + 1 for number in rounds)
+
+        await until(has_advanced, "every writer has completed a round")
+
+    async with Cluster(argv("--lease_ms=2000"), 3, root=tmp_path) as cluster:
+        await wait_for_backups(cluster)
+        async with CacheClient(cluster.urls, timeout=30) as cache, asyncio.TaskGroup() as group:
+            for number in rounds:
+                group.create_task(write_until_finished(number))
+            await wait_for_two_rounds()
+            async with fault(cluster, 0):
+                await wait_for_two_rounds()
+            await wait_for_backups(cluster)  # A resumed node has handled its old requests by now.
+            await wait_for_two_rounds()
+            is_finished = True
 
 
 async def test_frozen_home_without_backup_is_waited_for_once(tmp_path: Path) -> None:

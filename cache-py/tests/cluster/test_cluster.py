@@ -118,10 +118,8 @@ async def test_nodes_can_start_one_at_a_time(tmp_path: Path) -> None:
         async with cluster.client(0) as client:
             body = {"key": "early", "value": 1}
             reply = await client.post("/write", body)
-            # The write fails if the key's home is one of the nodes that have not started yet.
-            if isinstance(reply, Reply) and reply.status == 503:
-                assert reply.json["definite"] is True
-                assert "no connection to http://" in reply.json["reason"]
+            assert (reply.status, reply.json["definite"]) == (503, True)
+            assert "no connection to http://" in reply.json["reason"]
             cluster.start(1)
             await cluster.ready(1)
             cluster.start(2)

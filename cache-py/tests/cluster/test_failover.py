@@ -170,18 +170,14 @@ async def test_two_nodes_serve_all_keys_after_the_whole_cluster_was_killed(tmp_p
 async def test_node_with_a_lost_disk_accepts_no_write_while_its_peers_are_down(
     tmp_path: Path,
 ) -> None:
-    async def is_isolated() -> bool:
-        async with cluster.client(0) as client:
-            reply = await client.get("/readyz")
-        return isinstance(reply, Reply) and "majority" in str(reply.json)
-
     async with Cluster(argv(), 3, root=tmp_path) as cluster:
         await wait_for_backups(cluster)
         await write_all(cluster, 0, "kept")
         cluster.power_cut()
         shutil.rmtree(cluster.views[0].data_dir)
         cluster.start(0)
-        await until(is_isolated, "the node reports that it lacks a majority")
+        ready = await until(lambda: get_json(cluster, 0, "/readyz"), "the node has started")
+        assert "majority" in " ".join(ready["warnings"])
         async with cluster.client(0) as client:
             replies = [await client.post("/write", {"key": key, "value": 1}) for key in KEYS]
         assert {(reply.status, reply.json["definite"]) for reply in replies} == {(503, True)}

@@ -19,6 +19,9 @@ REFUSED = {"error": "Unavailable", "definite": True, "reason": "refused"}
 UNKNOWN = {"error": "Unavailable", "definite": False, "reason": "timed out"}
 DISCONNECTED: dict[str, Any] = {}
 WRITTEN = {"status": "ok", "key": "k", "version": 7}
+NO_BACKUPS = {"error": "Cannot cancel writes"}
+CANCELED = {"results": [{"key": "k", "status": "canceled"}]}
+APPLIED = {"results": [{"key": "k", "status": "applied", "version": 5}]}
 FOUND = {"key": "k", "value": 1, "version": 7}
 
 
@@ -32,6 +35,8 @@ class ScriptedCluster:
         # The node's letter for each request, in uppercase if the request had an idempotency key.
         self.contacted = ""
         self.bodies: list[Any] = []
+        self.paths: list[str] = []
+        self.write_ids: list[str | None] = []
 
     async def handle(self, request: web.Request) -> web.Response:
         headers = {"Server": self.server_name}
@@ -40,10 +45,13 @@ class ScriptedCluster:
         letter = "ab"[self.urls.index(f"http://{request.host}")]
         self.contacted += letter.upper() if "Idempotency-Key" in request.headers else letter
         self.bodies.append(await request.json() if request.can_read_body else None)
+        self.paths.append(request.path)
+        self.write_ids.append(request.query.get("write_id"))
         body = self.responses.pop(0) if len(self.responses) > 1 else self.responses[0]
         if body is DISCONNECTED and request.transport is not None:
             request.transport.abort()
-        return web.json_response(body, status=503 if "definite" in body else 200, headers=headers)
+        status = 503 if "definite" in body else 409 if body is NO_BACKUPS else 200
+        return web.json_response(body, status=status, headers=headers)
 
 
 @pytest.fixture
@@ -80,14 +88,26 @@ async def test_write_is_retried_when_that_is_safe(
 
 
 @pytest.mark.parametrize("failure", [UNKNOWN, DISCONNECTED])
-async def test_write_with_unknown_outcome_is_not_retried(
+async def test_write_with_unknown_outcome_is_retried_only_once_it_is_canceled(
     cluster: ScriptedCluster, failure: dict[str, Any]
 ) -> None:
-    cluster.responses = [failure, WRITTEN]
+    cluster.responses = [failure, CANCELED, WRITTEN, failure, APPLIED]
+    async with CacheClient(cluster.urls, timeout=20) as cache:
+        assert [await cache.set("k", 1), await cache.set("k", 2)] == [7, 5]
+    assert cluster.paths == ["/write", "/cancel", "/write", "/write", "/cancel"]
+    assert cluster.bodies[1] == {"write_id": cluster.write_ids[0], "keys": ["k"]}
+    assert len({*cluster.write_ids} - {None}) == 3
+
+
+@pytest.mark.parametrize("failure", [UNKNOWN, DISCONNECTED])
+async def test_write_with_unknown_outcome_is_not_retried_without_backups(
+    cluster: ScriptedCluster, failure: dict[str, Any]
+) -> None:
+    cluster.responses = [failure, NO_BACKUPS, WRITTEN]
     async with CacheClient(cluster.urls, timeout=20) as cache:
         with pytest.raises(CacheUnavailable) as caught:
             await cache.set("k", 1)
-    assert (caught.value.definite, cluster.contacted) == (False, "a")
+    assert (caught.value.definite, cluster.paths) == (False, ["/write", "/cancel"])
 
 
 async def test_outage_is_waited_for_only_once(cluster: ScriptedCluster) -> None:
@@ -123,10 +143,23 @@ async def test_batch_retries_only_definite_failures(cluster: ScriptedCluster) ->
             "ab",
             {"items": [{"key": "k", "value": 2}]},
         )
-        cluster.responses = [{"results": [{"key": "k", **UNKNOWN}]}, {"results": [WRITTEN]}]
+        cluster.responses = [{"results": [{"key": "k", **UNKNOWN}]}, NO_BACKUPS]
         with pytest.raises(CacheUnavailable, match="timed out"):
             await cache.set_many({"k": 2})
-    assert len(cluster.contacted) == 3
+    assert cluster.paths[2:] == ["/mwrite", "/cancel"]
+
+
+async def test_batch_with_lost_response_repeats_only_the_canceled_writes(
+    cluster: ScriptedCluster,
+) -> None:
+    results = [{"key": "j", "status": "applied", "version": 1}, *CANCELED["results"]]
+    cluster.responses = [DISCONNECTED, {"results": results}, {"results": [WRITTEN]}]
+    async with CacheClient(cluster.urls, timeout=20) as cache:
+        assert await cache.set_many({"j": 1, "k": 2}) == {"j": 1, "k": 7}
+    assert cluster.bodies[1:] == [
+        {"write_id": cluster.write_ids[0], "keys": ["j", "k"]},
+        {"items": [{"key": "k", "value": 2}]},
+    ]
 
 
 async def test_other_service_is_named(cluster: ScriptedCluster) -> None:

@@ -23,14 +23,15 @@ cache.set_many({f"k{number}": "new" for number in range(20)})
 """
 # The fork happens while a thread has bound the port but has not yet opened the data directory.
 FORK_WHILE_OPENING = """
-import asyncio, os, socket, sys, threading, time
+import asyncio, os, socket, sys, threading
 from mesi_cache import CacheNode
 from mesi_cache.storage.main_memory import MainMemory
 
-is_opening, open_memory = threading.Event(), MainMemory.open
+is_opening, is_forking, open_memory = threading.Event(), threading.Event(), MainMemory.open
+os.register_at_fork(before=is_forking.set)  # This runs before the handlers of the cache.
 def open_slowly(config):
     is_opening.set()
-    time.sleep(0.3)
+    is_forking.wait()
     return open_memory(config)
 MainMemory.open = open_slowly
 

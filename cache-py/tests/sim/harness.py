@@ -17,6 +17,7 @@ from cache_support.simulated_cluster import (
 )
 from cache_support.simulated_failover import (
     FIVE_NODES,
+    CancelingHarness,
     DiskLossHarness,
     FailoverHarness,
     FiveNodeHarness,
@@ -133,6 +134,16 @@ FAILOVER = Scenario(
     "failover",
     NODES,
     FailoverHarness,
+    2_500,
+    5_000,
+    faults=_ALL_FAULTS,
+    links=_LINKS,
+    wire=_round_trip,
+)
+CANCELED_WRITES = Scenario(
+    "canceled_writes",
+    NODES,
+    CancelingHarness,
     2_500,
     5_000,
     faults=_ALL_FAULTS,

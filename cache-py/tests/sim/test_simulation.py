@@ -129,6 +129,13 @@ def test_failover_loses_no_write_and_serves_no_stale_value() -> None:
 
 
 @pytest.mark.full
+def test_canceled_write_never_takes_effect() -> None:
+    coverage = run_many(harness.CANCELED_WRITES, seeds(6))
+    for event in ("found_applied", "canceled", "failovers"):
+        coverage.require(event, 3)
+
+
+@pytest.mark.full
 def test_failover_with_five_members() -> None:
     run_many(harness.FAILOVER_OF_FIVE, seeds(2)).require("failovers", 2)
 

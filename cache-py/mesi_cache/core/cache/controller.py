@@ -33,11 +33,22 @@ from mesi_cache.core.messages import (
     RenewAck,
 )
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Cas, Claim, IdempotencyKey, Incr, Operation, Write, evaluate
+from mesi_cache.core.records import (
+    Cancel,
+    Cas,
+    Claim,
+    IdempotencyKey,
+    Incr,
+    Operation,
+    Write,
+    WriteId,
+    evaluate,
+)
 from mesi_cache.core.step import Found, Step, Unavailable
 
 HOME_UNRESPONSIVE = "The key's home is not responding"
 MAX_RENEWALS_IN_FLIGHT = 8  # Per home. Responses to older renewals are ignored.
+_INTERNAL_OPERATIONS = (Claim, Cancel)  # These do not count as writes.
 
 
 class CacheController(Requester):
@@ -64,6 +75,7 @@ class CacheController(Requester):
         key: str,
         operation: Operation | None,
         idempotency_key: IdempotencyKey | None = None,
+        write_id: WriteId | None = None,
     ) -> int:
         """Start a read (if `operation` is None) or a write.
 
@@ -78,12 +90,14 @@ class CacheController(Requester):
         if operation is not None:
             operation_id = self._next_operation_id
             self._next_operation_id += 1
-            self._counts.writes += not isinstance(operation, Claim)
+            self._counts.writes += type(operation) not in _INTERNAL_OPERATIONS
         else:
             self._counts.reads += 1
         now_ms = step.now_ms
         deadline_ms = now_ms + self._settings.call_timeout_ms
-        call = ClientCall(token, key, operation, operation_id, now_ms, deadline_ms, idempotency_key)
+        call = ClientCall(
+            token, key, operation, operation_id, now_ms, deadline_ms, idempotency_key, write_id
+        )
         line = self.table.get(key)
         if self._unreachable:
             reason = self._unreachable.get(line.home if line else self.placement.home(key))

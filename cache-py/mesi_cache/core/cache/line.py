@@ -5,7 +5,7 @@ until its *lease* expires. The *owner* is the node that holds the only copy, in 
 """
 
 from mesi_cache.core.cache.table import State
-from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record
+from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record, WriteId
 
 NEVER = float("inf")
 
@@ -24,6 +24,7 @@ class ClientCall:
         "sent",
         "submitted_ms",
         "token",
+        "write_id",
     )
 
     def __init__(
@@ -35,6 +36,7 @@ class ClientCall:
         submitted_ms: float,
         deadline_ms: float,
         idempotency_key: IdempotencyKey | None = None,
+        write_id: WriteId | None = None,
     ) -> None:
         self.token = token  # Identifies the response. Tokens increase in order of submission.
         self.key = key
@@ -43,6 +45,7 @@ class ClientCall:
         self.submitted_ms = submitted_ms
         self.deadline_ms = deadline_ms
         self.idempotency_key = idempotency_key  # If set, only the home can detect a retry.
+        self.write_id = write_id
         self.missed = False  # The call had to wait for a message, so it counts as a miss.
         self.sent = False  # The home may have received the write, so a timeout is not definite.
         self.done = False

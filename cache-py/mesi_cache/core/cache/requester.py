@@ -159,6 +159,7 @@ class Requester:
                 self._operation_floor(),
                 call.operation,
                 call.idempotency_key,
+                call.write_id,
             )
         step.send.append((line.home, message))
 
@@ -179,6 +180,7 @@ class Requester:
                     record.version,
                     record.expires_ms,
                     write.outcome,
+                    write.call.write_id,
                 ),
             )
         )

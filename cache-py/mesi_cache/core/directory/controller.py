@@ -23,6 +23,7 @@ from mesi_cache.core.directory.entry import Copy, DirectoryEntry, QueuedRequest
 from mesi_cache.core.directory.idempotency import IdempotencyTable
 from mesi_cache.core.directory.outcomes import RecordedOutcomes
 from mesi_cache.core.directory.table import BUSY, STABLE, TABLE, Action, Event, State
+from mesi_cache.core.directory.write_sessions import CANCELED, marker_name, session_key
 from mesi_cache.core.messages import (
     Backup,
     BackupAck,
@@ -42,7 +43,18 @@ from mesi_cache.core.messages import (
     Renew,
     RenewAck,
 )
-from mesi_cache.core.records import ABSENT, Claim, LogEntry, Outcome, Record, evaluate, is_expired
+from mesi_cache.core.records import (
+    ABSENT,
+    Cancel,
+    Claim,
+    IdempotencyKey,
+    LogEntry,
+    Outcome,
+    Record,
+    WriteId,
+    evaluate,
+    is_expired,
+)
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
@@ -130,8 +142,10 @@ class Directory:
         """Return whether no request is in progress or waiting."""
         return not self._deferred and all(entry.current is None for entry in self.entries.values())
 
-    def _block_reason(self, key: str) -> str:
+    def _block_reason(self, key: str, write_id: WriteId | None) -> str:
         """Return why a write of `key` must be rejected, or "" if it can be logged."""
+        if write_id is not None and marker_name(write_id) in self.idempotency:
+            return CANCELED
         if self.write_block_reason or self.backup_block_reason is None:
             return self.write_block_reason
         return self.backup_block_reason(key)
@@ -224,7 +238,9 @@ class Directory:
             # Record the rejection as an outcome, so that a duplicate of the request cannot be
             # applied later. Wait until the record is loaded, because until then a former home may
             # still report that the operation has been applied.
-            if entry.state is not State.N and (reason := self._block_reason(entry.key)):
+            if entry.state is not State.N and (
+                reason := self._block_reason(entry.key, message.write_id)
+            ):
                 outcome = Outcome("full", 0, reason.encode())
                 self._record_outcome(entry.key, request.source, message.operation_id, outcome)
                 request.result = (outcome, None)
@@ -251,6 +267,10 @@ class Directory:
         request.result = evaluate(message.operation, entry.record, step.wall_ms)
         record = request.result[1]
         if record is None:
+            if isinstance(message.operation, Cancel) and (
+                outcome := self.idempotency.sessions.outcome(message.operation.write_id)
+            ):
+                request.result = (outcome, None)
             return Event.NO_CHANGE
         if record.value is None or isinstance(message.operation, Claim):
             return Event.ERASE  # Neither operation grants a copy.
@@ -305,7 +325,7 @@ class Directory:
             or copy.sequence != sequence
             or self.applied.is_below_floor(source, operation_id)
             or backup.version <= entry.record.version
-            or self._block_reason(key)
+            or self._block_reason(key, backup.write_id)
         ):
             step.send.append((source, BackupRefused(key, sequence, operation_id)))
             return
@@ -313,7 +333,8 @@ class Directory:
             return  # An earlier write is still in flight, or was lost and will be resent.
         entry.record = Record(backup.value, backup.version, backup.expires_ms)
         outcome = self._record_outcome(key, source, operation_id, backup.outcome)
-        step.log.append(LogEntry(key, entry.record, source, operation_id, backup.floor, outcome))
+        session = session_key(backup.write_id) if backup.write_id else None
+        self._append(step, source, backup, entry.record, outcome, session)
         step.send.append((source, BackupAck(key, sequence, operation_id, backup.outcome)))
 
     def on_renew(self, step: Step, source: str, renew: Renew) -> None:
@@ -475,20 +496,32 @@ class Directory:
         if record is None and message.idempotency_key is None:
             return
         entry.record = record or entry.record
+        session = session_key(message.write_id) if message.write_id else None
+        idempotency_key = message.idempotency_key or session
+        self._append(step, request.source, message, record, outcome, idempotency_key)
+
+    def _append(
+        self,
+        step: Step,
+        source: str,
+        write: GetM | Backup,
+        record: Record | None,
+        outcome: Outcome,
+        idempotency_key: IdempotencyKey | None,
+    ) -> None:
+        """Append a write to the log, and record its outcome under its idempotency key, if any."""
         until_ms = 0
-        if message.idempotency_key:
-            until_ms = self.idempotency.add(
-                message.idempotency_key, step.now_ms, step.wall_ms, outcome
-            )
+        if idempotency_key is not None:
+            until_ms = self.idempotency.add(idempotency_key, step.now_ms, step.wall_ms, outcome)
         step.log.append(
             LogEntry(
-                entry.key,
+                write.key,
                 record,
-                request.source,
-                message.operation_id,
-                message.floor,
+                source,
+                write.operation_id,
+                write.floor,
                 outcome,
-                message.idempotency_key,
+                idempotency_key,
                 until_ms,
             )
         )

@@ -4,14 +4,21 @@ A client can retry through any node. Unlike the operation IDs in `applied.py`, a
 therefore belongs to no member, and no member can report when it is obsolete. It is retained for a
 fixed time instead. When the table is full, new idempotency keys are rejected, so that old ones are
 never dropped early.
+
+The rows of `write_sessions.py` pass through this table too, but have their own limits.
 """
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
+from mesi_cache.core.directory.write_sessions import (
+    SESSION_PREFIX,
+    SESSION_RETENTION_MS,
+    WriteSessions,
+)
 from mesi_cache.core.records import IdempotencyKey, Outcome
 
-RETENTION_MS = 3_660_000  # One minute longer than the key's claim (`node.CLAIM_TTL_MS`).
+RETENTION_MS = 3_660_000  # One minute longer than the key's claim (`CLAIM_TTL_MS`).
 MAX_ENTRIES = 100_000
 REUSED = Outcome("reused", 0)
 FULL = Outcome("full", 0)
@@ -30,26 +37,39 @@ class IdempotencyTable:
         self.max_entries = max_entries
         # Name -> (fingerprint, wall-clock expiry, outcome, monotonic time of the write). The last
         # element is None for restored entries.
-        self._entries: OrderedDict[str, tuple[str, int, Outcome, float | None]] = OrderedDict(
-            (name, (fingerprint, until_ms, outcome, None))
-            for name, fingerprint, until_ms, outcome in rows
-        )
+        self._entries: OrderedDict[str, tuple[str, int, Outcome, float | None]] = OrderedDict()
+        self.sessions = WriteSessions()
+        for name, fingerprint, until_ms, outcome in rows:
+            if name.startswith(SESSION_PREFIX):
+                self.sessions.add(name, fingerprint, until_ms, outcome)
+            else:
+                self._entries[name] = (fingerprint, until_ms, outcome, None)
         # Monotonic time of the first lookup after a restore.
         self._restored_ms: float | None = None
 
     def rows(self) -> tuple[IdempotencyRow, ...]:
         """Return all entries."""
-        return tuple((name, *entry[:3]) for name, entry in self._entries.items())
+        return (
+            *((name, *entry[:3]) for name, entry in self._entries.items()),
+            *((name, *entry) for name, entry in self.sessions.entries.items()),
+        )
 
-    def restore(self, name: str, fingerprint: str, until_ms: int, outcome: Outcome) -> None:
-        """Add an entry that was handed over by another home."""
+    def restore(self, name: str, fingerprint: str, until_ms: int, outcome: Outcome) -> bool:
+        """Add an entry that was handed over by another home. Return False if it is obsolete."""
+        if name.startswith(SESSION_PREFIX):
+            return self.sessions.add(name, fingerprint, until_ms, outcome)
         self._entries.setdefault(name, (fingerprint, until_ms, outcome, None))
         self._restored_ms = None
+        return True
 
     def retain(self, should_keep: Callable[[Outcome], bool]) -> None:
         """Discard the entries for whose outcome `should_keep` returns False."""
         for name in [name for name, entry in self._entries.items() if not should_keep(entry[2])]:
             del self._entries[name]
+        self.sessions.retain(should_keep)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._entries
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -82,6 +102,11 @@ class IdempotencyTable:
 
     def add(self, key: IdempotencyKey, now_ms: float, wall_ms: float, outcome: Outcome) -> int:
         """Record the outcome of a write, and return the entry's wall-clock expiry time."""
+        if key.name.startswith(SESSION_PREFIX):
+            until_ms = int(wall_ms) + SESSION_RETENTION_MS
+            self.sessions.add(key.name, key.fingerprint, until_ms, outcome)
+            return until_ms
+        self.expire(now_ms, wall_ms)
         until_ms = int(wall_ms) + RETENTION_MS
         self._entries[key.name] = (key.fingerprint, until_ms, outcome, now_ms)
         return until_ms

@@ -51,7 +51,8 @@ class RecordedOutcomes:
             self._applied.restore(member, floor, operation_id, outcome)
             entries.append(LogEntry("", None, member, operation_id, floor, outcome))
         for name, fingerprint, until_ms, outcome in idempotency_rows:
-            self._idempotency.restore(name, fingerprint, until_ms, outcome)
+            if not self._idempotency.restore(name, fingerprint, until_ms, outcome):
+                continue
             entries.append(
                 LogEntry(
                     "",
@@ -70,7 +71,6 @@ class RecordedOutcomes:
                 continue
             self._applied.restore(entry.source, entry.floor, entry.operation_id, entry.outcome)
             if entry.idempotency_key is not None:
-                self._idempotency.expire(step.now_ms, step.wall_ms)
                 self._idempotency.add(
                     entry.idempotency_key, step.now_ms, step.wall_ms, entry.outcome
                 )

@@ -187,6 +187,11 @@ class Replication:
         return self._is_eligible and self._settings.copies == COPIES
 
     @property
+    def awaits_first_majority(self) -> bool:
+        """Whether this member cannot serve until a majority has reported view 0."""
+        return self.may_have_missed_views and self._wants_backups
+
+    @property
     def is_in_view(self) -> bool:
         """Whether the view lists this process, as opposed to an earlier one of this member."""
         return self.view.running.get(self._me) == self._start_epoch
@@ -209,6 +214,13 @@ class Replication:
             and self.is_in_view
         )
 
+    def may_have_old_requests(self, now_ms: float) -> bool:
+        """Return whether a client's request may have waited in a socket for a very long time.
+
+        The client may have canceled such a write so long ago that its home no longer rejects it.
+        """
+        return bool(self.view.number) and self.detector.is_after_long_pause(now_ms)
+
     def shares_term_with(self, source: str, incarnation: int) -> bool:
         """Return whether coherence messages from that incarnation belong to the current term."""
         return (
@@ -226,8 +238,7 @@ class Replication:
 
     def refusals(self, now_ms: float) -> dict[str, str]:
         """Return the homes for which calls should fail instead of waiting, each with a reason."""
-        needs_majority = self.view.number or (self.may_have_missed_views and self._wants_backups)
-        if not self.is_running or not needs_majority:
+        if not self.is_running or not (self.view.number or self.awaits_first_majority):
             return {}
         silent = self.detector.silent_peers(now_ms, self._settings.isolation_ms)
         if len(silent) > len(self._peers) // 2:

@@ -9,6 +9,7 @@ from mesi_cache.core.replication.messages import Heartbeat
 
 HEARTBEATS_PER_LEASE = 8
 MISSED_HEARTBEATS = 3  # A link counts as broken after this many intervals without a heartbeat.
+LONG_PAUSE_MS = 600_000
 
 
 class FailureDetector:
@@ -24,12 +25,20 @@ class FailureDetector:
         self._direct_ms: dict[str, float] = {}  # When a heartbeat last arrived without a relay.
         self._listening_since_ms = 0.0
         self._checked_ms = float("-inf")
+        self._long_pause_ended_ms = float("-inf")
 
     def note_running(self, now_ms: float) -> None:
         """Record that this process is running. Time for which it was paused is not silence."""
         if now_ms - self._checked_ms > MISSED_HEARTBEATS * self.interval_ms:
             self._listening_since_ms = now_ms
+            if LONG_PAUSE_MS < now_ms - self._checked_ms < float("inf"):
+                self._long_pause_ended_ms = now_ms
         self._checked_ms = now_ms
+
+    def is_after_long_pause(self, now_ms: float) -> bool:
+        """Return whether this process has resumed from a long pause within the last lease."""
+        self.note_running(now_ms)
+        return now_ms < self._long_pause_ended_ms + self._lease_ms
 
     def note_contact(self, source: str, now_ms: float) -> None:
         """Record that a message from `source` has arrived."""

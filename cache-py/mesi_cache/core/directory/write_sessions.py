@@ -1,0 +1,75 @@
+"""The latest write of each client session, which lets a client recover from a lost response.
+
+A client that gets no response to a write cannot simply repeat it. The write may have been applied,
+or a frozen node may still apply it much later. The client therefore labels each write with a
+`WriteId`, and sends a `Cancel` for it before it tries again:
+
+* If the write was applied, the `Cancel` returns its outcome.
+* Otherwise the `Cancel` leaves a marker, and the key's home rejects the write if it arrives later.
+
+A session has one write in flight at a time, so only its latest outcome is needed. The table thus
+grows with the number of sessions, and not with the number of writes. Both the outcomes and the
+markers are stored as rows of `idempotency.py` with reserved names. They are therefore logged, sent
+to the key's backup and moved with the key like any other idempotency key.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable
+
+from mesi_cache.core.records import Cancel, IdempotencyKey, Outcome, WriteId
+
+SESSION_PREFIX = "\x00session\x00"
+SESSION_RETENTION_MS = 600_000
+MAX_SESSIONS = 100_000  # Far more writes than a node applies while a client waits for a failover.
+CANCELED = "The client has canceled this write"
+
+
+def session_key(write_id: WriteId) -> IdempotencyKey:
+    """Return the idempotency key under which the outcome of a write is logged."""
+    return IdempotencyKey(SESSION_PREFIX + write_id.session, str(write_id.number))
+
+
+def marker_name(write_id: WriteId) -> str:
+    """Return the name of the idempotency key under which the `Cancel` of a write is logged."""
+    return f"\x00cancel\x00{write_id.session}-{write_id.number}"
+
+
+def cancel_operation(write_id: WriteId) -> tuple[Cancel, IdempotencyKey]:
+    """Return the operation that cancels a write, and the idempotency key that it must have."""
+    return Cancel(write_id), IdempotencyKey(marker_name(write_id), "")
+
+
+class WriteSessions:
+    """The outcome of each session's latest write that changed a record."""
+
+    def __init__(self) -> None:
+        # Name -> (write number, wall-clock expiry, outcome), least recently written first.
+        self.entries: OrderedDict[str, tuple[str, int, Outcome]] = OrderedDict()
+
+    def outcome(self, write_id: WriteId) -> Outcome | None:
+        """Return the outcome of a write, or None if the write has not been applied."""
+        key = session_key(write_id)
+        entry = self.entries.get(key.name)
+        return entry[2] if entry is not None and entry[0] == key.fingerprint else None
+
+    def add(self, name: str, number: str, until_ms: int, outcome: Outcome) -> bool:
+        """Record a write. Return False if a later write of its session is already recorded."""
+        entries = self.entries
+        latest = entries.get(name)
+        if latest is not None:
+            if (len(latest[0]), latest[0]) > (len(number), number):
+                return False
+            entries.move_to_end(name)
+        else:
+            written_ms = until_ms - SESSION_RETENTION_MS
+            while entries and (
+                len(entries) >= MAX_SESSIONS or next(iter(entries.values()))[1] < written_ms
+            ):
+                entries.popitem(last=False)
+        entries[name] = (number, until_ms, outcome)
+        return True
+
+    def retain(self, should_keep: Callable[[Outcome], bool]) -> None:
+        """Discard the entries for whose outcome `should_keep` returns False."""
+        for name in [name for name, entry in self.entries.items() if not should_keep(entry[2])]:
+            del self.entries[name]

@@ -1,0 +1,268 @@
+"""The reads and writes that a node performs for HTTP clients and for an embedding program.
+
+A *line* is this node's copy of a key. The key's *home* is the member that stores the key and grants
+copies of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import repeat
+
+from mesi_cache.api.service import Listener
+from mesi_cache.clock import now_ms
+from mesi_cache.core.cache.table import MESI_LETTER
+from mesi_cache.core.directory.idempotency import FULL, REUSED
+from mesi_cache.core.directory.write_sessions import cancel_operation
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.records import Claim, Delete, IdempotencyKey, Operation, WriteId
+from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
+from mesi_cache.metrics import Metrics
+from mesi_cache.node.conflicts import Conflicts
+from mesi_cache.node.executor import STOPPING, StepExecutor
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.store import RESERVED_PREFIX
+from mesi_cache.vendor.nodekit.observability.metrics import Latency
+
+MAX_CALLS = 20_000  # Client requests in flight.
+IDEMPOTENT_WRITE_TIMEOUT_S = 4.5
+# An idempotency key is claimed by writing a reserved key with this prefix.
+CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
+CLAIM_TTL_MS = 3_600_000  # Idempotency keys are retained for one hour.
+HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
+_TOO_MANY_KEYS = Unavailable(True, "The key's home has too many Idempotency-Keys")
+
+# A key, its operation (None for a read), and the operation's idempotency key and write ID.
+_Call = tuple[str, Operation | None, IdempotencyKey | None, WriteId | None]
+
+
+class ClientCalls:
+    """The key operations of `api.service.Service`.
+
+    Args:
+        machine: The core.
+        executor: Executes the core's steps.
+        memory: The node's durable storage.
+        metrics: Receives the latencies.
+        conflicts: No call is served while this is not empty.
+        non_member_reason: Returns why this node is not a member, or None if it is one.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        executor: StepExecutor,
+        memory: MainMemory,
+        metrics: Metrics,
+        conflicts: Conflicts,
+        non_member_reason: Callable[[], str | None],
+    ) -> None:
+        self.machine = machine
+        self.conflicts = conflicts
+        self._cache = machine.cache
+        self._me = machine.settings.me
+        self._executor = executor
+        self._memory = memory
+        self._metrics = metrics
+        self._non_member_reason = non_member_reason
+
+    def lookup(self, key: str) -> Found | None:
+        """Return a cache hit for `key`, or None if the read must go through `begin`."""
+        started_ms = now_ms()
+        line = self._cache.lookup(key, started_ms)
+        if line is None or self.conflicts:
+            return None
+        record = line.record
+        if record.value is None:
+            return None  # Unreachable: a cached line always has a value.
+        if self.machine.counts.hits & HIT_SAMPLE_MASK == 1:
+            self.record_hit_latency(started_ms)
+        return Found(record.value, record.version, MESI_LETTER[line.state], True, record.expires_ms)
+
+    def record_hit_latency(self, started_ms: float) -> None:
+        """Record the latency of a hit that started at `started_ms`."""
+        self._metrics.hit_ms.observe(now_ms() - started_ms)
+
+    def begin(
+        self,
+        key: str,
+        operation: Operation | None,
+        listener: Listener,
+        write_id: WriteId | None = None,
+    ) -> None:
+        """Start a read or write, and report its response to `listener`."""
+        executor = self._executor
+        step = executor.step()
+        reason = self._rejection_reason(1) or (
+            operation is not None and self._write_rejection_reason(key, write_id, step.now_ms)
+        )
+        if reason:
+            listener.set_result(Unavailable(True, reason))
+            return
+        executor.calls[self._cache.submit(step, key, operation, None, write_id)] = listener
+        executor.execute(step)
+
+    async def read(self, key: str) -> Found | Missing | Unavailable:
+        """Read `key`, from its home if necessary."""
+        started_ms = now_ms()
+        response = await self._submit(key, None, None)
+        _observe(self._metrics.miss_ms, started_ms, (response,))
+        return _as_read_response(response)
+
+    async def change(
+        self,
+        key: str,
+        operation: Operation,
+        idempotency_key: str | None = None,
+        write_id: WriteId | None = None,
+    ) -> WriteResult | Unavailable:
+        """Apply `operation` to `key`, at most once for each `idempotency_key`."""
+        started_ms = now_ms()
+        if idempotency_key is None:
+            response = await self._submit(key, operation, write_id)
+        else:
+            try:
+                async with asyncio.timeout(IDEMPOTENT_WRITE_TIMEOUT_S):
+                    response = await self._write_idempotently(
+                        key,
+                        operation,
+                        IdempotencyKey.for_operation(idempotency_key, key, operation),
+                    )
+            except TimeoutError:
+                response = Unavailable(False, "The key's home is not responding")
+        _observe(self._metrics.write_ms, started_ms, (response,))
+        return _as_write_response(response)
+
+    async def _write_idempotently(
+        self, key: str, operation: Operation, idempotency_key: IdempotencyKey
+    ) -> Response:
+        """Claim the idempotency key at its own home, and then apply the write.
+
+        The claim ensures that the idempotency key identifies only one write. The cache key's home
+        ensures that this write is applied only once.
+        """
+        claim = Claim(idempotency_key.fingerprint.encode(), CLAIM_TTL_MS)
+        response = await self._submit(CLAIM_PREFIX + idempotency_key.name, claim, None)
+        if not isinstance(response, WriteResult):
+            return Unavailable(True, "The home of the Idempotency-Key is not responding")
+        if response.outcome.value != claim.value:
+            return WriteResult(REUSED)
+        (response,) = await self._submit_many([(key, operation, idempotency_key, None)])
+        return _TOO_MANY_KEYS if response == WriteResult(FULL) else response
+
+    async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:
+        """Read several keys, with one round trip to each home."""
+        hits = [self.lookup(key) for key in keys]
+        started_ms = now_ms()
+        misses = [key for key, hit in zip(keys, hits, strict=True) if hit is None]
+        loaded = await self._submit_many([(key, None, None, None) for key in misses])
+        _observe(self._metrics.miss_ms, started_ms, loaded)
+        responses = iter(loaded)
+        return [hit or _as_read_response(next(responses)) for hit in hits]
+
+    async def change_many(
+        self, changes: Sequence[tuple[str, Operation]], write_ids: Sequence[WriteId] = ()
+    ) -> list[WriteResult | Unavailable]:
+        """Apply several writes, with one round trip to each home."""
+        started_ms = now_ms()
+        labeled = zip(changes, write_ids or repeat(None), strict=False)
+        responses = await self._submit_many(
+            [(key, operation, None, write_id) for (key, operation), write_id in labeled]
+        )
+        _observe(self._metrics.write_ms, started_ms, responses)
+        return [_as_write_response(response) for response in responses]
+
+    async def delete_many(self, keys: Sequence[str]) -> list[WriteResult | Unavailable]:
+        """Delete several keys on the node's own behalf, without recording a latency."""
+        responses = await self._submit_many([(key, Delete(), None, None) for key in keys])
+        return [_as_write_response(response) for response in responses]
+
+    async def cancel_writes(
+        self, keys: Sequence[str], write_ids: Sequence[WriteId]
+    ) -> list[WriteResult | Unavailable] | None:
+        """Cancel the write of each key unless it was applied. Return None without backups."""
+        replication = self.machine.replication
+        # Only a view proves that no member runs a release that ignores write IDs.
+        if not replication.view.number:
+            starting = Unavailable(True, "Looking for the other members")
+            return [starting for _ in keys] if replication.may_have_missed_views else None
+        responses = await self._submit_many(
+            [
+                (key, *cancel_operation(write_id), None)
+                for key, write_id in zip(keys, write_ids, strict=True)
+            ]
+        )
+        return [
+            _TOO_MANY_KEYS if response == WriteResult(FULL) else _as_write_response(response)
+            for response in responses
+        ]
+
+    async def _submit(
+        self, key: str, operation: Operation | None, write_id: WriteId | None
+    ) -> Response:
+        future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        self.begin(key, operation, future, write_id)
+        return await future
+
+    async def _submit_many(self, calls: Sequence[_Call]) -> list[Response]:
+        """Submit all calls in one step, so that each home receives them in one frame."""
+        if not calls:
+            return []
+        reason = self._rejection_reason(len(calls))
+        if reason is not None:
+            return [Unavailable(True, reason)] * len(calls)
+        executor, loop = self._executor, asyncio.get_running_loop()
+        step, futures = executor.step(), list[asyncio.Future[Response]]()
+        for key, operation, idempotency_key, write_id in calls:
+            future: asyncio.Future[Response] = loop.create_future()
+            if operation is not None and (
+                reason := self._write_rejection_reason(key, write_id, step.now_ms)
+            ):
+                future.set_result(Unavailable(True, reason))
+            else:
+                token = self._cache.submit(step, key, operation, idempotency_key, write_id)
+                executor.calls[token] = future
+            futures.append(future)
+        executor.execute(step)
+        return [await future for future in futures]
+
+    def watch(self, key: str) -> asyncio.Future[None]:
+        """Return a future that completes when the line of `key` next changes state.
+
+        That may never happen, so the caller must use a timeout and cancel the future.
+        """
+        return self._executor.watchers.add(key)
+
+    def _rejection_reason(self, new_calls: int) -> str | None:
+        """Return why this node cannot accept that many further calls, or None if it can."""
+        if self._executor.is_stopping:
+            return STOPPING
+        if len(self._executor.calls) + new_calls > MAX_CALLS:
+            return "Too many requests in flight"
+        return self._non_member_reason() or self.conflicts.describe()
+
+    def _write_rejection_reason(self, key: str, write_id: WriteId | None, at_ms: float) -> str:
+        """Return why this node must reject a write without sending it to its home, or else ""."""
+        if write_id is not None and self.machine.replication.may_have_old_requests(at_ms):
+            return "This node was paused for a long time, so the request may be outdated"
+        reason = self._memory.write_block_reason
+        return reason if reason and self.machine.placement.home(key) == self._me else ""
+
+
+def _observe(latency: Latency, started_ms: float, responses: Sequence[Response]) -> None:
+    """Record the latency of a request, unless it failed. Fast failures would hide an outage."""
+    if not all(isinstance(response, Unavailable) for response in responses):
+        latency.observe(now_ms() - started_ms)
+
+
+def _as_read_response(response: Response) -> Found | Missing | Unavailable:
+    if isinstance(response, WriteResult):
+        raise TypeError("received a write result for a read")
+    return response
+
+
+def _as_write_response(response: Response) -> WriteResult | Unavailable:
+    if isinstance(response, Found | Missing):
+        raise TypeError("received a read result for a write")
+    return response

@@ -1,0 +1,29 @@
+"""Configuration conflicts, during which a node must not serve because keys may have two homes."""
+
+from __future__ import annotations
+
+from mesi_cache.clock import now_ms
+
+CONFLICT_TTL_MS = 2_000  # A conflict is cleared unless it is reported again.
+PEERS_MISMATCH = "Started with different --peers than"
+
+
+class Conflicts(dict[str, float]):
+    """The time at which each conflict was last reported, by its description.
+
+    This is a dict so that a cache hit can test for conflicts without calling a method.
+    """
+
+    def report(self, reason: str) -> None:
+        """Record that the conflict `reason` exists now."""
+        self[reason] = now_ms()
+
+    def describe(self) -> str | None:
+        """Discard the expired conflicts, and describe the others. Return None if there are none."""
+        if not self:
+            return None
+        cutoff_ms = now_ms() - CONFLICT_TTL_MS
+        for reason in [reason for reason, seen_ms in self.items() if seen_ms <= cutoff_ms]:
+            del self[reason]
+        # Merge the mismatches into one message that lists all of their URLs.
+        return ", ".join(sorted(self)).replace(f", {PEERS_MISMATCH}", ",") or None

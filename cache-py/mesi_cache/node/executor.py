@@ -1,0 +1,293 @@
+"""The execution of the core's effects, and the timer that drives the core.
+
+Every input follows the same path: run the core, append to the log, send messages, and respond to
+clients. All of this runs on one event loop with no `await` between an input and its effects, so a
+client disconnect or a canceled handler cannot interrupt it halfway.
+
+A *line* is this node's copy of a key, and *main memory* is the node's durable storage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from mesi_cache.api.service import Listener
+from mesi_cache.clock import now_ms
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.messages import Message
+from mesi_cache.core.step import Response, Step, Transition, Unavailable
+from mesi_cache.metrics import Metrics
+from mesi_cache.node.cluster_view import ClusterView
+from mesi_cache.node.commit_queue import (
+    COMMIT_TIMEOUT_MS,
+    CommitQueue,
+    fail_responses,
+    take_early_messages,
+    take_failures,
+)
+from mesi_cache.node.failover import Failover
+from mesi_cache.node.membership import MembershipChanges
+from mesi_cache.node.transition_log import TransitionLogger
+from mesi_cache.node.watchers import LineWatchers
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
+from mesi_cache.transport.peers import Peers
+
+log = logging.getLogger(__name__)
+
+MIN_TICK_S = 0.005
+STOPPING = "This node is stopping"
+
+
+class StepExecutor:
+    """The executor of the core's steps. It implements `driver.Driver`.
+
+    Attributes:
+        calls: The client calls in flight, by the core's token.
+        watchers: The callers that wait for a line to change.
+        is_stopping: Whether the node is shutting down or has halted.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        memory: MainMemory,
+        metrics: Metrics,
+        transition_log: TransitionLogger,
+        on_halt: Callable[[], None],
+    ) -> None:
+        self._machine = machine
+        self._me = machine.settings.me
+        self._memory = memory
+        self._metrics = metrics
+        self._transition_log = transition_log
+        self._on_halt = on_halt
+        self.calls: dict[int, Listener] = {}
+        self.watchers = LineWatchers()
+        self.is_stopping = False
+        self._drained: asyncio.Future[None] | None = None  # Resolved when `calls` is empty.
+        self._commit_queue = CommitQueue()
+        self._overdue_timer: asyncio.TimerHandle | None = None
+        self._loopback: list[Message] = []  # Messages addressed to this member.
+        self._ready_records: list[tuple[str, LoadResult]] = []
+        self._draining_loopback = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at_ms = float("inf")
+
+    def start(
+        self,
+        peers: Peers,
+        membership: MembershipChanges,
+        failover: Failover,
+        cluster_view: ClusterView,
+    ) -> None:
+        """Connect the receivers of the effects, and start main memory's background tasks."""
+        self._peers = peers
+        self._membership = membership
+        self._failover = failover
+        self._cluster_view = cluster_view
+        self._memory.start(
+            on_committed=self._on_committed,
+            on_loaded=self._on_loaded,
+            applied_rows=lambda: list(self._machine.directory.applied.rows()),
+            on_failure=lambda _: self.halt(),
+        )
+
+    # --- Steps ---
+
+    def step(self) -> Step:
+        """Create an empty step at the current time."""
+        return Step(now_ms(), time.time() * 1000)
+
+    def execute(self, step: Step) -> None:
+        """Append the step's log entries, and release its other effects once they are durable."""
+        self._machine.finish(step)
+        if step.log:
+            try:
+                position = self._memory.append(step.log)
+            except OSError:
+                log.exception("cannot write to the log: halting")
+                self.halt()
+                return
+        else:
+            # A step without log entries may still reveal an earlier, uncommitted write.
+            position = self._commit_queue.last_position
+        if position <= self._memory.committed:
+            self._release(step)
+            return
+        self._respond(take_failures(step))
+        for target, message in take_early_messages(step):
+            self._peers.send(target, message)
+        if self._memory.is_stalled:  # The stall may be long, and reads must continue.
+            self._release_around_stall(position, step)
+            return
+        if not self._commit_queue.add(position, step):
+            self._respond(fail_responses(step))
+            self._load(step)
+        elif self._overdue_timer is None:
+            loop = asyncio.get_running_loop()
+            self._overdue_timer = loop.call_later(COMMIT_TIMEOUT_MS / 1000, self._fail_overdue)
+        self.schedule_tick()
+
+    def _release_around_stall(self, position: int, step: Step) -> None:
+        """Release the effects of `step` that need not wait for a full disk, and queue the rest."""
+        independent = self._commit_queue.split_independent(step)
+        if step.log or step.send or step.has_background_work:
+            self._commit_queue.add(position, step)
+        self._release(independent)
+
+    def _fail_overdue(self) -> None:
+        """Fail calls that are stuck behind the log, so that each gets a response within 5 s."""
+        self._overdue_timer = None
+        self._respond(self._commit_queue.take_overdue(now_ms()))
+        if len(self._commit_queue):
+            self._overdue_timer = asyncio.get_running_loop().call_later(0.1, self._fail_overdue)
+
+    def _release(self, step: Step) -> None:
+        """Execute the effects of `step` other than its log entries, which are already handled."""
+        if step.send and self._transition_log.explains:
+            for target, message in step.send:
+                self._transition_log.log_message(target, message)
+        for target, message in step.send:
+            if target == self._me:
+                self._loopback.append(message)
+            else:
+                self._peers.send(target, message)
+        if step.responses:
+            self._respond(step.responses)
+        if step.transitions:
+            self.watchers.wake(step.transitions)
+            # Log the transitions after this iteration's messages have been sent.
+            asyncio.get_running_loop().call_soon(self._log_transitions, step.transitions)
+        if step.load:
+            self._load(step)
+        if step.has_background_work:
+            self._membership.execute(step)
+            self._failover.execute(step)
+        if not self._draining_loopback:
+            self._drain_loopback()
+
+    def _log_transitions(self, transitions: Sequence[Transition]) -> None:
+        self._cluster_view.record(transitions)
+        for transition in transitions:
+            if not transition.key.startswith(RESERVED_PREFIX):
+                self._transition_log.log_transition(transition)
+
+    def _respond(self, responses: Iterable[tuple[int, Response]]) -> None:
+        for token, response in responses:
+            listener = self.calls.pop(token, None)
+            if listener is not None and not listener.done():
+                listener.set_result(response)
+        if self._drained is not None and not self.calls and not self._drained.done():
+            self._drained.set_result(None)
+
+    # --- Main memory ---
+
+    def _on_committed(self) -> None:
+        for step in self._commit_queue.pop_committed(self._memory.committed):
+            self._release(step)
+
+    def _on_loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
+        step = self.step()
+        self._deliver_records(step, records)
+        self.execute(step)
+
+    def _deliver_records(self, step: Step, records: Iterable[tuple[str, LoadResult]]) -> None:
+        for key, record in records:
+            if isinstance(record, StoreUnavailableError):
+                self._metrics.store_failures += 1
+                self._machine.load_failed(step, key, f"The store is unavailable: {record}")
+            else:
+                self._machine.loaded(step, key, record)
+
+    def _load(self, step: Step) -> None:
+        if step.load:
+            self._ready_records.extend(self._memory.load(self._membership.route_loads(step.load)))
+
+    # --- Interface for the background activities ---
+
+    def load_locally(self, keys: Sequence[str]) -> None:
+        """Load `keys` from this node's own main memory."""
+        self._ready_records.extend(self._memory.load(keys))
+        self._drain_loopback()
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Discard the messages and loads of the previous epoch, and announce the new one."""
+        self._membership.cancel_loads()
+        self._memory.cancel_loads()
+        self._commit_queue.discard_messages()
+        self._loopback.clear()
+        self._ready_records.clear()
+        self._peers.set_incarnation(epoch)
+
+    def _drain_loopback(self) -> None:
+        """Feed the core the messages that this member sent to itself, and any loaded records."""
+        if self._draining_loopback:
+            return  # A caller further up the stack is already draining.
+        self._draining_loopback = True
+        try:
+            while self._loopback or self._ready_records:
+                step = self.step()
+                messages, self._loopback = self._loopback, []
+                self._machine.directory.write_block_reason = self._memory.write_block_reason
+                for message in messages:
+                    self._machine.receive(step, self._me, self._machine.epoch, message)
+                if self._ready_records:
+                    records, self._ready_records = self._ready_records, []
+                    self._deliver_records(step, records)
+                self.execute(step)
+        finally:
+            self._draining_loopback = False
+        self.schedule_tick()
+
+    # --- The timer ---
+
+    def schedule_tick(self) -> None:
+        """Make sure that the core's next timer runs in time."""
+        # No timer needs millisecond precision, and a busy node always has one due.
+        earliest_ms = now_ms() + MIN_TICK_S * 1000
+        if self._timer_at_ms <= earliest_ms:
+            return
+        at_ms = max(self._machine.next_tick_ms(), earliest_ms)
+        if at_ms < self._timer_at_ms:
+            if self._timer is not None:
+                self._timer.cancel()
+            delay_s = MIN_TICK_S + (at_ms - earliest_ms) / 1000
+            self._timer_at_ms = at_ms
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
+
+    def tick_now(self) -> None:
+        """Run the core's timers without waiting for the scheduled tick."""
+        if self._timer is not None:  # Cancel the timer now, because `_tick` forgets it.
+            self._timer.cancel()
+        self._tick()
+
+    def _tick(self) -> None:
+        self._timer, self._timer_at_ms = None, float("inf")
+        step = self.step()
+        self._machine.tick(step)
+        self.execute(step)
+
+    # --- Shutdown ---
+
+    def halt(self) -> None:
+        """Stop immediately, as in a crash, because durability can no longer be guaranteed."""
+        self.is_stopping = True
+        self._on_halt()
+
+    async def wait_for_calls(self, timeout_s: float) -> None:
+        """Wait until no client call is in flight, for at most `timeout_s`."""
+        if self.calls:
+            self._drained = asyncio.get_running_loop().create_future()
+            await asyncio.wait((self._drained,), timeout=timeout_s)
+
+    def stop(self) -> None:
+        """Fail the calls in flight, and stop the timers."""
+        self._respond([(token, Unavailable(False, STOPPING)) for token in self.calls])
+        for timer in (self._timer, self._overdue_timer):
+            if timer is not None:
+                timer.cancel()
+        self._timer_at_ms = float("-inf")  # Keeps `schedule_tick` from starting another timer.
