@@ -90,6 +90,7 @@ class HeldLock:
         lease = subprocesses.Lease(
             lambda: 0.0 if self.revoked.is_set() else self.handle.remaining,
             warning_s=min(job.grace_s, self._options.ttl_s * WARNING_SHARE),
+            revoked=self.revoked,
         )
         try:
             async with asyncio.timeout(job.max_time_s):
