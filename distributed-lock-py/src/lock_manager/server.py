@@ -29,6 +29,7 @@ from lock_manager.vendor.nodekit.config.tls import TlsContexts
 from lock_manager.vendor.nodekit.http import health
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.auth import Origins, Tokens
+from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
@@ -150,7 +151,7 @@ async def serve(
         )
     )
     link_route = Route("GET", LINK_PATH, links.accept, "", None, streams=True)
-    peer_server.serve(Api(NAME, (link_route,), Metrics()))
+    peer_server.serve(Api(NAME, (link_route,), Metrics(), fallback_error=_wrong_port_error))
     node.start(links)
     for server, sock in ((peer_server, raft_socket), (client_server, http_socket)):
         await server.listen(sock, tls.server if tls else None)
@@ -188,6 +189,11 @@ async def serve(
         log.warning("timed out waiting for open requests during shutdown")
     log.info("stopped")
     return exit_code
+
+
+def _wrong_port_error() -> ApiError:
+    detail = "This port is the node's --raft_addr. Clients must use its --http_addr"
+    return ApiError(404, "Not found", detail=detail)
 
 
 def enable_tcp_keepalive(sock: socket.socket) -> None:

@@ -68,6 +68,23 @@ async def test_recovery_from_stale_survivor_raises_tokens(tmp_path: Path) -> Non
         assert (await acquire(cluster, "b", "bob"))["fencing_token"] > last_token
 
 
+async def test_recovery_checks_clock_against_entries_that_are_not_applied(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path, size=2) as cluster:
+        await cluster.leader()
+        result = await lock_manager(cluster.urls, "raise-tokens", "--min_fencing_token", 1 << 60)
+        assert str(1 << 60) in result.stdout
+        assert (await acquire(cluster, "a"))["fencing_token"] == 1 << 60
+        cluster.power_cut()
+        cluster.start(0)
+        await until(lambda: _responds(cluster, 0))
+        for min_token in (None, 5):
+            body = {"lost": ["node2"], "min_fencing_token": min_token}
+            reply = await cluster.request(0, "/admin/recover", body)
+            assert reply.json["error"] == "Clock is behind"
+        await cluster.request(0, "/admin/recover", {**body, "min_fencing_token": 1 << 61})
+        assert (await acquire(cluster, "b"))["fencing_token"] == 1 << 61
+
+
 async def _responds(cluster: LockCluster, index: int) -> bool:
     return bool(await cluster.status(index))
 
@@ -82,6 +99,12 @@ async def test_transfer_and_removal_that_would_lose_majority(tmp_path: Path) -> 
             assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
         result = await lock_manager(cluster.urls, "transfer", "node9")
         assert (result.code, "node9" in result.stderr) == (1, True)
+        address = (await cluster.status(1))["peers"][2]["raft_addr"]
+        addresses = ("--raft_addr", address, "--http_addr", address)
+        result = await lock_manager(cluster.urls, "members", "add", "node4", *addresses)
+        assert (result.code, "node3" in result.stderr) == (1, True)
+        result = await lock_manager([address], "locks")
+        assert (result.code, "--http_addr" in result.stderr) == (1, True)
         cluster.kill(0)
         assert await roles() == {"node1": "unreachable", "node2": "leader", "node3": "follower"}
         result = await lock_manager(cluster.urls, "members", "remove", "node3")

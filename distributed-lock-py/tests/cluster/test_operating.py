@@ -215,6 +215,8 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     for _, command, _ in readme_start_commands():
         cluster.start(command)
     await cluster.run(*restore_backup)
+    for command, expected in manual.pop("Fencing tokens after a disaster"):
+        await cluster.run(command, expected)
     assert await until(tokens) == original_tokens
     assert not manual, "these sections of the manual were not run"
 

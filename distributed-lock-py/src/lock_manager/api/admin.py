@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from lock_manager.api.backup import choose_token_floor
@@ -49,6 +49,7 @@ class AdminOperations:
         connected_peers: Returns the positions of the peers that are reachable.
         upgrade_gate: Decides whether all members can apply the command that a recovery needs.
         last_token: Returns the last fencing token in the node's state.
+        highest_known_token: Also considers the snapshot and the entries that are not applied yet.
 
     Attributes:
         token_floor: The value to which a recovery raises the fencing tokens, or 0. If this node
@@ -66,6 +67,7 @@ class AdminOperations:
         *,
         upgrade_gate: UpgradeGate,
         last_token: Callable[[], int],
+        highest_known_token: Callable[[], Awaitable[int]],
     ) -> None:
         self._core = core
         self._directory = directory
@@ -75,6 +77,7 @@ class AdminOperations:
         self._connected_peers = connected_peers
         self._upgrade_gate = upgrade_gate
         self._last_token = last_token
+        self._highest_known_token = highest_known_token
         self.token_floor = 0
         self._changes: dict[int, _PendingChange] = {}  # By log index.
 
@@ -118,6 +121,12 @@ class AdminOperations:
         configuration = self._core.configuration
         if self._directory.find(configuration, name) is not None:
             raise ApiError(409, "Already a member", id=name)
+        for other in configuration.members:
+            if self._directory.raft_addr(other) == raft_addr:
+                # The links to the two members would keep replacing each other at that address.
+                owner = self._directory.name(other.node_id) or f"node {other.node_id}"
+                detail = f"{raft_addr} belongs to {owner}. Remove that member first"
+                raise ApiError(409, "Address in use", detail=detail)
         position = self._directory.free_position(configuration, name, raft_addr)
         member = Member(node_id=position, name=name, raft_addr=raft_addr, http_addr=http_addr)
         await self._commit_change(lambda: self._core.add(member))
@@ -144,6 +153,7 @@ class AdminOperations:
         Raises:
             ApiError: Recovery is not allowed (409), or this node was not elected (503).
         """
+        known_token = await self._highest_known_token()
         configuration = self._core.configuration
         lost_members = {name: self._directory.find(configuration, name) for name in lost}
         for name, member in lost_members.items():
@@ -155,7 +165,7 @@ class AdminOperations:
         positions = frozenset(
             member.node_id for member in lost_members.values() if member is not None
         )
-        token_floor = choose_token_floor(self._last_token(), min_fencing_token)
+        token_floor = choose_token_floor(known_token, min_fencing_token)
         self._upgrade_gate.check_survivors(positions)
         rejection = self._core.force_remove(positions, self._now_ms())
         self._wake()

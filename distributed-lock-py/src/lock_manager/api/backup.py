@@ -160,9 +160,8 @@ def restore_command(body: RestoreBody) -> Restore:
     if body.part == "whole" and not is_intact(body):
         detail = "Does not match the contents, so the backup is corrupt"
         raise ApiError(400, "Invalid field", field="checksum", detail=detail)
-    if body.min_fencing_token is None and (
-        time.time() + MAX_CLOCK_SKEW_S < body.created_at.timestamp()
-    ):
+    depends_on_clock = (body.min_fencing_token or 0) <= body.last_fencing_token
+    if depends_on_clock and time.time() + MAX_CLOCK_SKEW_S < body.created_at.timestamp():
         raise _clock_error(f"the backup was created at {body.created_at.isoformat()}")
     holds = tuple(
         RestoredHold(
@@ -193,10 +192,10 @@ def choose_token_floor(last_known_token: int, min_fencing_token: int | None) -> 
 
     Raises:
         ApiError: Status 409, if the clock is behind the known token and the operator has not given
-            `min_fencing_token`.
+            a higher `min_fencing_token`.
     """
     now_us = time.time_ns() // 1000
-    if min_fencing_token is not None:
+    if min_fencing_token is not None and min_fencing_token > last_known_token:
         return max(now_us, last_known_token + 1, min_fencing_token - 1)
     if now_us <= last_known_token:
         raise _clock_error(f"token {last_known_token} is higher than the time in microseconds")

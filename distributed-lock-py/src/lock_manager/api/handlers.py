@@ -13,13 +13,14 @@ from lock_manager.api import listing
 from lock_manager.api.admin import AdminOperations
 from lock_manager.api.backup import (
     RestoreBody,
+    choose_token_floor,
     encode_backup,
     restore_command,
 )
 from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
 from lock_manager.api.overview import encode_overview
-from lock_manager.api.pending import PendingRequest
+from lock_manager.api.pending import Listener, PendingRequest
 from lock_manager.api.responses import response_body
 from lock_manager.api.schemas import (
     AcquireBody,
@@ -30,6 +31,7 @@ from lock_manager.api.schemas import (
     LocksQuery,
     MembersBody,
     OverviewQuery,
+    RaiseTokensBody,
     RecoverBody,
     ReleaseAllBody,
     ReleaseBody,
@@ -43,7 +45,7 @@ from lock_manager.api.schemas import (
     parse_query,
     release_command,
 )
-from lock_manager.core.locks.commands import Command, ForceRelease, ReleaseAll
+from lock_manager.core.locks.commands import Command, ForceRelease, RaiseTokens, ReleaseAll
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Reply
 from lock_manager.core.locks.views import HoldersView, LockView, holders_view
@@ -63,6 +65,7 @@ _force_release_decoder = msgspec.json.Decoder(ForceReleaseBody)
 _transfer_decoder = msgspec.json.Decoder(TransferBody)
 _members_decoder = msgspec.json.Decoder(MembersBody)
 _recover_decoder = msgspec.json.Decoder(RecoverBody)
+_raise_tokens_decoder = msgspec.json.Decoder(RaiseTokensBody)
 _restore_decoder = msgspec.json.Decoder(RestoreBody)
 _encode = msgspec.json.Encoder().encode
 
@@ -74,7 +77,7 @@ class LockService(Protocol):
 
     admin: AdminOperations
 
-    def submit(self, command: Command, listener: CommandResponder) -> PendingRequest:
+    def submit(self, command: Command, listener: Listener) -> PendingRequest:
         """Start committing and applying a command.
 
         `listener` later receives the reply or an error, but never during this call. For an acquire
@@ -386,6 +389,17 @@ class Handlers:
         request.respond(
             _encode({"status": "recovered", "members": remaining, "min_fencing_token": min_token})
         )
+
+    async def raise_tokens(self, request: Request) -> None:
+        """Handle `POST /admin/raise_tokens`."""
+        body = json_body.decode(request.body, _raise_tokens_decoder)
+        await self._service.confirm_read()
+        machine, _ = self._service.state_and_time()
+        token_floor = choose_token_floor(machine.table.last_token, body.min_fencing_token)
+        applied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._service.submit(RaiseTokens(token_floor), applied)
+        await applied
+        request.respond(_encode({"status": "raised", "min_fencing_token": token_floor + 1}))
 
     async def backup(self, request: Request) -> None:
         """Handle `GET /admin/backup`."""

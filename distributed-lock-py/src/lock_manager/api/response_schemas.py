@@ -191,6 +191,18 @@ class RecoverResult(msgspec.Struct):
     min_fencing_token: int
 
 
+class RaiseTokensResult(msgspec.Struct):
+    """The response to `POST /admin/raise_tokens`.
+
+    Attributes:
+        status: Always `raised`.
+        min_fencing_token: No later fencing token is lower. Example: 1798279235373045
+    """
+
+    status: Literal["raised"]
+    min_fencing_token: int
+
+
 class MemberStatus(msgspec.Struct):
     """One member of the cluster. Only the leader reports the progress of replication.
 

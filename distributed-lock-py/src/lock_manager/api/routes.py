@@ -16,6 +16,7 @@ from lock_manager.api.response_schemas import (
     KeepaliveResult,
     LockPage,
     MembersResult,
+    RaiseTokensResult,
     RecoverResult,
     ReleaseCount,
     ReleaseResult,
@@ -32,6 +33,7 @@ from lock_manager.api.schemas import (
     LocksQuery,
     MembersBody,
     OverviewQuery,
+    RaiseTokensBody,
     RecoverBody,
     ReleaseAllBody,
     ReleaseBody,
@@ -271,6 +273,21 @@ def routes(
                 "wrong, or a remaining node runs an earlier release",
                 503: "This node was not elected. Try another remaining node.",
             },
+        ),
+        Route(
+            "POST",
+            "/admin/raise_tokens",
+            router.wrap(handlers.raise_tokens),
+            "Raise the fencing tokens above all that were ever issued",
+            "admin",
+            body=RaiseTokensBody,
+            response_types=(RaiseTokensResult,),
+            description="Use this if the cluster has started from copies of its disks, or from "
+            "empty disks without a backup. Current holders keep their locks and tokens.",
+            body_example={},
+            responses=_with_common_responses(
+                {409: "The clock is wrong, or a node runs an earlier release"}
+            ),
         ),
         Route(
             "GET",

@@ -191,6 +191,18 @@ class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     min_fencing_token: MinToken | None = None
 
 
+class RaiseTokensBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /admin/raise_tokens`.
+
+    Attributes:
+        min_fencing_token: The lowest token to issue from now on. It is needed only if a node's
+            clock is or was wrong. The default is the Unix time in microseconds. Example:
+            1798279235373045
+    """
+
+    min_fencing_token: MinToken | None = None
+
+
 class ConsistencyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query of a read.
 

@@ -1,4 +1,4 @@
-"""The `backup` and `restore` subcommands."""
+"""The `backup`, `restore` and `raise-tokens` subcommands."""
 
 from __future__ import annotations
 
@@ -86,6 +86,20 @@ def restore(connection: Connection, file: str, min_fencing_token: int | None) ->
         f"restored {_count_holds(document)}; "
         f"fencing tokens continue at {result['min_fencing_token']}"
     )
+
+
+@click.command("raise-tokens", short_help="Raise the fencing tokens after a loss of data.")
+@connection_options
+@min_token_option
+def raise_tokens(connection: Connection, min_fencing_token: int | None) -> None:
+    """Make all later fencing tokens higher than any that were ever issued.
+
+    Run this if the cluster has started from copies of its disks, or from empty disks without a
+    backup. Current holders keep their locks and tokens. `restore` and `recover` include this step.
+    """
+    body = {"min_fencing_token": min_fencing_token}
+    result = connection.request("POST", "/admin/raise_tokens", body=body)
+    terminal.echo(f"fencing tokens continue at {result['min_fencing_token']}")
 
 
 def _split_holds(holds: list[BackupHold]) -> Iterator[list[BackupHold]]:

@@ -117,8 +117,8 @@ def release(
 ) -> None:
     """Release the lock NAME. Select the hold with --client_id, --fencing_token or --force.
 
-    A holder that is still running is not stopped until it next renews its lease. The exit code is 1
-    if there is no such hold.
+    A job under `run` or `elect` is killed. Other holders continue until they next renew their
+    lease. The exit code is 1 if there is no such hold.
     """
     if force and fencing_token is not None:
         raise click.UsageError("--force cannot be combined with --fencing_token.")

@@ -18,5 +18,6 @@ for subcommand in (
     cluster.recover,
     backups.backup,
     backups.restore,
+    backups.raise_tokens,
 ):
     main.add_command(subcommand)

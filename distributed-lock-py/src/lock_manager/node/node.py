@@ -40,7 +40,6 @@ from lock_manager.config import Config
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
-    RULES_VERSION,
     VERSION_2_COMMANDS,
     Acquire,
     Batch,
@@ -51,15 +50,17 @@ from lock_manager.core.locks.commands import (
     Restore,
     decode_batch,
     encode_batch,
+    highest_token_floor,
 )
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerRegistry
+from lock_manager.core.peer_registry import Hello, PeerRegistry
 from lock_manager.core.raft import (
     Accepted,
     BootstrapStatus,
     Configuration,
     ConfigurationChanged,
     ConfigurationCommitted,
+    Effects,
     EntryKind,
     LeaderChanged,
     LogEntry,
@@ -67,12 +68,12 @@ from lock_manager.core.raft import (
     Message,
     Notification,
     RaftConfig,
-    Role,
     SteppedDown,
     WonElection,
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
+from lock_manager.node.handshake import build_hello, member_from_hello
 from lock_manager.storage import Store, StoreFailedError
 from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManager
 from lock_manager.transport.peers import PeerTransport
@@ -93,6 +94,9 @@ SPARE_INTERVAL_MS = 25
 STAMP_INTERVAL_MS = 1_000
 # The time per event loop iteration for applying entries or restoring a snapshot.
 CATCH_UP_BUDGET_S = 0.005
+# How long a follower may postpone applying committed entries while it is appending new ones. No
+# client waits for the result, whereas the leader waits for the acknowledgment.
+FOLLOWER_APPLY_DELAY_S = 0.02
 # The minimum time between leadership transfers caused by a full disk.
 MIN_TRANSFER_INTERVAL_S = 60.0
 LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
@@ -127,9 +131,8 @@ class LockNode:
         if config.classroom:
             # As in the paper, only a timeout starts an election, and no follower is paced.
             raft_config = replace(raft_config, reset_campaign_ms=None, spare_interval_ms=0)
-        self._core = RaftCore(
-            raft_config, store.restored, random.SystemRandom().randrange, self._now_ms()
-        )
+        jitter = random.Random()  # noqa: S311 - election timeouts are not security sensitive
+        self._core = RaftCore(raft_config, store.restored, jitter.randrange, self._now_ms())
         self._machine = LockMachine()
         self._applied_index = 0
         self._unapplied: deque[LogEntry] = deque()  # Committed entries, in log order.
@@ -163,6 +166,7 @@ class LockNode:
             lambda: self.links.connected if self.links is not None else frozenset(),
             upgrade_gate=self._upgrade_gate,
             last_token=lambda: self._machine.table.last_token,
+            highest_known_token=self._highest_known_token,
         )
         self.raft_observer = (
             RaftObserver(self._core, self._reporter.name, self._now_ms)
@@ -171,10 +175,6 @@ class LockNode:
         )
         self._rate_limiter = RateLimitedLogger()
         self.links: PeerTransport | None = None
-
-    @property
-    def _is_leader(self) -> bool:
-        return self._core.role is Role.LEADER
 
     def start(self, links: PeerTransport) -> None:
         """Start the store's writer, connect to the peers and begin to participate in Raft."""
@@ -266,7 +266,7 @@ class LockNode:
         """Start a leadership transfer because of a full disk, unless one was started recently."""
         now_s = self._loop.time()
         if (
-            self._is_leader
+            self._core.is_leader
             and now_s >= self._next_transfer_s
             and len(self._core.configuration.voters) > 1
         ):
@@ -286,6 +286,9 @@ class LockNode:
         if now_ms >= self._core.next_deadline_ms:
             self._core.tick(now_ms)
             self._record_members()
+        elif self._core.is_leader and self._next_deadline_s() > self._loop.time():
+            self._set_timer()  # The commit that the timer was watching has completed.
+            return
         self._wake()
 
     def halt(self, reason: str, code: int = 1) -> None:
@@ -311,58 +314,60 @@ class LockNode:
 
     def _on_wake(self) -> None:
         self._flush_scheduled = False
-        self._flush()
+        self._flush(is_scheduled=True)
 
-    def _flush(self) -> None:
+    def _flush(self, *, is_scheduled: bool = False) -> None:
         """Propose the waiting requests and carry out the core's effects.
 
         Peer messages and completed writes call this directly instead of through `_wake`, because
-        they already arrive in batches.
+        they already arrive in batches. Clients are waiting for these flushes, so only a scheduled
+        flush advances cluster time, starts reads and works through a backlog.
         """
         if self.halted.done() or self.links is None:
             return
+        core = self._core
+        deadline_s = perf_counter() + CATCH_UP_BUDGET_S
         try:
-            self._process_effects(self.links)
+            if is_scheduled and (self._unapplied or self._snapshots.is_reading):
+                self._catch_up(deadline_s)
+            if is_scheduled or self._proposals.has_unproposed or self._started_term != core.term:
+                self._propose()
+                self._reads.flush(core.read_index)
+            while core.has_effects:
+                self._carry_out(core.drain(), self.links, deadline_s)
+            self._set_timer()
         except Exception as error:
             # After failing to apply an entry, this node's state would diverge from the others.
             log.exception("unexpected error: this is a bug, or this version cannot read the log")
             self.halt(f"cannot continue after {type(error).__name__}: {error}")
 
-    def _process_effects(self, links: PeerTransport) -> None:
-        core = self._core
-        deadline_s = perf_counter() + CATCH_UP_BUDGET_S
-        if self._unapplied or self._snapshots.is_reading:
-            self._catch_up(deadline_s)
-            self._reads.serve(self._applied_index)
-            self._snapshot_if_needed()
-        self._propose()
-        self._reads.flush(core.read_index)
-        while core.has_effects:
-            effects = core.drain()
+    def _carry_out(self, effects: Effects, links: PeerTransport, deadline_s: float) -> None:
+        if effects.messages:
             links.send(effects.messages)
             if self.raft_observer is not None:
                 self.raft_observer.record(effects.messages, links.connected)
-            if effects.persist is not None:
-                self._store.submit(effects.persist, is_busy_leader=self._proposals.is_busy)
-            if effects.restore is not None:
-                self._restore(effects.restore.index, effects.restore.data)
-            for notification in effects.notifications:
-                self._on_notification(notification)
+        if effects.persist is not None:
+            self._store.submit(effects.persist, is_busy_leader=self._proposals.is_busy)
+        if effects.restore is not None:
+            self._restore(effects.restore.index, effects.restore.data)
+        for notification in effects.notifications:
+            self._on_notification(notification)
+        if effects.committed:
             self._unapplied.extend(effects.committed)
-            self._catch_up(deadline_s)
+            if effects.persist is None or self._core.is_leader:  # See FOLLOWER_APPLY_DELAY_S.
+                self._catch_up(deadline_s)
+            if self._proposals.has_unproposed:
+                self._propose()
+        if effects.reads_ready:
             for ready_read in effects.reads_ready:
                 self._reads.confirm(ready_read.read_id, ready_read.index)
             self._reads.serve(self._applied_index)
-            for read_id in effects.reads_rejected:
-                self._reads.reject(read_id, self.admin.not_leader_error())
-            if effects.committed:
-                self._propose()
-                self._snapshot_if_needed()
-        self._set_timer()
+        for read_id in effects.reads_rejected:
+            self._reads.reject(read_id, self.admin.not_leader_error())
 
     def _propose(self) -> None:
         """Propose the waiting requests, or an empty batch if a deadline is due."""
-        if not self._is_leader:
+        if not self._core.is_leader:
             if self._proposals.has_unproposed:
                 self._proposals.reject_unproposed(self.admin.not_leader_error())
             return
@@ -402,8 +407,10 @@ class LockNode:
 
         Return `None` if no deadline is pending or a batch in flight will advance time anyway.
         """
+        if self._proposals.batches_in_flight:
+            return None
         due_ms = self._machine.next_due_ms()
-        if due_ms is None or self._proposals.batches_in_flight or self._core.is_transferring:
+        if due_ms is None or self._core.is_transferring:
             return None
         return max(min(due_ms, self._last_stamp_ms + STAMP_INTERVAL_MS), self._machine.now_ms + 1)
 
@@ -445,12 +452,24 @@ class LockNode:
             follow_up += self._proposals.complete(proposed.requests, outcomes)
         if outcomes.resolutions:
             follow_up += self._proposals.resolve(outcomes.resolutions)
-        if self._is_leader:
+        if self._core.is_leader:
             for command in follow_up:
                 self._proposals.submit(command, None)
         if self._watches.changed_locks:
             self._watches.publish(self._machine)
         self._reporter.on_applied(batch, outcomes)
+
+    async def _highest_known_token(self) -> int:
+        """Return the highest fencing token of which this node has a record.
+
+        A node that has restarted cannot apply its log without a majority. That log may contain a
+        restore or a recovery that has raised the tokens.
+        """
+        while self._snapshots.is_reading:  # noqa: ASYNC110 - only a recovery waits for this
+            await asyncio.sleep(CATCH_UP_BUDGET_S)
+        entries = (*self._unapplied, *self._core.undelivered_entries())
+        payloads = (entry.payload for entry in entries if entry.kind is EntryKind.COMMAND)
+        return max(self._machine.table.last_token, highest_token_floor(payloads))
 
     # Snapshots
 
@@ -458,6 +477,7 @@ class LockNode:
         """Start restoring a snapshot. The current machine stays in place until that is done."""
         self._snapshots.start_reading(index, data)
         self._unapplied.clear()
+        self._wake()
 
     def _catch_up(self, deadline_s: float) -> None:
         """Apply committed entries or continue restoring a snapshot, until `deadline_s`.
@@ -476,7 +496,9 @@ class LockNode:
                 self._clock.advance_to(self._machine.now_ms)
             if perf_counter() > deadline_s:
                 self._wake()
-                return
+                break
+        self._reads.serve(self._applied_index)
+        self._snapshot_if_needed()
 
     def _snapshot_if_needed(self) -> None:
         """Start a snapshot if enough entries have been applied since the last one."""
@@ -504,7 +526,7 @@ class LockNode:
                 if self._disk_full:
                     self._transfer_if_allowed()
             case SteppedDown():
-                if not self._is_leader:
+                if not self._core.is_leader:
                     self._clock.stop_leading()
                 self._fail_leader_requests()
             case LeaderChanged(leader_id=int(), is_self=False):
@@ -534,24 +556,29 @@ class LockNode:
 
     def _record_members(self) -> None:
         """Record any new identity or address of a member in the configuration (guarantee 10)."""
-        if self._is_leader:
+        if self._core.is_leader:
             member = self.registry.unrecorded_member()
             if member is not None:
                 self._core.update(member)
 
     # Timer
 
-    def _set_timer(self) -> None:
+    def _next_deadline_s(self) -> float:
         deadline_s = self._core.next_deadline_ms / 1000
-        if self._is_leader:
+        if self._core.is_leader:
             due_ms = self._empty_batch_due_ms()
             if due_ms is not None:
-                deadline_s = min(
-                    deadline_s, self._loop.time() + max(0, due_ms - self._clock.now_ms) / 1000
-                )
+                delay_s = max(0, due_ms - self._cluster_ms()) / 1000
+                deadline_s = min(deadline_s, self._loop.time() + delay_s)
+        elif self._unapplied:
+            deadline_s = min(deadline_s, self._loop.time() + FOLLOWER_APPLY_DELAY_S)
+        return deadline_s
+
+    def _set_timer(self) -> None:
+        deadline_s = self._next_deadline_s()
         if self._timer is not None:
             if self._timer_at_s <= deadline_s:
-                return  # The existing timer fires first, and its flush sets the timer again.
+                return  # The existing timer fires first, and then sets the timer again.
             self._timer.cancel()
         self._timer_at_s = deadline_s
         # Add half a millisecond, so that the truncated time in _now_ms has reached the deadline.
@@ -564,7 +591,7 @@ class LockNode:
 
     def submit(self, command: Command, listener: Listener) -> PendingRequest:
         """Start committing a command. See `LockService.submit`."""
-        if self._stopping or not self._is_leader:
+        if self._stopping or not self._core.is_leader:
             raise self.admin.not_leader_error()
         if self._disk_full and isinstance(command, Acquire | Restore):
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
@@ -590,7 +617,7 @@ class LockNode:
 
     def confirm_read(self) -> asyncio.Future[None]:
         """Return a future that completes once a linearizable read can be served."""
-        if not self._is_leader:
+        if not self._core.is_leader:
             raise self.admin.not_leader_error()
         if self._machine.partial_backup_id:
             raise restore_in_progress_error()
@@ -602,7 +629,7 @@ class LockNode:
         view = views.holders_view(self._machine, lock_name, self._cluster_ms())
         if view.version != version:
             return view
-        if self._stopping or not self._is_leader:
+        if self._stopping or not self._core.is_leader:
             raise self.admin.not_leader_error()
         future: asyncio.Future[views.HoldersView] = self._loop.create_future()
         self._watches.add(self._machine, lock_name, version, future)
@@ -679,7 +706,7 @@ class LockNode:
     def _refresh_metrics(self) -> Metrics:
         """Update the gauges and the peer counters, and return the metrics."""
         metrics = self._metrics
-        metrics.is_leader = int(self._is_leader)
+        metrics.is_leader = int(self._core.is_leader)
         metrics.term = self._core.term
         metrics.applied_index = self._applied_index
         metrics.locks = len(self._machine.table.locks)
@@ -694,7 +721,7 @@ class LockNode:
             return "The node is stopping"
         if self._snapshots.is_reading:
             return "The node is reading a snapshot"
-        if self._disk_full and self._is_leader:
+        if self._disk_full and self._core.is_leader:
             return "Disk full"
         if self._machine.partial_backup_id:
             return "A backup is only partly restored"
@@ -705,14 +732,14 @@ class LockNode:
 
     async def stop(self) -> None:
         """Transfer leadership and fail the remaining requests. The caller closes the store."""
-        if self._is_leader and len(self._core.configuration.voters) > 1:
+        if self._core.is_leader and len(self._core.configuration.voters) > 1:
             await self._transfer_leadership()
         self._stop_serving()
         if self._timer is not None:
             self._timer.cancel()
 
     def _cluster_ms(self) -> int:
-        if self._is_leader:
+        if self._core.is_leader:
             return self._clock.observe(self._now_ms())
         return max(self._core.stamp_ms, self._machine.now_ms)
 
@@ -723,36 +750,3 @@ class LockNode:
 
     def _leader_name_and_url(self) -> tuple[str | None, str | None]:
         return self._directory.leader(self._core.configuration, self._core.leader_id)
-
-
-def build_hello(config: Config, store: Store) -> Hello:
-    """Build this node's handshake.
-
-    It includes addresses only if the node has moved or advertises them explicitly. Otherwise they
-    would override the other nodes' flags, which may point to a proxy.
-    """
-    raft_addr, http_addr = config.advertise_raft_addr, config.advertise_http_addr
-    if store.moved:
-        raft_addr = raft_addr or (None if config.raft_addr.is_wildcard else config.raft_addr)
-        http_addr = http_addr or (None if config.http_addr.is_wildcard else config.http_addr)
-    return Hello(
-        protocol=PROTOCOL_VERSION,
-        position=config.position,
-        node_id=config.node_id,
-        store_id=store.store_id,
-        initial_size=0 if config.join else len(config.peers),
-        raft_addr=str(raft_addr or ""),
-        http_addr=str(http_addr or ""),
-        rules=RULES_VERSION,
-    )
-
-
-def member_from_hello(hello: Hello) -> Member:
-    """Convert a handshake to the corresponding configuration member."""
-    return Member(
-        node_id=hello.position,
-        name=hello.node_id,
-        store_id=hello.store_id,
-        raft_addr=hello.raft_addr,
-        http_addr=hello.http_addr,
-    )

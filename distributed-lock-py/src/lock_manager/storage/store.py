@@ -259,10 +259,11 @@ class Store:
             self._fail(error)
             return
         self._record_commit_time(perf_counter() - started_s)
-        self._charge_wal_budget(batch)
+        self._charge_wal_budget(self.backlog_bytes)
+        self.backlog_bytes = 0  # The thread has no writes while the event loop commits.
         if self._wal_budget < 0:
             self._send_to_thread(_Checkpoint())
-        self._report_durable(seq, batch)
+        self._on_durable(seq)
 
     def _record_commit_time(self, commit_s: float) -> None:
         """Update the average commit time, and switch to the writer thread if the disk is slow."""
@@ -270,14 +271,6 @@ class Store:
         if self._mean_commit_s > self._slow_commit_s:
             self._thread_commits_left = THREAD_COMMITS_WHEN_SLOW
             self._mean_commit_s = self._slow_commit_s / 2
-
-    def _report_durable(self, seq: int, batch: Sequence[object]) -> None:
-        """Remove a committed batch from the backlog and call `on_durable`, unless `seq` is 0."""
-        self.backlog_bytes -= sum(
-            _payload_size(item) for item in batch if isinstance(item, Persist)
-        )
-        if seq:
-            self._on_durable(seq)
 
     def _fail(self, error: Exception) -> None:
         if not self._failed:
@@ -352,7 +345,9 @@ class Store:
                 if blocked:
                     blocked = False
                     _call_on_loop(self._loop, self._set_blocked, False)
-                self._charge_wal_budget(writes)
+                self._charge_wal_budget(
+                    sum(_entry_bytes(item) for item in writes if isinstance(item, Persist))
+                )
                 is_saving_snapshot = self._snapshot_job is not None
                 needs_checkpoint = self._wal_budget < 0
                 # Report the commit before the checkpoint, but leave one item in flight so that the
@@ -407,7 +402,11 @@ class Store:
         self._in_flight -= finished_count
         self._thread_is_saving = is_saving_snapshot
         self._thread_commits_left = max(0, self._thread_commits_left - 1)
-        self._report_durable(seq, batch)
+        self.backlog_bytes -= sum(
+            _payload_size(item) for item in batch if isinstance(item, Persist)
+        )
+        if seq:
+            self._on_durable(seq)
 
     # Committing, on either the event loop or the writer thread
 
@@ -479,16 +478,10 @@ class Store:
                 tables.compact(self._connection, self._state, self._snapshot_job.compact_to)
             self._snapshot_job = None
 
-    def _charge_wal_budget(self, batch: Sequence[Persist | PeerIdentity]) -> None:
+    def _charge_wal_budget(self, entry_bytes: int) -> None:
         """Subtract the estimated WAL growth of a commit from the budget for the next checkpoint."""
         # Each commit rewrites at least a page of the log and the state row.
-        self._wal_budget -= 3 * PAGE_BYTES
-        self._wal_budget -= sum(
-            len(entry.payload)
-            for item in batch
-            if isinstance(item, Persist)
-            for entry in item.entries
-        )
+        self._wal_budget -= 3 * PAGE_BYTES + entry_bytes
 
     def _checkpoint(self) -> None:
         """Copy the WAL into the database. This delays only the next write.
@@ -525,9 +518,12 @@ def _is_single_append(write: Persist) -> bool:
     return len(write.entries) == 1 and other_fields == (None, None, None, None)
 
 
+def _entry_bytes(write: Persist) -> int:
+    return sum([len(entry.payload) for entry in write.entries])
+
+
 def _payload_size(write: Persist) -> int:
-    snapshot_bytes = len(write.snapshot.data) if write.snapshot is not None else 0
-    return snapshot_bytes + sum(len(entry.payload) for entry in write.entries)
+    return _entry_bytes(write) + (len(write.snapshot.data) if write.snapshot is not None else 0)
 
 
 def _call_on_loop(

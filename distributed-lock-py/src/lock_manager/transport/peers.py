@@ -82,6 +82,7 @@ class PeerTransport:
             secret=secret,
             client_ssl=client_ssl,
             slow_motion=slow_motion,
+            schedule_flush=lambda _: None,  # `send` flushes immediately.
         )
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
 

@@ -71,11 +71,14 @@ def test_tokens_exceed_those_issued_after_backup_and_by_earlier_restores(
 
 @pytest.mark.parametrize("evidence", ["created_at", "last_fencing_token"])
 def test_clock_that_is_behind_requires_explicit_token(locks: MachineDriver, evidence: str) -> None:
+    locks.acquire_token("ann", "earlier")
     backup = take_backup(locks, part="last")
     future = {"created_at": backup.created_at + timedelta(hours=1), "last_fencing_token": 1 << 60}
     backup = replace(backup, **{evidence: future[evidence]})
     with pytest.raises(ApiError, match="Clock is behind"):
         restore_command(backup)
+    with pytest.raises(ApiError, match="Clock is behind"):  # This token has already been issued.
+        restore_command(replace(backup, min_fencing_token=backup.last_fencing_token))
     assert restore(replace(backup, min_fencing_token=1 << 61)).acquire_token("ann", "a") == 1 << 61
 
 

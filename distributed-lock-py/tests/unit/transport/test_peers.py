@@ -77,7 +77,7 @@ async def test_messages_arrive_in_order_and_wrong_sender_closes_link() -> None:
             node1.peers.send([append_entries(1, 2, index)])
         await until(lambda: len(node2.received) == 500)
         assert [message.prev_index for message in node2.received] == list(range(500))
-        node1.peers._links.send(2, append_entries(3, 2))  # The message claims to be from node 3.
+        node1.peers.send([append_entries(3, 2)])  # The message claims to be from node 3.
         await until(lambda: node2.broken_links == [1])
         assert len(node2.received) == 500
 

@@ -11,6 +11,7 @@ stored in the commands.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from enum import StrEnum
 
 import msgspec
@@ -235,6 +236,17 @@ def encode_batch(batch: Batch) -> bytes:
 def decode_batch(payload: bytes) -> Batch:
     """Decode the payload of a log entry. Raise `msgspec.DecodeError` if it is not a batch."""
     return _decoder.decode(payload)
+
+
+def highest_token_floor(payloads: Iterable[bytes]) -> int:
+    """Return the highest number to which these encoded batches raise the fencing tokens, or 0."""
+    floors = (
+        command.token_floor
+        for payload in payloads
+        for command in decode_batch(payload).commands
+        if isinstance(command, RaiseTokens | Restore)
+    )
+    return max(floors, default=0)
 
 
 def validation_error(lock_requests: tuple[LockRequest, ...]) -> str:

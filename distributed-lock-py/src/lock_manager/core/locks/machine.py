@@ -116,13 +116,12 @@ class LockMachine:
 
         An idle leader proposes an empty batch at that time.
         """
-        deadlines = (
-            self.deadlines.next_ms(),
-            self.table.expirations.next_ms(),
-            self.table.delays.next_ms(),
-            self.sweeps[0][0] if self.sweeps and self.tickets else None,
-        )
-        return min((due_ms for due_ms in deadlines if due_ms is not None), default=None)
+        earliest_ms = self.sweeps[0][0] if self.sweeps and self.tickets else None
+        for timers in (self.deadlines, self.table.expirations, self.table.delays):
+            due_ms = timers.next_ms()
+            if due_ms is not None and (earliest_ms is None or due_ms < earliest_ms):
+                earliest_ms = due_ms
+        return earliest_ms
 
     def apply(self, index: int, batch: Batch) -> Outcomes:
         """Apply the log entry at `index`.

@@ -14,11 +14,9 @@ def commit_to(state: RaftState, index: int) -> None:
     if state.config.explain:
         state.notifications.append(CommitAdvanced(index, _stored_by(state, index)))
     if state.leader_state is not None:
-        state.leader_state.uncommitted_bytes -= sum(
-            len(entry.payload)
-            for entry in state.log.slice(previous_index + 1, index)
-            if entry.term == state.term and entry.kind is EntryKind.COMMAND
-        )
+        for entry in state.log.slice(previous_index + 1, index):
+            if entry.term == state.term and entry.kind is EntryKind.COMMAND:
+                state.leader_state.uncommitted_bytes -= len(entry.payload)
     if previous_index < state.members.index <= index:
         on_configuration_committed(state)
 

@@ -26,6 +26,7 @@ from lock_manager.core.raft.messages import (
     BootstrapStatus,
     Configuration,
     InstallSnapshot,
+    LogEntry,
     Member,
     Message,
     RequestVote,
@@ -68,6 +69,8 @@ class RaftCore:
             )
             return
         match message:
+            case AppendEntries() | AppendReply() if message.term <= state.term:
+                pass  # The usual case comes first.
             case RequestVote():
                 election.on_request_vote(state, message)
                 self._finish_bootstrap_if_done()
@@ -179,6 +182,7 @@ class RaftCore:
         counts its own copy of the entries toward the majority.
         """
         state = self.state
+        was_idle_leader = state.leader_state is not None and not self.has_effects
         self._advance_clock(now_ms)
         state.log.mark_durable(seq)
         while state.deferred and state.deferred[0][0] <= seq:
@@ -191,6 +195,10 @@ class RaftCore:
                 state.messages.append(message)
         if state.leader_state is not None:
             replication.advance_commit(state)
+            if was_idle_leader:  # Its write usually completes before any follower has replied.
+                self.has_effects = state.delivered_index < state.commit_index or bool(
+                    state.messages
+                )
         elif state.bootstrap_state is not None:
             bootstrap.tick(state, state.bootstrap_state)
         else:
@@ -350,6 +358,11 @@ class RaftCore:
         return self.state.role
 
     @property
+    def is_leader(self) -> bool:
+        """Whether this node is the leader."""
+        return self.state.leader_state is not None
+
+    @property
     def term(self) -> int:
         """The current term."""
         return self.state.term
@@ -415,6 +428,10 @@ class RaftCore:
     def entry_term(self, index: int) -> int | None:
         """Return the term of an entry, or `None` if it is compacted or not in the log."""
         return self.state.log.term_at(index)
+
+    def undelivered_entries(self) -> list[LogEntry]:
+        """Return the entries after `delivered_index`, which may never be committed."""
+        return self.state.log.slice(self.state.delivered_index + 1, self.state.log.last_index)
 
     def progress(self) -> list[PeerProgress]:
         """Return the replication progress of each peer.

@@ -40,6 +40,7 @@ class RaftLog:
         "durable_index",
         "durable_seq",
         "entries",
+        "last_index",
         "seq",
         "snapshot",
     )
@@ -49,6 +50,7 @@ class RaftLog:
         self.base_index = snapshot.index
         self.base_term = snapshot.term
         self.entries: list[LogEntry] = []
+        self.last_index = snapshot.index  # Equals `base_index` if there are no entries.
         # Parallel lists of the terms in the log and the first index of each term.
         self._terms: list[int] = []
         self._term_starts: list[int] = []
@@ -66,11 +68,6 @@ class RaftLog:
         self._unsaved_from = self.last_index + 1
 
     # Reading
-
-    @property
-    def last_index(self) -> int:
-        """The index of the last entry, or `base_index` if the log is empty."""
-        return self.base_index + len(self.entries)
 
     @property
     def last_term(self) -> int:
@@ -128,6 +125,7 @@ class RaftLog:
                 self._terms.append(entry.term)
                 self._term_starts.append(entry.index)
         self.entries.extend(entries)
+        self.last_index += len(entries)
 
     def truncate_from(self, index: int) -> None:
         """Remove the entries from `index` on.
@@ -137,6 +135,7 @@ class RaftLog:
         as durable before they are on disk.
         """
         del self.entries[index - self.base_index - 1 :]
+        self.last_index = self.base_index + len(self.entries)
         while self._term_starts and self._term_starts[-1] >= index:
             self._term_starts.pop()
             self._terms.pop()
@@ -168,6 +167,7 @@ class RaftLog:
         self._terms.clear()
         self._term_starts.clear()
         self.base_index, self.base_term = snapshot.index, snapshot.term
+        self.last_index = snapshot.index
         self._clamp_durable(0)
         self._unsaved_from = snapshot.index + 1
         self._truncate_from = snapshot.index + 1

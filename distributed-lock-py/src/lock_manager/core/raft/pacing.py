@@ -21,37 +21,29 @@ from lock_manager.core.raft.tracker import PeerState
 def select_delayed_peers(state: RaftState, leader_state: LeaderState) -> Collection[int]:
     """Return the peers that get no entries in this flush, and set the deadline for sending them."""
     leader_state.pacing_deadline = None
-    interval_ms, voters, log = state.config.spare_interval_ms, state.members.voters, state.log
-    candidates = [
-        (peer, progress)
-        for peer, progress in leader_state.peers.items()
-        if log.base_index < progress.next_index <= log.last_index
-        and state.now_ms < progress.last_entries_ms + interval_ms
-    ]
+    voters, log = state.members.voters, state.log
     stall_deadline = leader_state.commit_wait_start_ms + state.config.commit_stall_ms
     is_waiting = state.commit_index < log.last_index
     if (
-        not candidates
-        or (is_waiting and state.now_ms >= stall_deadline)
+        (is_waiting and state.now_ms >= stall_deadline)
         or leader_state.transfer_target is not None
         or state.me not in voters
         # The leader's disk is slower than the followers, so commits need one more follower.
         or log.durable_index < state.commit_index
     ):
         return ()
-    ranking = sorted(
-        [
-            (-progress.match_index, progress.match_order, peer)
-            for peer, progress in leader_state.peers.items()
-            if progress.state is PeerState.REPLICATE and peer in voters
-        ]
-    )
-    spare_peers = [peer for _, _, peer in ranking[len(voters) // 2 :]]
-    deadlines = {
-        peer: progress.last_entries_ms + interval_ms
-        for peer, progress in candidates
-        if peer in spare_peers
-    }
+    ranking = [
+        (-progress.match_index, progress.match_order, peer)
+        for peer, progress in leader_state.peers.items()
+        if progress.state is PeerState.REPLICATE and peer in voters
+    ]
+    ranking.sort()
+    deadlines = {}
+    for _, _, peer in ranking[len(voters) // 2 :]:
+        progress = leader_state.peers[peer]
+        deadline = progress.last_entries_ms + state.config.spare_interval_ms
+        if state.now_ms < deadline and log.base_index < progress.next_index <= log.last_index:
+            deadlines[peer] = deadline
     if deadlines:
         deadline = min(deadlines.values())
         leader_state.pacing_deadline = min(deadline, stall_deadline) if is_waiting else deadline

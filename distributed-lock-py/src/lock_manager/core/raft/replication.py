@@ -75,16 +75,19 @@ def propose(state: RaftState, payloads: Sequence[bytes]) -> Accepted | Rejected:
 
 def flush(state: RaftState, leader_state: LeaderState) -> None:
     """Send each peer any new entries, read round or commit index that flow control allows."""
-    read_index.start_round(state, leader_state)
+    if leader_state.reads_waiting:
+        read_index.start_round(state, leader_state)
     delayed_peers = pacing.select_delayed_peers(state, leader_state)
     for peer, progress in leader_state.peers.items():
-        if peer not in delayed_peers:
+        is_replicating = progress.state is PeerState.REPLICATE
+        has_all_entries = is_replicating and progress.next_index > state.log.last_index
+        if not has_all_entries and peer not in delayed_peers:
             send_entries(state, leader_state, peer, progress)
         # If the leader or the peer is leaving the cluster, there may be no later message to carry
         # the commit index, so send it immediately.
         eager = state.config.eager_commit or leader_state.resigning or peer in leader_state.leaving
-        if progress.sent_round < leader_state.read_round or _needs_update(
-            state, progress, eager=eager
+        if progress.sent_round < leader_state.read_round or (
+            (eager or not is_replicating) and _needs_update(state, progress)
         ):
             send_empty(state, leader_state, peer, progress)
     if leader_state.leaving:
@@ -93,11 +96,11 @@ def flush(state: RaftState, leader_state: LeaderState) -> None:
         roles.step_down(state, RoleEvent.LEAVE, "removed from the configuration")
 
 
-def _needs_update(state: RaftState, progress: Progress, *, eager: bool) -> bool:
-    """Return whether the peer should get an empty append before the next heartbeat."""
+def _needs_update(state: RaftState, progress: Progress) -> bool:
+    """Return whether an empty append would give the peer any new information."""
     match progress.state:
         case PeerState.REPLICATE:
-            return eager and progress.sent_commit < min(state.commit_index, progress.next_index - 1)
+            return progress.sent_commit < min(state.commit_index, progress.next_index - 1)
         case PeerState.PROBE:
             # The probe may have been lost. Repeat it without entries whenever the log or the commit
             # index changes.
@@ -218,7 +221,8 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
     if reply.success:
         if progress.record_match(reply.match_index):
             progress.match_order = leader_state.ack_count = leader_state.ack_count + 1
-            advance_commit(state)
+            if reply.match_index > state.commit_index:
+                advance_commit(state)
             _on_peer_progress(state, leader_state, reply.sender, progress)
         return
     if progress.is_stale_rejection(reply.prev_index):
@@ -248,8 +252,10 @@ def advance_commit(state: RaftState) -> None:
         return
     peers = leader_state.peers
     index = quorum.majority_value(
-        log.durable_index if voter == state.me else peers[voter].match_index
-        for voter in state.members.voters
+        [
+            log.durable_index if voter == state.me else peers[voter].match_index
+            for voter in state.members.voters
+        ]
     )
     if index > state.commit_index and log.term_at(index) == state.term:
         commit_to(state, index)
