@@ -112,6 +112,7 @@ class _Cursor(Struct, array_like=True):
     upto: WireLsn
     """The LSN at which the current pass over the current partition ends, or 0 at its start."""
     positions: Annotated[list[WireLsn], Meta(min_length=PARTITIONS, max_length=PARTITIONS)]
+    after_queue: str = ""
 
 
 class _Origin(Struct, forbid_unknown_fields=True):
@@ -150,11 +151,12 @@ class BackupHandlers:
         size = 0
         while cursor.step < PASSES * PARTITIONS and size < PAGE_BYTES and loop.time() < deadline_s:
             partition = cursor.step % PARTITIONS
-            export = Export(partition, cursor.positions[partition], cursor.upto)
+            export = Export(partition, cursor.positions[partition], cursor.upto, cursor.after_queue)
             page = _page_decoder.decode(_require_success(await self._service.execute(export)).body)
             records += page.records
             size += sum(map(len, page.records))
             cursor.positions[partition], cursor.upto = page.position, page.upto
+            cursor.after_queue = page.after_queue
             if lsn_from_wire(page.position) >= lsn_from_wire(page.upto):
                 cursor.step, cursor.upto = cursor.step + 1, 0
         next_field = b""

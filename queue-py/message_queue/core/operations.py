@@ -352,14 +352,20 @@ class Export(Struct, frozen=True, array_like=True, tag=23):
     partition: PartitionId
     after: WireLsn
     upto: WireLsn
+    after_queue: str = ""
+    """If the previous page ended among the copies of a topic's message, the last copy's queue.
+
+    That message has the LSN `after` + 1.
+    """
 
 
 class ExportPage(Struct, frozen=True, array_like=True):
-    """The result of an `Export`: JSON records, and the `after` and `upto` for the next page."""
+    """The result of an `Export`: JSON records, and the fields of the next `Export`."""
 
     records: list[bytes]
     position: WireLsn
     upto: WireLsn
+    after_queue: str = ""
 
 
 TopicOperation = Publish | ConfigureTopic | DeleteTopic | Subscribe | Unsubscribe | ShowTopic

@@ -6,12 +6,12 @@ which every replica shares, so the next page can come from another leader.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final, Protocol
 
 import msgspec
 
-from message_queue.core.backup_records import BackupRecord, MessageRecord, QueueRecord, TopicRecord
+from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
 from message_queue.core.delivery.topics import logged_message_decoder
 from message_queue.core.ids import lsn_from_wire, lsn_to_wire, pack_lsn, unpack_lsn
@@ -62,22 +62,29 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     held = leader.store.states[leader.partition].held
     if any(lsn not in puts and held.has(*unpack_lsn(lsn)) for lsn in lsns):
         return definite_failure("Message unreadable here")
-    records: list[BackupRecord] = [] if op.upto else list(_declarations(leader))
+    records = [] if op.upto else list(map(_json.encode, _declarations(leader)))
+    position, after_queue = lsns[-1] if lsns else upto, ""
     size = 0
+    for lsn, record in _page_records(leader, op, lsns, puts):
+        records.append(_json.encode(record))
+        size += len(records[-1])
+        if size > PAGE_BYTES:  # Headers and a topic's copies are known only after the read.
+            position, after_queue = (lsn - 1, record.queue) if record.pending else (lsn, "")
+            break
+    page = ExportPage(records, lsn_to_wire(position), lsn_to_wire(upto), after_queue)
+    return Response(200, msgspec.msgpack.encode(page))
+
+
+def _page_records(
+    leader: ExportingLeader, op: Export, lsns: list[int], puts: Mapping[int, tuple[bytes, bytes]]
+) -> Iterator[tuple[int, MessageRecord]]:
+    """Yield each record with its LSN, except for the copies that the previous page contained."""
+    unfinished_lsn = lsn_from_wire(op.after) + 1
     for lsn in lsns:
         if lsn in puts:  # The other messages were acked during the read.
-            new_records = list(_message_records(leader, lsn, *puts[lsn]))
-            records += new_records
-            size += len(puts[lsn][0]) + len(puts[lsn][1]) * len(new_records)
-        if size > PAGE_BYTES:  # Headers and a topic's copies are known only after the read.
-            lsns = lsns[: lsns.index(lsn) + 1]
-            break
-    page = ExportPage(
-        [_json.encode(record) for record in records],
-        lsn_to_wire(lsns[-1] if lsns else upto),
-        lsn_to_wire(upto),
-    )
-    return Response(200, msgspec.msgpack.encode(page))
+            after_queue = op.after_queue if lsn == unfinished_lsn else ""
+            for record in _message_records(leader, lsn, *puts[lsn], after_queue):
+                yield lsn, record
 
 
 def _next_lsns(leader: ExportingLeader, after: int, upto: int) -> list[int]:
@@ -105,7 +112,7 @@ def _declarations(leader: ExportingLeader) -> Iterator[QueueRecord | TopicRecord
 
 
 def _message_records(
-    leader: ExportingLeader, lsn: int, raw_meta: bytes, body: bytes
+    leader: ExportingLeader, lsn: int, raw_meta: bytes, body: bytes, after_queue: str
 ) -> Iterator[MessageRecord]:
     """Yield the record of a message, or one for each subscriber that lacks a topic's message."""
     meta = decode_meta(raw_meta)
@@ -117,11 +124,13 @@ def _message_records(
         if topic is None:
             return
         logged = logged_message_decoder.decode(body)
-        for subscriber in topic.subscribers.values():
-            if subscriber.position < lsn and (
-                copy := logged.copy_for(subscriber, topic.name, now_ms)
+        for queue, subscriber in sorted(topic.subscribers.items()):
+            if (
+                queue > after_queue
+                and subscriber.position < lsn
+                and (copy := logged.copy_for(subscriber, topic.name, now_ms))
             ):
-                yield MessageRecord.of(subscriber.queue, copy, wall_ms, pending=True)
+                yield MessageRecord.of(queue, copy, wall_ms, pending=True)
         return
     if 0 < meta.expires_ms <= now_ms:
         return

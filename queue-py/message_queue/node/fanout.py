@@ -33,6 +33,7 @@ from message_queue.core.operations import (
     Transfer,
 )
 from message_queue.node.dead_letters import MovingLeader, MovingNode, next_pause_s
+from message_queue.node.transfer_slots import TransferSlots
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +65,7 @@ class Fanout:
         self._waiting: dict[str, deque[_WaitingPublish]] = {}
         """For each topic, the stored publishes that have no response yet, oldest first."""
         self._trimming: set[str] = set()
+        self._slots = TransferSlots()
 
     def confirm(
         self,
@@ -136,18 +138,12 @@ class Fanout:
 
     async def _send_all(self, topic: Topic, subscriber: Subscriber) -> None:
         """Transfer the log to one subscriber, until it has every message or unsubscribes."""
-        leader, pause_s = self._leader, FIRST_RETRY_S
-        while not leader.ended and topic.subscribers.get(subscriber.queue) is subscriber:
-            lsns = self._next_entries(topic, subscriber)
-            if not lsns:
-                subscriber.position = leader.machine.committed_lsn
-                break
-            status = await self._transfer(topic, subscriber, lsns)
+        pause_s = FIRST_RETRY_S
+        while (status := await self._send_next(topic, subscriber)) is not None:
             was_stalled, subscriber.is_stalled = subscriber.is_stalled, status >= 400
             self._on_progress(topic)
             if not subscriber.is_stalled:
                 pause_s = FIRST_RETRY_S
-                await asyncio.sleep(0)  # A run of filtered messages must not block the event loop.
                 continue
             if not was_stalled:
                 log.warning(
@@ -161,22 +157,48 @@ class Fanout:
         subscriber.is_sending = False
         self._on_progress(topic)
 
-    def _next_entries(self, topic: Topic, subscriber: Subscriber) -> list[int]:
-        """Return the LSNs that follow a subscriber's position, up to the limits of a transfer."""
+    async def _send_next(self, topic: Topic, subscriber: Subscriber) -> int | None:
+        """Make one transfer and return its status, or return None if there is nothing to send."""
+        if not self._has_work(topic, subscriber):
+            return None
+        async with self._slots.for_queue(subscriber.queue):
+            await asyncio.sleep(0)  # Skipping filtered messages must not block the event loop.
+            if not self._has_work(topic, subscriber):
+                return None
+            lsns, size = self._next_entries(topic, subscriber)
+            async with self._slots.for_size(size):
+                if not self._has_work(topic, subscriber):
+                    return None
+                return await self._transfer(topic, subscriber, lsns)
+
+    def _has_work(self, topic: Topic, subscriber: Subscriber) -> bool:
+        """Return whether a subscriber needs a transfer. Advance it if it has reached the end."""
+        leader, log_name = self._leader, TOPIC_LOG_PREFIX + topic.name
+        if leader.ended or topic.subscribers.get(subscriber.queue) is not subscriber:
+            return False
+        if leader.machine.queues.backlog_spans_after(log_name, 0, subscriber.position, 1):
+            return True
+        subscriber.position = leader.machine.committed_lsn
+        return False
+
+    def _next_entries(self, topic: Topic, subscriber: Subscriber) -> tuple[list[int], int]:
+        """Return the LSNs for a subscriber's next transfer, and their total size."""
         queues = self._leader.machine.queues
+        limit = 1 if subscriber.is_stalled else MAX_BATCH  # One entry suffices to probe a queue.
         spans = queues.backlog_spans_after(
-            TOPIC_LOG_PREFIX + topic.name, 0, subscriber.position, MAX_BATCH
+            TOPIC_LOG_PREFIX + topic.name, 0, subscriber.position, limit
         )
         lsns: list[int] = []
         size = 0
         for first, last in spans:
             for lsn in range(first, last + 1):
                 entry = queues.waiting_batches.entry(lsn)
-                size += entry.body_bytes if entry is not None else 0
-                if lsns and size > MAX_TRANSFER_BYTES:
-                    return lsns
+                entry_bytes = entry.body_bytes if entry is not None else 0
+                if lsns and size + entry_bytes > MAX_TRANSFER_BYTES:
+                    return lsns, size
                 lsns.append(lsn)
-        return lsns
+                size += entry_bytes
+        return lsns, size
 
     async def _transfer(self, topic: Topic, subscriber: Subscriber, lsns: list[int]) -> int:
         """Send the subscriber its copies of some entries, advance it, and return the status."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tarfile
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from message_queue.core.operations import (
     Publication,
     Publish,
     Redrive,
+    ShowTopic,
     Subscribe,
 )
 from message_queue.core.placement.ring import partition_of
@@ -26,6 +28,7 @@ from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 EPOCHS_IN_64_BITS = 1 << 24
+FIXTURE = Path(__file__).parents[1] / "fixtures" / "format_high_epochs.tar.xz"
 
 
 async def raise_epochs(count: int, node: QueueNode) -> None:
@@ -96,5 +99,28 @@ def test_topics_dead_letters_and_backups_keep_working(tmp_path: Path) -> None:
         await skip_epochs(cluster, 0)
         assert bodies(await cluster.consume("jobs")) == [1, 2, 3]
         assert await cluster.consume("late") == []
+
+    run_script(tmp_path, script)
+
+
+def test_stored_positions_progress_and_notes_are_opened(tmp_path: Path) -> None:
+    """The fixture's topic has sent 1, 2 and 3 to `jobs` and `deleted`, but only 1 to `full`.
+
+    The three messages in `jobs` are on their way to `jobs.dead`, which has room for one.
+    """
+
+    async def script(cluster: ScriptedCluster) -> None:
+        for machine in cluster.machines:
+            machine.erase()
+        with tarfile.open(FIXTURE) as archive:
+            archive.extractall(tmp_path, filter="data")
+        await cluster.start_all()
+        topic = await cluster.call(ShowTopic("orders"))
+        assert [item["pending"] for item in topic["subscriptions"]] == [0, 2, 0]
+        for queue in ("full", "jobs.dead"):
+            await cluster.configure(queue, max_length=None)
+        await cluster.sleep(6)
+        expected = {"deleted": [], "jobs": [], "full": [1, 2, 3], "jobs.dead": [1, 2, 3]}
+        assert {queue: bodies(await cluster.consume(queue)) for queue in expected} == expected
 
     run_script(tmp_path, script)

@@ -68,6 +68,49 @@ def test_running_peer_detects_a_restored_snapshot(tmp_path: Path) -> None:
     run_script(tmp_path, script)
 
 
+@pytest.mark.parametrize("is_late", [False, True], ids=["before the election", "afterward"])
+def test_restarted_peer_detects_a_restored_snapshot(tmp_path: Path, is_late: bool) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        a, b, c = cluster.machines
+        await c.stop()
+        save_copy(b)
+        await cluster.produce("jobs", "confirmed by a and b")
+        await cluster.sleep(2)
+        a.kill()
+        roll_back(b)
+        copy_check.mark_original(b.directory)
+        for machine in (b, c if is_late else a):
+            machine.start()
+        await cluster.sleep(3)
+        if not is_late:
+            a.kill()
+            c.start()
+            await cluster.sleep(3)
+        await cluster.start_all()
+        assert b.node is not None
+        assert "rolled_back" in b.node.metrics.core_events
+        if not is_late:
+            assert bodies(await cluster.consume("jobs")) == ["confirmed by a and b"]
+
+    run_script(tmp_path, script)
+
+
+def test_restarts_are_not_mistaken_for_a_rollback(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        a, b, _ = cluster.machines
+        for restarted in ([a], [a, b], cluster.machines):
+            await cluster.produce("jobs", 1)
+            await cluster.sleep(2)
+            for machine in restarted:
+                machine.kill(power=True)
+            await cluster.start_all()
+
+    run_script(tmp_path, script)
+    assert "rolled_back" not in caplog.text
+
+
 def test_restarted_and_renamed_directories_are_trusted(tmp_path: Path) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         a, b, c = cluster.machines

@@ -2,29 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from itertools import count
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 from message_queue.core.operations import (
     ConfigureTopic,
     DeleteTopic,
+    Export,
+    ExportPage,
     NewMessage,
+    Operation,
     Produce,
     Publication,
     Publish,
     Purge,
+    Response,
     ShowQueue,
     ShowTopic,
     Subscribe,
     Subscription,
+    Transfer,
     Unsubscribe,
 )
-from message_queue.core.placement.ring import partition_of
+from message_queue.core.placement.ring import PARTITIONS, partition_of
+from message_queue.node.node import QueueNode
 from message_queue.node.service import NodeService
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
@@ -170,3 +178,57 @@ def test_log_of_a_topic_is_not_a_queue(tmp_path: Path) -> None:
         assert NodeService(owner).local_settings(produce.queue) is None
 
     run_script(tmp_path, script)
+
+
+@pytest.mark.parametrize(("size", "limit"), [(1, PARTITIONS), (100_000, 4)])
+def test_transfers_in_flight_are_limited_and_pass_an_unavailable_partition(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, limit: int
+) -> None:
+    queues = [f"q{number}" for number in range(100)]
+    reachable = [queue for queue in queues if partition_of(queue) % 8]
+    execute = QueueNode.execute
+    in_flight = peak = 0
+
+    async def count_transfers(node: QueueNode, op: Operation) -> Response:
+        nonlocal in_flight, peak
+        if not isinstance(op, Transfer):
+            return await execute(node, op)
+        if op.queue not in reachable:
+            await asyncio.Event().wait()
+        in_flight += 1
+        peak = max(peak, in_flight)
+        try:
+            return await execute(node, op)
+        finally:
+            in_flight -= 1
+
+    async def script(cluster: ScriptedCluster) -> None:
+        for queue in queues:
+            await cluster.call(Subscribe("orders", queue))
+        await cluster.call(publish("x" * size))
+        await cluster.sleep(2)
+        assert await pending(cluster) == {queue: queue not in reachable for queue in queues}
+
+    monkeypatch.setattr(QueueNode, "execute", count_transfers)
+    run_script(tmp_path, script, nodes=1)
+    assert 1 < peak <= limit
+
+
+def test_backup_spreads_the_pending_copies_of_a_message_over_pages(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for queue in "edcba":
+            await cluster.configure(queue, max_length=1)
+            await cluster.produce(queue, 0)
+            await cluster.call(Subscribe("orders", queue))
+        await cluster.call(publish("x" * 600_000, "y"))
+        page, copies = ExportPage([], 0, 0), []
+        while not page.upto or page.position != page.upto:
+            export = Export(partition_of("orders"), page.position, page.upto, page.after_queue)
+            response = await cluster.request(export)
+            assert len(response.body) < 2 << 20
+            page = msgspec.msgpack.decode(response.body, type=ExportPage)
+            records = map(json.loads, page.records)
+            copies += [item["queue"] + item["body"][1] for item in records if "pending" in item]
+        assert copies == [queue + body for body in "xy" for queue in "abcde"]
+
+    run_script(tmp_path, script, nodes=1)

@@ -62,6 +62,11 @@ PROGRESS_PREFIX: Final = "progress/"
 SEPARATOR: Final = "\0"
 """A character that no name contains."""
 MAX_SUBSCRIPTIONS: Final = 1000
+MAX_COPIES: Final = 100_000
+"""The limit on one publish's messages times its topic's subscriptions.
+
+Matching filters blocks the event loop, and each entry stores the names of its targets.
+"""
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 
@@ -262,6 +267,17 @@ class PartitionTopics:
             self._machine.store_note(0, PROGRESS_PREFIX + topic.name, _json.encode(progress))
 
     # Messages
+
+    def check_publish(self, op: Publish) -> Response | None:
+        """Return an error response if a batch is too large for its topic."""
+        topic = self.by_name.get(op.topic)
+        if topic is None or len(op.messages) * len(topic.subscribers) <= MAX_COPIES:
+            return None
+        count = len(topic.subscribers)
+        detail = (
+            f"A batch for {count} subscriptions can have at most {MAX_COPIES // count} messages"
+        )
+        return error_response(400, "Invalid field", field="messages", detail=detail)
 
     def log_entries(self, op: Publish, now_ms: int) -> list[tuple[NewMessage, int]] | None:
         """Return the log entry and the number of copies for each message that has a subscriber.
