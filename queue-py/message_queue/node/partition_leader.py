@@ -285,6 +285,9 @@ class PartitionLeader:
         return response
 
     def _publish(self, op: Publish, done: ResponseCallback) -> None:
+        if (rejection := self.fanout.topics.check_publish(op)) is not None:
+            done(rejection)
+            return
         entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
         if entries is None:
             done(no_such_topic(op.topic))
