@@ -13,9 +13,9 @@ import re
 import ssl
 import weakref
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -113,6 +113,18 @@ def _pinned_socket_class(base: Any) -> Any:
     return PinnedSocket
 
 
+def _wrap_socket(context: ssl.SSLContext, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
+    """Wrap a socket, and check the pins even under eventlet, which ignores `sslsocket_class`."""
+    connection = type(context).wrap_socket(context, *args, **kwargs)
+    if not isinstance(connection, context.sslsocket_class):
+        with ExitStack() as cleanup:
+            cleanup.callback(connection.close)
+            connection.do_handshake()
+            _check_pin(connection)
+            cleanup.pop_all()
+    return connection
+
+
 def _check_pin(connection: ssl.SSLObject | ssl.SSLSocket) -> None:
     """Raise `SSLCertVerificationError` if the context has pins and none matches the server."""
     pins = _states[connection.context].pins
@@ -161,8 +173,7 @@ class Trust:
         """Create a TLS context for one node.
 
         Returns:
-            A context that verifies the node, for asyncio, `wrap_bio` or `wrap_socket`. Do not pass
-            it to eventlet's own sockets, which bypass the check of `pin`.
+            A context that verifies the node, for asyncio, `wrap_bio` or `wrap_socket`.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.sslobject_class = _PinnedSSLObject
@@ -172,6 +183,7 @@ class Trust:
             if self._pins:
                 socket_class: type = context.sslsocket_class
                 context.sslsocket_class = _pinned_socket_class(socket_class)
+                vars(context)["wrap_socket"] = partial(_wrap_socket, context)
                 context.check_hostname = False
                 if self._has_fingerprints:
                     # There is no chain to verify. The handshake proves that the server has the

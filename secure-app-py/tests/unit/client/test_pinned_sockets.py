@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import socket
 import ssl
+import subprocess
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,8 +16,15 @@ import pytest
 
 from secure_store import Trust
 from secure_store.transport.tls import make_certificate
+from store_support.cluster import MAIN
 
 TIMEOUT_S = 30
+GREEN_CLIENT = """
+{patch}
+import socket
+from secure_store import Trust
+Trust(pin="00" * 32).context().wrap_socket(socket.create_connection({address})).sendall(b"token")
+"""
 Sender = Callable[[ssl.SSLContext, socket.socket], object]
 
 
@@ -75,3 +84,23 @@ def test_data_is_sent_only_to_a_pinned_server(tmp_path: Path, send: Sender) -> N
 
     assert exchange(Trust(pin=pin)) == (None, b"token")
     assert exchange(Trust(pin="00" * 32)) == (ssl.SSLCertVerificationError, b"")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "patch",
+    ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],
+    ids=["gevent", "eventlet"],
+)
+def test_green_sockets_check_the_pin(tmp_path: Path, patch: str) -> None:
+    certificate, key = tmp_path / "node.crt", tmp_path / "node.key"
+    make_certificate(certificate, key, ())
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.load_cert_chain(certificate, key)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(TIMEOUT_S)
+        script = GREEN_CLIENT.format(patch=patch, address=listener.getsockname())
+        command = [sys.executable, "-c", script]
+        with subprocess.Popen(command, cwd=MAIN.parent, stderr=subprocess.PIPE) as client:
+            assert receive(server_context, listener.accept()[0]) == b""
+            assert b"does not match any pinned" in client.communicate(timeout=TIMEOUT_S)[1]
