@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 
 from secure_store.config import Address
 
 log = logging.getLogger(__name__)
 
-CONNECT_TIMEOUT_S = 0.5  # For the first attempt. It doubles after each timeout.
+CONNECT_TIMEOUT_S = 2.5
 RETRY_INTERVAL_S = 0.1
 WAIT_TIMEOUT_S = 8.0  # How long a client waits for a primary. Go ends a handshake after 10 s.
 IDLE_TIMEOUT_S = 120.0
@@ -35,7 +36,7 @@ class Relay:
         self._primary_id = ""
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        # The idle timeout of each connection that has reached the primary.
+        # The timeouts of all connections, and connection attempts, to the current primary.
         self._timeouts: set[asyncio.Timeout] = set()
 
     def set_primary(self, node_id: str) -> None:
@@ -72,42 +73,45 @@ class Relay:
         task.add_done_callback(self._tasks.discard)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writers = [writer]
+        """Relay one client until both directions have ended, or until either side fails."""
+        open_writers = [writer]
         try:
             node_reader, node_writer = await self._connect()
-            writers.append(node_writer)
-            async with asyncio.timeout(IDLE_TIMEOUT_S) as timeout, asyncio.TaskGroup() as group:
-                self._timeouts.add(timeout)
-                sending = group.create_task(self._copy(reader, node_writer, timeout))
-                try:
-                    await self._copy(node_reader, writer, timeout)
-                    # Closing now could reset the connection and lose the end of the response.
-                    await sending
-                    writer.close()
-                    await writer.wait_closed()
-                    writers.remove(writer)
-                finally:
-                    self._timeouts.discard(timeout)
+            open_writers.append(node_writer)
+            async with self._until_failover(IDLE_TIMEOUT_S) as timeout:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(self._copy(reader, node_writer, timeout))
+                    group.create_task(self._copy(node_reader, writer, timeout))
+                while open_writers:  # Unlike `abort`, this sends the data that is still buffered.
+                    open_writers[-1].close()
+                    await open_writers[-1].wait_closed()
+                    open_writers.pop()
         except* OSError as errors:  # This includes TimeoutError.
             log.debug("a relayed connection has ended: %r", errors.exceptions[0])
         finally:
-            for open_writer in writers:
+            for open_writer in open_writers:
                 open_writer.transport.abort()
+
+    @asynccontextmanager
+    async def _until_failover(self, timeout_s: float) -> AsyncIterator[asyncio.Timeout]:
+        """Raise `TimeoutError` in the block after `timeout_s`, or when the primary changes."""
+        async with asyncio.timeout(timeout_s) as timeout:
+            self._timeouts.add(timeout)
+            try:
+                yield timeout
+            finally:
+                self._timeouts.discard(timeout)
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the primary, waiting for a failover if necessary. Raise `TimeoutError`."""
-        timeout_s = CONNECT_TIMEOUT_S
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             while True:
-                address = self._nodes.get(self._primary_id)
-                if address is not None:
+                if (address := self._nodes.get(self._primary_id)) is not None:
                     try:
-                        async with asyncio.timeout(timeout_s):
+                        async with self._until_failover(CONNECT_TIMEOUT_S):
                             streams = await asyncio.open_connection(address.host, address.port)
-                    except TimeoutError:
-                        timeout_s *= 2
                     except OSError as e:
-                        log.debug("cannot connect to the primary at %s: %s", address, e)
+                        log.debug("cannot connect to the primary at %s: %r", address, e)
                     else:
                         if address == self._nodes.get(self._primary_id):
                             return streams
