@@ -6,11 +6,13 @@ import msgspec
 
 from secure_store.api import access
 from secure_store.api.request import RequestContext, Response
+from secure_store.core.internal_keys import APPROLES_PREFIX
 from secure_store.vault.dialect import NO_CONTENT, envelope, read_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 _DISPLAY_NAMES = {"kubernetes": "Kubernetes", "jwt": "JWT", "oidc": "OIDC"}
 _ADVICE = "use AppRole, at auth/approle"
+_CONFIG = {"default_lease_ttl": 0, "max_lease_ttl": 0, "token_type": "default-service"}
 _encode = msgspec.json.Encoder().encode
 
 AUTH_METHODS = {
@@ -18,7 +20,7 @@ AUTH_METHODS = {
         "type": method,
         "description": description,
         "accessor": f"auth_{method}_secure_store",
-        "config": {"default_lease_ttl": 0, "max_lease_ttl": 0, "token_type": "default-service"},
+        "config": _CONFIG,
         "options": None,
         "local": False,
         "seal_wrap": False,
@@ -39,21 +41,38 @@ def list_methods(request: RequestContext) -> Response:
 
 
 def read_method(request: RequestContext) -> Response:
-    """Handle `GET sys/auth/<path>`."""
+    """Handle `GET sys/auth/<path>` and `GET sys/mounts/auth/<path>`, with an optional `/tune`."""
     path = request.path_params["path"].strip("/")
-    if f"{path}/" not in AUTH_METHODS:
-        raise ApiError(400, f"No auth engine at {path}/")
-    return envelope(request, _encode(AUTH_METHODS[f"{path}/"]), mount_type="system")
+    name = path.removesuffix("/tune")
+    if f"{name}/" not in AUTH_METHODS:
+        raise ApiError(400, f"No auth engine at {name}/")
+    method = AUTH_METHODS[f"{name}/"]
+    data = method if name == path else {**_CONFIG, "description": method["description"]}
+    return envelope(request, _encode(data), mount_type="system", is_flattened=True)
 
 
 def enable_method(request: RequestContext) -> Response:
     """Accept `vault auth enable approle`, which setup scripts run, and reject anything else."""
     access.require(request, "admin", "admin")
+    if request.path_params["path"].rstrip("/").endswith("/tune"):
+        raise ApiError(400, "a login method has no settings: set the TTLs of each AppRole instead")
     method = read_body(request, _Body).type
     if method != "approle":
         raise _unsupported_error(method)
     if request.path_params["path"].strip("/") != "approle":
         raise ApiError(400, "AppRole is available only at its default path, auth/approle")
+    return NO_CONTENT
+
+
+def disable_method(request: RequestContext) -> Response:
+    """Accept `vault auth disable approle` if no AppRole exists. Unlike Vault, delete nothing."""
+    access.require(request, "admin", "admin")
+    access.require_primary(request.service)
+    path = request.path_params["path"].strip("/")
+    if path == "token":
+        raise ApiError(400, "token credential backend cannot be disabled")
+    if path == "approle" and any(request.service.view.scan(APPROLES_PREFIX, "")):
+        raise ApiError(400, "approle/ cannot be disabled: delete its AppRoles first")
     return NO_CONTENT
 
 

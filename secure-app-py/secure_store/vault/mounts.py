@@ -12,8 +12,9 @@ an internal key that only administrators can change.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Annotated
 
 import msgspec
 
@@ -30,6 +31,7 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 
 ROOT_MOUNT = "secret"
 MAX_ATTEMPTS = 16
+MAX_DESCRIPTION_CHARACTERS = 1024
 # Vault uses these paths for its own APIs.
 RESERVED = ("sys", "auth", "identity", "cubbyhole")
 # The endpoints that are followed by the path of a secret. The only other one is `config`.
@@ -46,8 +48,11 @@ class KvPath:
     secret: str
 
 
-class _EnableRequest(msgspec.Struct, frozen=True):
+class _MountRequest(msgspec.Struct, frozen=True):
+    """The body of a request that enables or tunes a mount. Lease settings do not apply to KV."""
+
     type: str = ""
+    description: Annotated[str, msgspec.Meta(max_length=MAX_DESCRIPTION_CHARACTERS)] | None = None
     options: dict[str, str | int] | None = None
 
 
@@ -77,11 +82,11 @@ async def split_path(request: RequestContext, path: str) -> KvPath | None:
     return candidates[0] if candidates else None
 
 
-async def _read_enabled(request: RequestContext) -> tuple[int, list[str]]:
-    """Return the version of the stored mount table (0 if there is none) and its mounts."""
+async def _read_enabled(request: RequestContext) -> tuple[int, dict[str, str]]:
+    """Return the mount table's version (0 if there is none) and each mount's description."""
     await request.service.wait_until_decided(MOUNTS_KEY)
-    version, value = request.service.read(MOUNTS_KEY, None) or (0, b"[]")
-    return version, msgspec.json.decode(value, type=list[str])
+    version, value = request.service.read(MOUNTS_KEY, None) or (0, b"{}")
+    return version, msgspec.json.decode(value, type=dict[str, str])
 
 
 def _contains(mount: str, path: str) -> bool:
@@ -89,11 +94,11 @@ def _contains(mount: str, path: str) -> bool:
     return f"{path}/".startswith(f"{mount}/")
 
 
-def _describe(mount: str) -> dict[str, object]:
+def _describe(mount: str, enabled: Mapping[str, str]) -> dict[str, object]:
     prefix = key_prefix(mount)
     return {
         "type": "kv",
-        "description": f"the folder {prefix}" if prefix else "the whole store",
+        "description": enabled.get(mount, f"the folder {prefix}" if prefix else "the whole store"),
         "accessor": "kv_secure_store",
         "options": {"version": "2"},
         "config": {"default_lease_ttl": 0, "max_lease_ttl": 0, "force_no_cache": False},
@@ -112,7 +117,7 @@ async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object
         if request.service.allows(request.principal, "read", f"{mount}/*")
         or request.service.allows(request.principal, "list", f"{mount}/*")
     ]
-    return {f"{mount}/": _describe(mount) for mount in (ROOT_MOUNT, *visible)}
+    return {f"{mount}/": _describe(mount, enabled) for mount in (ROOT_MOUNT, *visible)}
 
 
 async def list_mounts(request: RequestContext) -> Response:
@@ -134,7 +139,7 @@ async def read_mount(request: RequestContext) -> Response:
     mount = next((mount for mount in (ROOT_MOUNT, *enabled) if _contains(mount, path)), None)
     if mount is None:
         mount = _implicit_mount(path, request.headers.get("User-Agent", ""))
-    data = _encode({**_describe(mount), "path": f"{mount}/"})
+    data = _encode({**_describe(mount, enabled), "path": f"{mount}/"})
     is_flattened = not request.target.startswith("/v1/sys/internal/")
     return envelope(request, data, mount_type="system", is_flattened=is_flattened)
 
@@ -162,20 +167,35 @@ def _implicit_mount(path: str, user_agent: str) -> str:
 
 
 async def enable_mount(request: RequestContext) -> Response:
-    """Handle `POST sys/mounts/<path>`, which `vault secrets enable` sends."""
+    """Handle `POST sys/mounts/<path>` (`vault secrets enable`), and `POST` to its `/tune`."""
     mount = _authorize_mount_change(request)
-    body = read_json(request, msgspec.json.Decoder(_EnableRequest))
+    body = read_json(request, msgspec.json.Decoder(_MountRequest))
     version = str((body.options or {}).get("version", ""))
+    if mount.endswith("/tune"):
+        if version not in ("", "2"):
+            raise ApiError(400, "only KV version 2 is supported")
+        return await _tune_mount(request, mount.removesuffix("/tune"), body.description)
     if body.type != "kv-v2" and (body.type, version) != ("kv", "2"):
         raise ApiError(400, "only KV version 2 can be enabled: use the type kv-v2")
 
-    def add(enabled: Collection[str]) -> list[str]:
+    def add(enabled: Mapping[str, str]) -> Mapping[str, str]:
         for existing_mount in (ROOT_MOUNT, *RESERVED, *enabled):
             if _contains(existing_mount, mount) or _contains(mount, existing_mount):
                 raise ApiError(400, f"path is already in use at {existing_mount}/")
-        return sorted([*enabled, mount])
+        return {**enabled, mount: body.description or ""}
 
     return await _update_enabled(request, add)
+
+
+async def _tune_mount(request: RequestContext, mount: str, description: str | None) -> Response:
+    """Change the description of an enabled mount, which is its only setting."""
+
+    def tune(enabled: Mapping[str, str]) -> Mapping[str, str]:
+        if mount not in enabled:
+            raise ApiError(400, f"{mount}/ cannot be tuned: it is not an enabled KV mount")
+        return enabled if description is None else {**enabled, mount: description}
+
+    return await _update_enabled(request, tune)
 
 
 async def disable_mount(request: RequestContext) -> Response:
@@ -186,7 +206,9 @@ async def disable_mount(request: RequestContext) -> Response:
     listing = request.service.list_keys(request.principal, prefix, "", 1, deleted=True)
     if mount == ROOT_MOUNT or listing.keys:
         raise ApiError(400, f"{mount}/ cannot be disabled: destroy its secrets first")
-    return await _update_enabled(request, lambda enabled: [m for m in enabled if m != mount])
+    return await _update_enabled(
+        request, lambda enabled: {name: text for name, text in enabled.items() if name != mount}
+    )
 
 
 def _authorize_mount_change(request: RequestContext) -> str:
@@ -200,7 +222,7 @@ def _authorize_mount_change(request: RequestContext) -> str:
 
 
 async def _update_enabled(
-    request: RequestContext, update: Callable[[Collection[str]], list[str]]
+    request: RequestContext, update: Callable[[Mapping[str, str]], Mapping[str, str]]
 ) -> Response:
     """Replace the mount table, and start again if another request changed it first."""
     for _ in range(MAX_ATTEMPTS):

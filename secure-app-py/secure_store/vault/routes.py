@@ -161,6 +161,7 @@ _APPROLE_ROUTES = (
 )
 
 _AUTH_METHOD = "/v1/sys/auth/{path*}"
+_AUTH_MOUNT = "/v1/sys/mounts/auth/{path*}"
 _MOUNT = "/v1/sys/mounts/{path*}"
 _UI_MOUNTS = "/v1/sys/internal/ui/mounts"
 
@@ -171,6 +172,8 @@ ROUTES = (
     *_routes("GET", "/v1/sys/seal-status", system.seal_status, "vault/seal_status", is_probe=True),
     *_routes("GET", "/v1/sys/leader", system.leader, "vault/leader", is_public=True),
     *_routes("GET", "/v1/sys/mounts", mounts.list_mounts, "vault/mounts"),
+    *_routes("GET", _AUTH_MOUNT, auth_methods.read_method, "vault/auth_methods"),
+    *_routes("POST PUT", _AUTH_MOUNT, auth_methods.enable_method, "vault/enable_auth"),
     *_routes("GET", _MOUNT, mounts.read_mount, "vault/mount"),
     *_routes("POST PUT", _MOUNT, mounts.enable_mount, "vault/enable_mount", is_write=True),
     *_routes("DELETE", _MOUNT, mounts.disable_mount, "vault/disable_mount", is_write=True),
@@ -179,6 +182,7 @@ ROUTES = (
     *_routes("GET", "/v1/sys/auth", auth_methods.list_methods, "vault/auth_methods"),
     *_routes("GET", _AUTH_METHOD, auth_methods.read_method, "vault/auth_methods"),
     *_routes("POST PUT", _AUTH_METHOD, auth_methods.enable_method, "vault/enable_auth"),
+    *_routes("DELETE", _AUTH_METHOD, auth_methods.disable_method, "vault/disable_auth"),
     *_routes("POST PUT", "/v1/sys/capabilities-self", capabilities_self, "vault/capabilities"),
     *_TOKEN_ROUTES,
     *_APPROLE_ROUTES,

@@ -123,3 +123,13 @@ async def test_approles_and_large_values_are_readable_and_reach_a_new_replica(
             assert (await http_request(primary, "POST", "/tokens/self/renew")).status == 200
             for status in (200, 401):  # The secret ID had one use left.
                 assert (await http_request(primary, "POST", "/login", login)).status == status
+
+
+@pytest.mark.full
+async def test_mount_table_is_readable(tmp_path: Path) -> None:
+    unpack("fifth.tar.xz", tmp_path)
+    async with make_pair(tmp_path) as cluster, cluster.client(1) as replica:
+        mounts = (await http_get(replica, "/v1/sys/mounts")).json["data"]
+        assert mounts["team/data/prod/"]["description"] == "Production"
+        secret = (await http_get(replica, "/v1/team/data/prod/data/db")).json["data"]
+        assert secret["data"] == {"password": "x"}

@@ -73,7 +73,17 @@ resource "vault_kv_secret_v2" "managed" {
   name      = "managed"
   data_json = jsonencode({ a = "b" })
 }
+resource "vault_mount" "managed" {
+  path        = "managed/prod"
+  type        = "kv"
+  options     = { version = "2" }
+  description = "Managed by Terraform"
+}
+resource "vault_auth_backend" "managed" {
+  type = "approle"
+}
 resource "vault_approle_auth_backend_role" "managed" {
+  backend        = vault_auth_backend.managed.path
   role_name      = "managed"
   token_policies = ["user"]
   token_ttl      = 600
@@ -164,6 +174,25 @@ def test_unsupported_feature_is_refused_by_name(
     assert name in result.json["errors"][0]
 
 
+def test_mounts_read_back_as_they_were_configured(store: Store) -> None:
+    system = vault_client(store).sys
+    system.enable_secrets_engine("kv-v2", path="tuned/prod")
+    for description in ("", "Production"):
+        assert system.list_mounted_secrets_engines()["tuned/prod/"]["description"] == description
+        system.tune_mount_configuration("tuned/prod", description="Production")
+    for path, options in (("tuned/other", None), ("tuned/prod", {"version": "1"})):
+        with pytest.raises(hvac.exceptions.InvalidRequest):
+            system.tune_mount_configuration(path, options=options)
+
+    assert store.send("GET", "/v1/sys/mounts/auth/approle").json["data"]["type"] == "approle"
+    assert system.read_auth_method_tuning("approle")["data"]["token_type"] == "default-service"
+    store.client().put_approle("in-use", "user")
+    with pytest.raises(hvac.exceptions.InvalidRequest, match="delete its AppRoles first"):
+        system.disable_auth_method("approle")
+    with pytest.raises(hvac.exceptions.InvalidRequest, match="no settings"):
+        system.tune_auth_method("approle", max_lease_ttl="1h")
+
+
 def test_value_keeps_its_type_when_written_back(store: Store) -> None:
     native, kv = store.client(), vault_client(store).secrets.kv.v2
     for value in ("text", {"user": "ana"}, 7, {"value": "an object"}):
@@ -249,6 +278,8 @@ def test_terraform_provider_works_with_default_settings(store: Store, tmp_path: 
         assert state["outputs"]["password"]["value"] == "hunter2"
     terraform("plan", "-detailed-exitcode", token=ADMIN_TOKEN)  # It exits with 2 on any drift.
     assert store.client().get("managed").value == {"a": "b"}
+    for name in set(store.client().approles()) - {"managed"}:  # They keep the method in use.
+        store.client().delete_approle(name)
     terraform("destroy", "-auto-approve", token=ADMIN_TOKEN)
     assert "managed" not in store.client().approles()
 
