@@ -29,6 +29,7 @@ import mesi_cache.blocking
 VALUE = "x" * 256
 KEYS = [f"key{number}" for number in range(300)]
 TASKS = 32
+CLEARED_KEYS = 40_000
 
 Workload = Callable[[str], object]
 
@@ -123,7 +124,24 @@ def measure_django(setup: Setup) -> None:
     caches["EmbeddedCache"]._web_cache.cache.close()  # Its directory is about to be removed.
 
 
-PARTS = {"blocking": measure_blocking, "asyncio": measure_asyncio, "django": measure_django}
+def measure_clear(setup: Setup) -> None:
+    """Clear a cluster of its own, whose nodes have the default capacity."""
+    with (
+        CacheCluster(setup.root / "clear", flags=["--capacity=1024"]) as cluster,
+        mesi_cache.blocking.CacheClient(cluster.addresses) as cache,
+    ):
+        cache.set_many({f"key{number}": VALUE for number in range(CLEARED_KEYS)})
+        start = time.perf_counter()
+        deleted = cache.clear()
+        print(f"clear, {deleted:,} keys: {time.perf_counter() - start:.2f} s", flush=True)
+
+
+PARTS = {
+    "blocking": measure_blocking,
+    "asyncio": measure_asyncio,
+    "django": measure_django,
+    "clear": measure_clear,
+}
 
 
 def main() -> int:

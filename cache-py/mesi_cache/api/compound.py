@@ -1,6 +1,7 @@
 """Operations that consist of several reads and writes: `touch` and `clear`.
 
-They use only the operations of the coherence protocol, and so inherit its guarantees.
+They use the operations of the coherence protocol, and so inherit its guarantees. The exception is
+`node/bulk_delete.py`, a shortcut for keys that are not cached.
 """
 
 from __future__ import annotations
@@ -55,21 +56,24 @@ async def clear_step(service: Service, prefix: str, cursor: str) -> ClearProgres
     """
     loop = asyncio.get_running_loop()
     stop_at_s = loop.time() + CLEAR_STEP_S
-    deleted = 0
+    deleted, may_have_deleted = 0, False
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             while not isinstance(page := await service.list_keys(prefix, cursor), Unavailable):
-                for start in range(0, len(page.keys), DELETE_CHUNK_SIZE):
+                count, keys, is_exact = await service.delete_uncached(page)
+                deleted += count
+                may_have_deleted = may_have_deleted or not is_exact
+                for start in range(0, len(keys), DELETE_CHUNK_SIZE):
                     if start and loop.time() >= stop_at_s:
                         return ClearProgress(deleted, cursor)  # The next step lists the rest.
-                    count, failure = await _delete(service, page.keys[start:][:DELETE_CHUNK_SIZE])
+                    count, failure = await _delete(service, keys[start : start + DELETE_CHUNK_SIZE])
                     deleted += count
                     if failure is not None:
-                        return _after_failure(failure, deleted, cursor)
+                        return _after_failure(failure, deleted, cursor, may_have_deleted)
                 if page.next_cursor is None or loop.time() >= stop_at_s:
                     return ClearProgress(deleted, page.next_cursor)
                 cursor = page.next_cursor
-            return _after_failure(page, deleted, cursor)
+            return _after_failure(page, deleted, cursor, may_have_deleted)
     except TimeoutError:
         return Unavailable(False, "The homes of the keys are not responding")
 
@@ -86,6 +90,9 @@ async def _delete(service: Service, keys: list[str]) -> tuple[int, Unavailable |
     return count, min(failures, key=lambda failure: failure.definite, default=None)
 
 
-def _after_failure(failure: Unavailable, deleted: int, cursor: str) -> ClearProgress | Unavailable:
-    """Report progress if there was some, because a definite failure means "no effect"."""
-    return ClearProgress(deleted, cursor) if deleted and failure.definite else failure
+def _after_failure(
+    failure: Unavailable, deleted: int, cursor: str, may_have_deleted: bool
+) -> ClearProgress | Unavailable:
+    """Report progress if there may have been some, because a definite failure means "no effect"."""
+    has_progress = deleted or may_have_deleted
+    return ClearProgress(deleted, cursor) if has_progress and failure.definite else failure

@@ -5,7 +5,7 @@ A key's *home* is the cluster member that stores the key and tracks its cached c
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, Protocol
 
 from mesi_cache.core.records import Operation, WriteId
@@ -18,6 +18,15 @@ class KeyPage(NamedTuple):
 
     keys: list[str]
     next_cursor: str | None
+    listed_ms: Mapping[str, float]  # When each home listed its part, by its own clock.
+
+
+class BulkDeletion(NamedTuple):
+    """The result of deleting a page's uncached keys."""
+
+    deleted: int
+    remaining: list[str]  # The keys that may still have a value.
+    is_exact: bool  # False if a home may have deleted more values than `deleted` includes.
 
 
 class Listener(Protocol):
@@ -93,6 +102,9 @@ class Service(MonitoredNode, Protocol):
         Raises:
             ListingUnsupportedError: The backing store cannot list its keys.
         """
+
+    async def delete_uncached(self, page: KeyPage) -> BulkDeletion:
+        """Delete in bulk those keys of a page that need no invalidation."""
 
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""

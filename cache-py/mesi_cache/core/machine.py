@@ -22,7 +22,7 @@ A failover works in the same way (see `view_saved`), except that member leases t
 wait. `replication/controller.py` describes backups and failover.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import assert_never, get_args
 
 from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE, CacheController
@@ -314,6 +314,19 @@ class Machine:
             self.directory.on_request(step, source, incarnation, message)
         elif len(self._waiting_requests) < self.settings.max_deferred:
             self._waiting_requests[source, message.key] = (incarnation, message)
+
+    def delete_uncached(
+        self, step: Step, records: Mapping[str, Record | None]
+    ) -> tuple[int, list[str]]:
+        """Call `Directory.delete_uncached` if this member can act as the home of all the keys."""
+        home = self.placement.home
+        can_delete = (
+            self.can_serve_as_home(step.now_ms)
+            and step.now_ms >= self.directory.grants_from_ms  # No earlier epoch has copies.
+            and not (self.membership.members.previous or self.replication.is_retired)
+            and all(home(key) == self._me for key in records)
+        )
+        return self.directory.delete_uncached(step, records) if can_delete else (0, list(records))
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
         """Deliver the record that `Step.load` requested from main memory."""

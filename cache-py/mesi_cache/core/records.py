@@ -145,7 +145,7 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
 
     key: str
     record: Record | None
-    source: str = ""  # The member that sent the operation. Empty for an expiry.
+    source: str = ""  # The member that sent the operation. Empty for an expiry or a bulk delete.
     operation_id: int = 0
     floor: int = 0  # `source` is no longer waiting for any operation below this ID.
     outcome: Outcome | None = None

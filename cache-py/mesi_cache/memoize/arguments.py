@@ -38,24 +38,13 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from mesi_cache.memoize.type_tags import STRING_TYPES
+
 SCALARS: Final = frozenset({str, int, bool, types.NoneType})
 """Types whose JSON encoding is unambiguous."""
 
 _encode = msgspec.json.Encoder().encode
 _DICTS: Final = frozenset({dict, defaultdict, Counter})
-# Types that are encoded as JSON strings.
-_STRING_TYPES: Final = frozenset(
-    {
-        bytes,
-        bytearray,
-        datetime.date,
-        datetime.datetime,
-        datetime.time,
-        datetime.timedelta,
-        uuid.UUID,
-        decimal.Decimal,
-    }
-)
 
 # For each base type, a function that converts an instance of a subclass to that type.
 _BASE_CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
@@ -120,7 +109,7 @@ def canonical_text(value: Any, expected: ExpectedTypes = UNANNOTATED) -> str:
         if not math.isfinite(value):
             return f'float("{value}")'
         return _to_json(value + 0.0)  # Adding 0.0 turns -0.0 into 0.0.
-    if cls in _STRING_TYPES:
+    if cls in STRING_TYPES:
         return _tag_if_unexpected(cls, _to_json(_normalize(value)), expected.text)
     if cls in _DICTS:
         return _mapping_text(value, expected)
@@ -370,7 +359,7 @@ def _expected_types_cached(annotation: Any) -> ExpectedTypes:
     cls, item_types = origin or annotation, typing.get_args(annotation)
     if not isinstance(cls, type):
         return UNANNOTATED
-    if cls in _STRING_TYPES:
+    if cls in STRING_TYPES:
         return ExpectedTypes(text=cls)
     if cls in (list, tuple, set, frozenset):
         return ExpectedTypes(array=cls, item_types=item_types)

@@ -19,15 +19,18 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-_STRING_TYPES: Final = (
-    bytes,
-    bytearray,
-    datetime.date,
-    datetime.datetime,
-    datetime.time,
-    datetime.timedelta,
-    uuid.UUID,
-    decimal.Decimal,
+# Types that are encoded as JSON strings.
+STRING_TYPES: Final = frozenset(
+    {
+        bytes,
+        bytearray,
+        datetime.date,
+        datetime.datetime,
+        datetime.time,
+        datetime.timedelta,
+        uuid.UUID,
+        decimal.Decimal,
+    }
 )
 _COLLECTIONS: Final = (tuple, set, frozenset)
 _MAPPINGS: Final = (dict, OrderedDict, Counter)
@@ -35,7 +38,7 @@ _DEFAULT_FACTORIES: Final[dict[str, Any]] = {
     factory.__name__: factory for factory in (int, float, str, list, set, dict)
 }
 _TYPES_BY_TAG: Final[dict[str, Any]] = {
-    cls.__name__: cls for cls in (*_STRING_TYPES, *_COLLECTIONS, *_MAPPINGS)
+    cls.__name__: cls for cls in (*STRING_TYPES, *_COLLECTIONS, *_MAPPINGS)
 }
 
 
@@ -60,7 +63,7 @@ def _to_tag_and_content(value: Any) -> tuple[str, Any]:
         return "float", str(value)
     if cls is datetime.datetime and isinstance(value.tzinfo, ZoneInfo):
         return "zoned", [value.replace(tzinfo=None).isoformat(), value.tzinfo.key, value.fold]
-    if cls in _STRING_TYPES:
+    if cls in STRING_TYPES:
         return cls.__name__, msgspec.to_builtins(value)
     if cls in _COLLECTIONS:
         return cls.__name__, add_tags(list(value))
@@ -96,7 +99,7 @@ def _remove_tags(tagged: Any) -> Any:
         return tagged
     ((tag, content),) = tagged.items()
     cls = _TYPES_BY_TAG.get(tag)
-    if cls in _STRING_TYPES:
+    if cls in STRING_TYPES:
         return msgspec.convert(content, cls)
     if cls in _COLLECTIONS:
         return cls(_remove_tags(content))

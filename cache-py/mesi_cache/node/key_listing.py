@@ -1,7 +1,7 @@
 """Listing of the keys that start with a prefix, across the whole cluster.
 
-`clear` lists keys page by page and deletes them with ordinary writes. Every member reads its part
-of a page from its store's index in a worker thread, so no read or write of a client ever scans.
+`clear` lists keys page by page and then deletes them. Every member reads its part of a page from
+its store's index in a worker thread, so no read or write of a client ever scans.
 
 A listing contains every key that had a value when it began and still has one. The cursor is the
 last key of the previous page, so any node can continue a listing, even after a failover.
@@ -19,6 +19,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from mesi_cache.api.service import KeyPage
+from mesi_cache.clock import now_ms
 from mesi_cache.core.step import Unavailable
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.storage.main_memory import MainMemory
@@ -31,6 +32,7 @@ REPLY_TIMEOUT_S = 1.5
 MIN_PROTOCOL_VERSION = 3  # The first version of the peer protocol that has `KeysRequest`.
 # The first character of a cursor selects the source of the next page.
 MEMBERS_PHASE, ORIGIN_PHASE = "m", "o"
+_KEYS_ARE_MOVING = Unavailable(True, "Keys are moving between members")
 
 
 class Cluster(Protocol):
@@ -54,7 +56,7 @@ class KeyListing:
         self._cluster = cluster
         self._memory = memory
         self._peers = peers
-        self._replies: PendingReplies[list[str] | None] = PendingReplies()
+        self._replies: PendingReplies[KeysResponse] = PendingReplies()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def page(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
@@ -68,52 +70,55 @@ class KeyListing:
             return await self._origin_page(prefix, cursor[1:])
         scope = self._cluster.listing_scope()
         if scope is None:
-            return Unavailable(True, "Keys are moving between members")
+            return _KEYS_ARE_MOVING
         request = KeysRequest(prefix, cursor[1:], 0, self._scope_id())
         parts = await asyncio.gather(*(self._request_keys(member, request) for member in scope[1]))
-        listed: set[str] = set()
-        for part in parts:
+        listed, listed_ms = set[str](), dict[str, float]()
+        for member, part in zip(scope[1], parts, strict=True):
             if isinstance(part, Unavailable):
                 return part
-            listed.update(part)
+            if part.keys is None:
+                return _KEYS_ARE_MOVING
+            listed.update(part.keys)
+            listed_ms[member] = part.listed_ms
         if self._cluster.listing_scope() != scope:
-            return Unavailable(True, "Keys are moving between members")
+            return _KEYS_ARE_MOVING
         keys = sorted(listed)[:PAGE_SIZE]
-        return KeyPage(keys, MEMBERS_PHASE + keys[-1] if len(keys) == PAGE_SIZE else ORIGIN_PHASE)
+        next_cursor = MEMBERS_PHASE + keys[-1] if len(keys) == PAGE_SIZE else ORIGIN_PHASE
+        return KeyPage(keys, next_cursor, listed_ms)
 
     async def _origin_page(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
         try:
             keys, next_cursor = await self._memory.store.list_origin_keys(prefix, cursor)
         except StoreUnavailableError as e:
             return Unavailable(True, f"The store is unavailable: {e}")
-        return KeyPage(keys, None if next_cursor is None else ORIGIN_PHASE + next_cursor)
+        return KeyPage(keys, None if next_cursor is None else ORIGIN_PHASE + next_cursor, {})
 
-    async def _request_keys(self, member: str, request: KeysRequest) -> list[str] | Unavailable:
+    async def _request_keys(self, member: str, request: KeysRequest) -> KeysResponse | Unavailable:
         if member == self._cluster.name:
-            keys = await self._list_local_keys(request)
-        else:
-            link = self._peers().links.outgoing.get(member)
-            if link is None:
-                return Unavailable(True, f"Member {member} is not connected")
-            if link.version < MIN_PROTOCOL_VERSION:
-                return Unavailable(True, f"Member {member} cannot list its keys: upgrade it")
-            with self._replies.expect() as (request_id, reply):
-                self._peers().send(member, replace(request, request_id=request_id))
-                await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)
-                if not reply.done():
-                    return Unavailable(True, f"Member {member} is not responding")
-                keys = reply.result()
-        return Unavailable(True, "Keys are moving between members") if keys is None else keys
+            return await self._list_local_keys(request)
+        link = self._peers().links.outgoing.get(member)
+        if link is None:
+            return Unavailable(True, f"Member {member} is not connected")
+        if link.version < MIN_PROTOCOL_VERSION:
+            return Unavailable(True, f"Member {member} cannot list its keys: upgrade it")
+        with self._replies.expect() as (request_id, reply):
+            self._peers().send(member, replace(request, request_id=request_id))
+            await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)
+            if not reply.done():
+                return Unavailable(True, f"Member {member} is not responding")
+            return reply.result()
 
-    async def _list_local_keys(self, request: KeysRequest) -> list[str] | None:
-        """Return this member's first matching keys, or None if it may not have all of its keys.
+    async def _list_local_keys(self, request: KeysRequest) -> KeysResponse:
+        """List this member's first matching keys, unless it may not have all of its keys.
 
         If the members disagreed on the assignment, a key could be missing from every part.
         """
-        if self._scope_id() != request.scope:
-            return None
-        keys = await self._memory.list_keys(request.prefix, request.after, PAGE_SIZE)
-        return keys if self._scope_id() == request.scope else None
+        if self._scope_id() == request.scope:
+            keys = await self._memory.list_keys(request.prefix, request.after, PAGE_SIZE)
+            if self._scope_id() == request.scope:
+                return KeysResponse(request.request_id, keys, now_ms())
+        return KeysResponse(request.request_id, None)
 
     def _scope_id(self) -> str:
         scope = self._cluster.listing_scope()
@@ -126,12 +131,12 @@ class KeyListing:
         task.add_done_callback(self._tasks.discard)
 
     async def _respond(self, member: str, request: KeysRequest) -> None:
-        keys = await self._list_local_keys(request)
-        self._peers().send(member, KeysResponse(request.request_id, keys))
+        response = await self._list_local_keys(request)
+        self._peers().send(member, response)
 
     def on_response(self, response: KeysResponse) -> None:
         """Deliver another member's part of a page."""
-        self._replies.resolve(response.request_id, response.keys)
+        self._replies.resolve(response.request_id, response)
 
     async def stop(self) -> None:
         """Cancel the responses that are being prepared."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Literal, get_args
 
 from mesi_cache import metrics
-from mesi_cache.api.service import KeyPage
+from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
@@ -35,6 +35,7 @@ from mesi_cache.core.step import (
 )
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.conflicts import PEERS_MISMATCH, Conflicts
@@ -119,6 +120,7 @@ class NodeDriver(ClientCalls):
         self._backup_status = BackupStatus(machine)
         self._tasks = BackgroundTasks("a background task", executor.halt)
         self._key_listing = KeyListing(self, memory, self._require_peers)
+        self._bulk_deleter = BulkDeleter(machine, memory, executor, self._require_peers)
         self._cluster_view = ClusterView(
             config.node_id, machine, node_metrics, events, self.membership.describe
         )
@@ -136,6 +138,7 @@ class NodeDriver(ClientCalls):
             self._inspection,
             self._cluster_view,
             self._key_listing,
+            self._bulk_deleter,
         )
         machine.suspend()
         memory.is_unverified = True
@@ -192,6 +195,10 @@ class NodeDriver(ClientCalls):
         if reason := self._rejection_reason(0):
             return Unavailable(True, reason)
         return await self._key_listing.page(prefix, cursor)
+
+    async def delete_uncached(self, page: KeyPage) -> BulkDeletion:
+        """Delete in bulk those keys of a page that need no invalidation."""
+        return await self._bulk_deleter.delete_uncached(page)
 
     def listing_scope(self) -> tuple[object, Sequence[str]] | None:
         """Return an ID of the assignment of keys and the members, or None while keys move."""
@@ -398,6 +405,7 @@ class NodeDriver(ClientCalls):
         await self._tasks.stop()
         await self._directory_check.stop()
         await self._key_listing.stop()
+        await self._bulk_deleter.stop()
         await self.membership.stop()
 
     def _require_peers(self) -> Peers:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import MemberList
 from mesi_cache.core.step import Step
+from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.directory_check import DirectoryCheck
 from mesi_cache.node.inspection import Inspection
@@ -13,6 +14,8 @@ from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.transport.peers import PeerHello
 from mesi_cache.transport.wire import (
     Activity,
+    DeleteRequest,
+    DeleteResponse,
     EntryRequest,
     EntryResponse,
     KeysRequest,
@@ -40,6 +43,7 @@ class PeerDispatcher:
         inspection: Inspection,
         cluster_view: ClusterView,
         key_listing: KeyListing,
+        bulk_deleter: BulkDeleter,
     ) -> None:
         self._machine = machine
         self._membership = membership
@@ -47,6 +51,7 @@ class PeerDispatcher:
         self._inspection = inspection
         self._cluster_view = cluster_view
         self._key_listing = key_listing
+        self._bulk_deleter = bulk_deleter
 
     def dispatch(self, step: Step, hello: PeerHello, message: WireMessage) -> None:
         """Handle one message from the peer `hello`. The core adds its effects to `step`."""
@@ -77,6 +82,10 @@ class PeerDispatcher:
                 self._key_listing.on_request(hello.name, message)
             case KeysResponse():
                 self._key_listing.on_response(message)
+            case DeleteRequest():
+                self._bulk_deleter.on_request(hello.name, message)
+            case DeleteResponse():
+                self._bulk_deleter.on_response(message)
             case MemberList(members):
                 self._membership.on_member_list(hello, members)
                 self._machine.receive(step, hello.name, hello.incarnation, message)

@@ -155,7 +155,7 @@ class MainMemory:
         )
         self._has_origin = config.has_origin
         self._dropped_segment = 0
-        self._appended = 0  # Number of calls to `append`.
+        self.appended = 0  # Position of the latest call to `append`.
         self.committed = 0  # Position up to which writes may be revealed.
         self._synced = 0  # Position up to which writes survive a power failure.
         self._keys_to_load: list[str] = []
@@ -314,14 +314,14 @@ class MainMemory:
                     self._record_size(self.usage, entry.key, value_size(entry.record))
             if entry.idempotency_key is not None and (row := _idempotency_row(entry)):
                 self._new_idempotency_rows[row[0]] = row
-        self._appended += 1
+        self.appended += 1
         if self._sync_every_write and self._log is not None:
             (self._store_now if self._write_through else self._sync_now).set()
         elif self._log is None or not self._log.has_backlog:
-            self.committed = self._appended
+            self.committed = self.appended
             if self._log is not None and self._log.size > CHECKPOINT_BYTES:
                 self._store_now.set()
-        return self._appended
+        return self.appended
 
     def _record_size(self, usage: StoreUsage, key: str, value_bytes: int | None) -> None:
         usage.update(key, value_bytes)
@@ -353,10 +353,10 @@ class MainMemory:
                 if not write_log.flush_backlog():
                     continue
                 if not self._sync_every_write:
-                    self._commit_up_to(self._appended)
-            if self._appended > self._synced:
+                    self._commit_up_to(self.appended)
+            if self.appended > self._synced:
                 # Group commit: entries appended during this sync share the next one.
-                position = self._appended
+                position = self.appended
                 await loop.run_in_executor(self._writer, write_log.sync)
                 self._synced = position
                 if not self._write_through:
@@ -382,7 +382,7 @@ class MainMemory:
                 # One save removes a limited number of rows, so that it stays short.
                 if self._needs_sweep and not (self._save_error or self._has_origin):
                     checkpoint_at, interval_s = loop.time(), SWEEP_INTERVAL_S
-            elif self._write_through and self._appended > self.committed:
+            elif self._write_through and self.appended > self.committed:
                 await self._save()
             elif self._log is not None and self._log.size > CHECKPOINT_BYTES:
                 await self._checkpoint()
@@ -437,7 +437,7 @@ class MainMemory:
             return await self._save_locked()
 
     async def _save_locked(self) -> bool:
-        position, records = self._appended, list(self._pending.items())
+        position, records = self.appended, list(self._pending.items())
         idempotency_rows = list(self._new_idempotency_rows.values())
         batch = SaveBatch(
             records, self._applied_rows(), idempotency_rows, time.time() * 1000, not self.is_copying
@@ -538,6 +538,25 @@ class MainMemory:
             return self._pending.get(key) or (await self._store.load((key,)))[0]
         except StoreUnavailableError as e:
             return e
+
+    async def read_current(self, keys: Sequence[str]) -> list[Record | None] | None:
+        """Return the records of `keys` as they are when this method returns.
+
+        The result is None if the store is an origin or is unavailable.
+        """
+        if self._has_origin:
+            return None
+        async with self._save_lock:  # A save would remove newer records from `_pending`.
+            try:
+                stored = await self._store.load(keys)
+            except StoreUnavailableError:
+                return None
+        records: list[Record | None] = []
+        for key, record in zip(keys, stored, strict=True):
+            if isinstance(record, StoreUnavailableError):
+                return None
+            records.append(self._pending.get(key) or record)
+        return records
 
     @property
     def store(self) -> Store:

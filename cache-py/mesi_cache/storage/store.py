@@ -78,7 +78,7 @@ async def first_keys(records: dict[str, Record], prefix: str, after: str, limit:
         selected += [
             key
             for key, record in zip(keys[start:end], values[start:end], strict=True)
-            if key.startswith(prefix) and key > after and record.value is not None
+            if record.value is not None and key > after and key.startswith(prefix)
         ]
         selected = sorted(selected)[:limit]
         await asyncio.sleep(0)

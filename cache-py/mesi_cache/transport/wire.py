@@ -134,6 +134,22 @@ class KeysResponse(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
     request_id: int
     keys: list[str] | None
+    listed_ms: float = 0.0  # The sender's clock.
+
+
+class DeleteRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A request to delete those of the receiver's keys that no node has cached."""
+
+    request_id: int
+    keys: list[str]
+    listed_ms: float  # From the receiver's `KeysResponse`.
+
+
+class DeleteResponse(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The number of deleted values and the remaining keys, or None if the outcome is unknown."""
+
+    request_id: int
+    result: tuple[int, list[str]] | None
 
 
 class StartRecord(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -161,6 +177,8 @@ WireMessage = (
     | LinesResponse
     | KeysRequest
     | KeysResponse
+    | DeleteRequest
+    | DeleteResponse
     | StartRecord
     | StartAnnouncement
 )

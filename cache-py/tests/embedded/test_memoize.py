@@ -119,21 +119,6 @@ async def test_exception_reaches_waiters_and_is_not_cached(pair: list[CacheNode]
     assert await load("x") == "recovered"
 
 
-async def test_canceling_one_caller_does_not_affect_others(pair: list[CacheNode]) -> None:
-    source = Source()
-    load = pair[0].memoize()(source.load)
-    source.proceed.clear()
-    first = asyncio.ensure_future(load("x"))
-    await source.started.wait()
-    second = asyncio.ensure_future(load("x"))
-    await asyncio.sleep(0.05)
-    first.cancel()
-    await asyncio.wait((first,))
-    source.proceed.set()
-    assert await second == "first"
-    assert source.calls == 1
-
-
 async def test_result_expires_after_ttl(pair: list[CacheNode]) -> None:
     source = Source()
     load = pair[0].memoize(ttl=0.2)(source.load)

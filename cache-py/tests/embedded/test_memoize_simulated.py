@@ -151,3 +151,26 @@ def test_function_runs_only_after_claim_is_stored(workers: Workers, tmp_path: Pa
         assert await two.call(remote(i)) == "new"
 
     workers.run(main, seed=1)
+
+
+def test_canceling_one_caller_does_not_affect_others(workers: Workers, tmp_path: Path) -> None:
+    async def main(loop: StreamLoop) -> None:
+        one, _ = [await workers.start(cache) for cache in nodes(2, tmp_path)]
+        await until(lambda: bool(one.cache.status()["peers_connected"]), "the nodes are connected")
+        calls = 0
+
+        @one.cache.memoize(prefix="f")
+        async def load() -> str:
+            nonlocal calls
+            calls += 1
+            await asyncio.sleep(2)
+            return "result"
+
+        first = one.process.spawn(load())
+        await until(lambda: calls == 1, "the first caller runs the function")
+        second = one.process.spawn(load())
+        await asyncio.sleep(1)  # The second caller now waits for the first one's computation.
+        first.cancel()
+        assert (await second, calls) == ("result", 1)
+
+    workers.run(main, seed=1)

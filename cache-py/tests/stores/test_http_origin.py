@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tarfile
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -64,7 +65,11 @@ def origin() -> WebOrigin:
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> SqliteFile:
+def file(tmp_path: Path, request: pytest.FixtureRequest) -> SqliteFile:
+    """Open a new database, or the one in the archive that the test passes as a parameter."""
+    if archive_name := getattr(request, "param", None):
+        with tarfile.open(Path(__file__).parents[1] / "fixtures" / archive_name) as archive:
+            archive.extractall(tmp_path, filter="data")
     return SqliteFile(tmp_path / "memory.db", "me", "origin")
 
 
@@ -170,3 +175,21 @@ async def test_any_content_loads_so_that_its_key_can_be_written(
 )
 def test_spellings_of_one_origin(first: str, second: str, expected: bool) -> None:
     assert is_same_origin(first, second) is expected
+
+
+@pytest.mark.parametrize("file", ["origin_digests.tar.xz"], indirect=True)
+async def test_stored_digests_of_normalized_values_still_match(
+    store: OriginStore, origin: WebOrigin
+) -> None:
+    """The fixture was written by commit c6b857ad, with `VALUE`, `"plain"` and `[1.0]`."""
+    origin.values = {
+        "object": json.dumps(json.loads(VALUE), sort_keys=True).encode(),
+        "text": b'"plain"',
+        "replaced": b"[2]",
+    }
+    records = [await load(store, key) for key in origin.values]
+    assert [(record.version, record.expires_ms) for record in records] == [
+        (5, 7_000_000_000_000),
+        (6, 0),
+        (8, 0),  # Another application has changed this value, which had version 7.
+    ]

@@ -15,7 +15,7 @@ until each holder has acknowledged or its lease has expired. It then classifies 
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.applied import AppliedOperations
@@ -276,6 +276,28 @@ class Directory:
             return Event.ERASE  # Neither operation grants a copy.
         only_sharer = entry.state is State.S and set(entry.copies) == {request.source}
         return Event.CHANGE_ALONE if only_sharer else Event.CHANGE
+
+    def delete_uncached(
+        self, step: Step, records: Mapping[str, Record | None]
+    ) -> tuple[int, list[str]]:
+        """Log a tombstone for each key that has a value but no copy and no request.
+
+        Args:
+            step: The current step.
+            records: The current record of each key.
+
+        Returns:
+            The number of unexpired values that were deleted, and the keys that were skipped
+            because they need a transaction.
+        """
+        deleted, skipped = 0, []
+        for key, record in records.items():
+            if key in self.entries or self._block_reason(key, None):
+                skipped.append(key)
+            elif record is not None and record.value is not None:
+                step.log.append(LogEntry(key, Record(None, record.version + 1)))
+                deleted += not is_expired(record, step.wall_ms)
+        return deleted, skipped
 
     # --- Messages that are never queued ---
 

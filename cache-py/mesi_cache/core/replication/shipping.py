@@ -189,6 +189,10 @@ class LogShipper:
         stream = self._streams.get(follower)
         return stream is None or not stream.batches or stream.batches[0][0].index > index
 
+    def is_confirmed(self, index: int) -> bool:
+        """Return whether all followers have logged their batches up to `index`."""
+        return all(self.has_confirmed(follower, index) for follower in self._streams)
+
     @property
     def is_drained(self) -> bool:
         """Whether every write is confirmed."""

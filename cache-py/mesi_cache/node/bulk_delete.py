@@ -1,0 +1,116 @@
+"""Deletion of many keys at once, which makes `clear` fast.
+
+An ordinary delete is a transaction of the coherence protocol. A key that no node has cached needs
+none, so its *home* (the member that stores it) logs the tombstones of many such keys in one step.
+This is only a shortcut: the caller deletes all remaining keys in the ordinary way.
+
+A request must not take effect late, because it would delete values that were written after `clear`
+had returned. The home therefore accepts it only for `REQUEST_TTL_MS` after it listed the keys, by
+its own clock. The sender waits longer than that for the response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from mesi_cache.api.service import BulkDeletion, KeyPage
+from mesi_cache.clock import now_ms
+from mesi_cache.core.machine import Machine
+from mesi_cache.node.driver import Driver
+from mesi_cache.node.queries import PendingReplies
+from mesi_cache.node.tasks import BackgroundTasks
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.transport.peers import Peers
+from mesi_cache.transport.wire import DeleteRequest, DeleteResponse
+
+MIN_KEYS = 500  # Fewer keys are deleted in the ordinary way, whose count is exact in a failover.
+REQUEST_TTL_MS = 1_250
+REPLY_TIMEOUT_S = 1.5
+POLL_INTERVAL_S = 0.002
+
+# The number of deleted values and the keys that remain, or None if the outcome is unknown.
+_Result = tuple[int, list[str]] | None
+
+
+class BulkDeleter:
+    """Both sides of the bulk deletion on one member."""
+
+    def __init__(
+        self, machine: Machine, memory: MainMemory, driver: Driver, peers: Callable[[], Peers]
+    ) -> None:
+        self._machine = machine
+        self._memory = memory
+        self._driver = driver
+        self._peers = peers
+        self._replies: PendingReplies[_Result] = PendingReplies()
+        self._tasks = BackgroundTasks("deleting keys", driver.halt)
+
+    async def delete_uncached(self, page: KeyPage) -> BulkDeletion:
+        """Let the homes delete those keys of `page` that no node has cached."""
+        if len(page.keys) < MIN_KEYS or not page.listed_ms:
+            return BulkDeletion(0, page.keys, True)
+        by_home, home_of = defaultdict[str, list[str]](list), self._machine.placement.home
+        for key in page.keys:
+            by_home[home_of(key)].append(key)
+        results = await asyncio.gather(
+            *(self._request(home, keys, page) for home, keys in by_home.items())
+        )
+        deleted, remaining = 0, list[str]()
+        for keys, result in zip(by_home.values(), results, strict=True):
+            count, remaining_keys = result or (0, keys)
+            deleted += count
+            remaining += remaining_keys
+        return BulkDeletion(deleted, remaining, None not in results)
+
+    async def _request(self, home: str, keys: list[str], page: KeyPage) -> _Result:
+        if home not in page.listed_ms:  # The keys have moved since they were listed.
+            return 0, keys
+        request = DeleteRequest(0, keys, page.listed_ms[home])
+        if home == self._machine.settings.me:
+            return await self._delete(request)
+        with self._replies.expect() as (request_id, reply):
+            self._peers().send(home, replace(request, request_id=request_id))
+            await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)
+            return reply.result() if reply.done() else None
+
+    async def _delete(self, request: DeleteRequest) -> _Result:
+        """Delete the uncached keys as their home, and wait until that is durable."""
+        machine, memory, epoch = self._machine, self._memory, self._machine.epoch
+        records = await memory.read_current(request.keys)
+        step = self._driver.step()
+        is_in_time = 0 <= step.now_ms - request.listed_ms < REQUEST_TTL_MS
+        if records is None or not is_in_time or machine.epoch != epoch:
+            return 0, request.keys
+        machine.directory.write_block_reason = memory.write_block_reason
+        result = machine.delete_uncached(step, dict(zip(request.keys, records, strict=True)))
+        self._driver.execute(step)
+        # This also waits for earlier deletes, whose keys were skipped because they have no value.
+        position, replication = memory.appended, machine.replication
+        last_batch = replication.shipper.last_index
+        deadline_ms = step.now_ms + REPLY_TIMEOUT_S * 1000
+        # A new epoch stops the wait for a backup, although the backup may lack the deletes.
+        while machine.epoch == epoch and now_ms() < deadline_ms:
+            if memory.committed >= position and replication.shipper.is_confirmed(last_batch):
+                return result
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return None
+
+    def on_request(self, member: str, request: DeleteRequest) -> None:
+        """Delete keys for `member`, and send it the result."""
+        self._tasks.spawn(self._respond(member, request))
+
+    async def _respond(self, member: str, request: DeleteRequest) -> None:
+        result = await self._delete(request)
+        self._peers().send(member, DeleteResponse(request.request_id, result))
+
+    def on_response(self, response: DeleteResponse) -> None:
+        """Deliver another home's result."""
+        self._replies.resolve(response.request_id, response.result)
+
+    async def stop(self) -> None:
+        """Cancel the deletions in progress."""
+        await self._tasks.stop()
