@@ -159,6 +159,19 @@ def test_expiring_lease_kills_the_command() -> None:
         subprocesses.run(lambda runner: runner.run(command, {}, b"", lease=lease))
 
 
+@posix_only
+def test_revoked_lease_kills_the_command_without_polling(monkeypatch) -> None:
+    monkeypatch.setattr("nodekit.cli.jobs.LEASE_POLL_INTERVAL_S", 600)
+    lease = subprocesses.Lease(lambda: 0 if lease.revoked.is_set() else 600, warning_s=0)
+
+    async def run_and_revoke(runner: subprocesses.CommandRunner) -> int:
+        asyncio.get_running_loop().call_later(0.05, lease.revoked.set)
+        return await runner.run(["sleep", "600"], {}, b"", lease=lease)
+
+    with pytest.raises(subprocesses.LeaseExpiring):
+        subprocesses.run(run_and_revoke)
+
+
 @pytest.mark.skipif(sys.platform == "darwin", reason="macOS cannot track a short-lived parent")
 def test_background_process_is_awaited_on_request(tmp_path: Path) -> None:
     late_write = f"import time; time.sleep(0.2); open({str(tmp_path / 'done')!r}, 'w').close()"
