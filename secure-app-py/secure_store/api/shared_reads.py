@@ -22,7 +22,7 @@ class SharedReads:
         self._latest: dict[bytes, bytes] = {}  # At most one entry.
 
     async def read(self, name: bytes, load: Callable[[], Coroutine[None, None, bytes]]) -> bytes:
-        """Return the value that `name` identifies. Call `load` unless that is already under way."""
+        """Return the value that `name` identifies. Call `load` unless it is already running."""
         if name in self._latest:
             return self._latest[name]
         task = self._running.get(name)

@@ -250,7 +250,7 @@ class Session:
         """
         headers = self._headers + _FROM_PRIMARY + encode_headers({"Last-Event-ID": last_id or None})
         request = Request("GET", target, Safety.READ, b"", headers, is_stream=True)
-        one_round = replace(self._limits, retry_s=0)
+        one_round = Limits(self._limits.timeout_s, retry_s=0)
         limits = one_round
         while True:
             self._check_open()

@@ -81,7 +81,7 @@ async def test_connections_beyond_the_limit_are_closed(relay_and_port) -> None:
         assert await read_until_closed(reader) == b""
 
 
-def test_nodes_may_be_given_as_urls_or_addresses() -> None:
+def test_node_flag_accepts_a_url_or_an_address() -> None:
     config = parse(f"--addr=0.0.0.0:8000 --relay_addr=0.0.0.0:8200 {NODES}".split(), {})
     assert dict(config.nodes) == {"a": Address("store-a", 8000), "b": Address("store-b", 8000)}
 

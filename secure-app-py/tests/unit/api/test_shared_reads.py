@@ -29,7 +29,7 @@ async def test_repeated_requests_share_a_read_that_outlives_its_first_client() -
     assert await reads.read(b"a", load) == b"value 3", "only the latest result is kept"
 
 
-async def test_failure_is_not_kept() -> None:
+async def test_failed_read_is_not_cached() -> None:
     async def fail() -> bytes:
         raise LookupError
 
