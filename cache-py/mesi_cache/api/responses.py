@@ -103,7 +103,7 @@ class ClearResponse(msgspec.Struct, frozen=True):
 
 
 class CancelResult(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What became of the write of one key.
+    """The result of canceling the write of one key.
 
     Attributes:
         key: The key. Example: "city"

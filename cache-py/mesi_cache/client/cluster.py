@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_request, parse_response
 from mesi_cache.client.routing import HomeRouter

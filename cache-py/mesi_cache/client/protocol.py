@@ -78,12 +78,11 @@ def cancel_request(write_id: str, keys: Sequence[str]) -> Request:
 
 def encode_write(key: str, operation: Operation) -> tuple[str, bytes]:
     """Return the path and the body of the request that applies `operation`."""
+    if type(operation) is Write:  # The most frequent operation, for which this is faster.
+        ttl_field = b',"ttl_ms":%d' % operation.ttl_ms if operation.ttl_ms else b""
+        return "/write", b'{"key":%b,"value":%b%b}' % (encode_json(key), operation.value, ttl_field)
     fields: dict[str, object] = {"key": key}
     match operation:
-        case Write(value, ttl_ms):
-            path, fields["value"] = "/write", msgspec.Raw(value)
-            if ttl_ms:
-                fields["ttl_ms"] = ttl_ms
         case Cas(expected_version, value, ttl_ms):
             path = "/cas"
             fields |= {"expected_version": expected_version, "value": msgspec.Raw(value)}

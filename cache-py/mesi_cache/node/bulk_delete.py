@@ -1,4 +1,4 @@
-"""Deletion of many keys at once, which makes `clear` fast.
+"""Bulk deletion of keys, which makes `clear` fast.
 
 An ordinary delete is a transaction of the coherence protocol. A key that no node has cached needs
 none, so its *home* (the member that stores it) logs the tombstones of many such keys in one step.

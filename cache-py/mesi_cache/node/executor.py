@@ -38,7 +38,8 @@ from mesi_cache.transport.peers import Peers
 
 log = logging.getLogger(__name__)
 
-MIN_TICK_S = 0.005
+MIN_TICK_DELAY_MS = 5
+TICK_INTERVAL_MS = 20  # The shortest interval between two ticks.
 STOPPING = "This node is stopping"
 
 
@@ -76,6 +77,7 @@ class StepExecutor:
         self._draining_loopback = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = float("inf")
+        self._earliest_tick_ms = 0.0
 
     def start(
         self,
@@ -248,14 +250,16 @@ class StepExecutor:
     def schedule_tick(self) -> None:
         """Make sure that the core's next timer runs in time."""
         # No timer needs millisecond precision, and a busy node always has one due.
-        earliest_ms = now_ms() + MIN_TICK_S * 1000
-        if self._timer_at_ms <= earliest_ms:
+        if self._timer_at_ms <= self._earliest_tick_ms:
             return
-        at_ms = max(self._machine.next_tick_ms(), earliest_ms)
+        current_ms = now_ms()
+        at_ms = max(
+            self._machine.next_tick_ms(), self._earliest_tick_ms, current_ms + MIN_TICK_DELAY_MS
+        )
         if at_ms < self._timer_at_ms:
             if self._timer is not None:
                 self._timer.cancel()
-            delay_s = MIN_TICK_S + (at_ms - earliest_ms) / 1000
+            delay_s = (at_ms - current_ms) / 1000
             self._timer_at_ms = at_ms
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
 
@@ -268,6 +272,7 @@ class StepExecutor:
     def _tick(self) -> None:
         self._timer, self._timer_at_ms = None, float("inf")
         step = self.step()
+        self._earliest_tick_ms = step.now_ms + TICK_INTERVAL_MS
         self._machine.tick(step)
         self.execute(step)
 

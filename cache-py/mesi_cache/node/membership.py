@@ -524,8 +524,8 @@ class MembershipChanges:
     async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
         last_logged = ""
-        async with self._session() as session:
-            while not self._cluster:
+        while not self._cluster:
+            async with self._session() as session:
                 for url in self._config.join:
                     try:
                         body = {"addr": self._config.url}
@@ -538,7 +538,7 @@ class MembershipChanges:
                     if failure != last_logged:
                         last_logged = failure
                         log.warning("cannot join through %s yet: %s", url, failure)
-                await asyncio.sleep(JOIN_RETRY_S)
+            await asyncio.sleep(JOIN_RETRY_S)
 
     def _session(self) -> aiohttp.ClientSession:
         secret = self._config.cluster_secret

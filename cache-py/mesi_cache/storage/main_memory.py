@@ -30,16 +30,13 @@ import msgspec
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.directory.outcomes import AppliedRow
-from mesi_cache.core.records import LogEntry, Record
+from mesi_cache.core.records import ABSENT, LogEntry, Record
 from mesi_cache.storage.disk_reserve import DISK_FULL, DiskReserve
 from mesi_cache.storage.executor import ExitSafeExecutor
 from mesi_cache.storage.members_file import MembersFile, StoredMembership, own_name
-from mesi_cache.storage.origin_store import OriginStore
-from mesi_cache.storage.origins import HttpOrigin, Origin
 from mesi_cache.storage.read_cache import ReadCache
-from mesi_cache.storage.redis_origin import RedisOrigin
 from mesi_cache.storage.replication_file import ReplicationFile
-from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
+from mesi_cache.storage.sqlite_store import SqliteStore
 from mesi_cache.storage.store import (
     LoadResult,
     MemoryStore,
@@ -51,6 +48,7 @@ from mesi_cache.storage.store import (
     first_keys,
     value_size,
 )
+from mesi_cache.storage.store_factory import open_store
 from mesi_cache.storage.usage import StoreUsage
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
@@ -196,7 +194,7 @@ class MainMemory:
             if config.store != "memory":
                 write_log, logged = WriteLog.recover(directory, strict=config.fsync == "always")
             me = own_name(config)
-            store = _open_store(config, me, reader, writer, logged)
+            store = open_store(config, me, reader, writer, logged)
             sources = {row[0] for row in store.read_saved_state().applied}
             sources |= {entry.source for entry in logged}
             members_file = MembersFile.open(config, me, sources - {""})
@@ -594,8 +592,10 @@ class MainMemory:
             records = [e] * len(keys)
         self._log_outage_change()
         for key, record in zip(keys, records, strict=True):
-            if isinstance(record, Record):  # A key cannot change while it is being loaded.
-                self._read_cache.put(key, record)
+            # A key cannot change while it is being loaded. Remember an absent key too, because a
+            # miss is usually followed by a write, which loads the key again.
+            if not isinstance(record, StoreUnavailableError):
+                self._read_cache.put(key, record or ABSENT)
         # A record that was logged in the meantime is newer than the one that was read.
         self._on_loaded(
             [
@@ -753,35 +753,6 @@ def _read_epoch_record(path: Path) -> EpochRecord | None:
         return None
     except (OSError, msgspec.MsgspecError) as e:
         raise ConfigError(f"{path} is not readable: {e}") from e
-
-
-def _open_store(
-    config: Config,
-    me: str,
-    reader: ThreadPoolExecutor,
-    writer: ThreadPoolExecutor,
-    logged: list[LogEntry],
-) -> Store:
-    if config.store == "memory":
-        return MemoryStore()
-    path = config.data_dir / "memory.db"
-    if config.store.startswith(("redis://", "rediss://")):
-        origin: Origin = RedisOrigin(config.store, config.max_body_bytes)
-    elif config.store.startswith(("http://", "https://")):
-        origin = HttpOrigin(config.store, config.max_body_bytes)
-    else:
-        path = Path(config.store.removeprefix("sqlite:") or path)
-        return SqliteStore(SqliteFile(path, me, "sqlite"), reader, writer)
-    name = config.store.rpartition("@")[2]  # Strip any password.
-    return OriginStore(
-        origin,
-        SqliteFile(path, me, name, store_moved=config.store_moved),
-        reader,
-        writer,
-        owner=me,
-        keep_until_durable=config.fsync == "always",
-        logged=[(entry.key, entry.record) for entry in logged if entry.record is not None],
-    )
 
 
 async def _wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:

@@ -168,6 +168,17 @@ async def test_recent_records_load_synchronously_and_are_current(tmp_path: Path)
     await restarted.crash()
 
 
+async def test_absent_key_is_remembered_until_it_is_written(tmp_path: Path) -> None:
+    running = RunningMemory(_config(tmp_path))
+    memory = running.memory
+    assert await running.load("k") is None
+    assert dict(memory.load(["k"])) == {"k": Record(None, 0)}
+    memory.append([_entry(1)])
+    assert await memory._save()
+    assert dict(memory.load(["k"])) == {"k": Record(b"1", 1)}
+    await running.crash()
+
+
 async def test_fsync_always_commits_only_after_sync(tmp_path: Path) -> None:
     running = RunningMemory(_config(tmp_path, "--fsync=always"))
     position = running.memory.append([_entry(1)])

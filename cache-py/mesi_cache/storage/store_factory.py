@@ -1,0 +1,44 @@
+"""The choice of the backing store from `--store`."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from mesi_cache.config import Config
+from mesi_cache.core.records import LogEntry
+from mesi_cache.storage.origin_store import OriginStore
+from mesi_cache.storage.origins import HttpOrigin, Origin
+from mesi_cache.storage.redis_origin import RedisOrigin
+from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
+from mesi_cache.storage.store import MemoryStore, Store
+
+
+def open_store(
+    config: Config,
+    me: str,
+    reader: ThreadPoolExecutor,
+    writer: ThreadPoolExecutor,
+    logged: list[LogEntry],
+) -> Store:
+    """Open the backing store of member `me`. `logged` is what the write log has recovered."""
+    if config.store == "memory":
+        return MemoryStore()
+    path = config.data_dir / "memory.db"
+    if config.store.startswith(("redis://", "rediss://")):
+        origin: Origin = RedisOrigin(config.store, config.max_body_bytes)
+    elif config.store.startswith(("http://", "https://")):
+        origin = HttpOrigin(config.store, config.max_body_bytes)
+    else:
+        path = Path(config.store.removeprefix("sqlite:") or path)
+        return SqliteStore(SqliteFile(path, me, "sqlite"), reader, writer)
+    name = config.store.rpartition("@")[2]  # Strip any password.
+    return OriginStore(
+        origin,
+        SqliteFile(path, me, name, store_moved=config.store_moved),
+        reader,
+        writer,
+        owner=me,
+        keep_until_durable=config.fsync == "always",
+        logged=[(entry.key, entry.record) for entry in logged if entry.record is not None],
+    )
