@@ -11,6 +11,7 @@ from nodekit.client import admin_client
 from nodekit.http.application import Api
 from nodekit.http.routes import Route
 from nodekit.tests.support import Counters, serving
+from nodekit.tests.test_tls import make_certificate, save_pem
 
 
 def serve_locks(handler):
@@ -61,6 +62,23 @@ def echo(as_json, dedupe_id):
     terminal.print_value(
         commands.parse_value(commands.argument_or_stdin(dedupe_id, "VALUE"), as_json),
         always_json=True,
+    )
+
+
+@program.command()
+@commands.url_option(program)
+@commands.auth_options(program)
+def urls(url, token):
+    click.echo(" ".join(url))
+
+
+@pytest.mark.full
+def test_url_without_scheme_uses_https_if_ca_is_given(tmp_path):
+    arguments = ["urls", "--url", "a:1,http://b:2"]
+    assert CliRunner().invoke(program, arguments).stdout == "http://a:1 http://b:2\n"
+    variables = {"SMALL_CA": str(save_pem(tmp_path, "ca", make_certificate("ca")))}
+    assert (
+        CliRunner().invoke(program, arguments, env=variables).stdout == "https://a:1 http://b:2\n"
     )
 
 
