@@ -2,7 +2,8 @@
 
 Items (see `items.py`) are batched into frames. If no request is in flight, the items of the current
 event loop iteration are sent immediately. Otherwise, items accumulate until the next response
-arrives, or for at most `LINGER_S`.
+arrives, or for at most `LINGER_S`. A caller that makes one request at a time has nothing to batch,
+so its requests do not even wait for the end of the iteration.
 
 A link that is in use pings its node whenever the node has been quiet. The link is *late* if the
 response takes much longer than the node's usual round trip. The `websockets` package implements the
@@ -54,6 +55,7 @@ DEAD_AFTER_S = 10.0
 MAX_FRAME_ITEMS = 500
 MAX_FRAME_BYTES = 512 * 1024
 MAX_INCOMING_FRAME_BYTES = 64 << 20
+READ_BUFFER_BYTES = 128 * 1024
 DISCONNECT_TIMEOUT_S = 1.0
 
 # At the debug level, `websockets` would log the Authorization header and the message bodies.
@@ -77,6 +79,10 @@ def _after_fork() -> None:
 
 if hasattr(os, "register_at_fork"):  # Not available on Windows.
     os.register_at_fork(after_in_child=_after_fork)
+
+
+def _is_ping(event: object) -> bool:
+    return type(event) is Frame and event.opcode is Opcode.PING
 
 
 class HandshakeRejected(Exception):
@@ -107,7 +113,7 @@ class LinkListener(Protocol):
         """Handle a link that was lost, became late or recovered, or has reported new owners."""
 
 
-class Link(asyncio.Protocol):
+class Link(asyncio.BufferedProtocol):
     """A WebSocket connection to `/stream`. Create it with `open`.
 
     Attributes:
@@ -140,8 +146,11 @@ class Link(asyncio.Protocol):
         self._batched: list[bytes | PendingRequest] = []
         self._combined: dict[int, list[PendingRequest]] = {}
         """The produces of each batch that this link has built, by the batch's `cid`."""
+        self._read_buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         self._fragments: list[bytes] = []
         self._flush_handle: asyncio.Handle | None = None
+        self._is_sequential = False
+        """Whether the last frame from the node completed the only pending request."""
         self._quiet_s = 0.0
         """The time since the node last sent anything, or since the latest ping."""
         self._ping_sent_s: float | None = None
@@ -197,9 +206,20 @@ class Link(asyncio.Protocol):
         """Send a request. Its future receives the response."""
         request.sends += 1
         self.pending[request.cid] = request
-        self._batched.append(request)
-        if self._flush_handle is None:
+        if self._is_sequential and len(self.pending) == 1 and self._can_send_now():
+            self._send_frame([request.item])
+            self._write()
+        else:
+            self._batched.append(request)
             self.flush_soon()
+
+    def _can_send_now(self) -> bool:
+        """Return whether the link is usable and has no earlier item to send first."""
+        return (
+            self._flush_handle is None
+            and self._fork_count == _fork_count
+            and self._protocol.state is State.OPEN
+        )
 
     def send_item(self, item: bytes) -> None:
         """Send an item that needs no response."""
@@ -210,7 +230,8 @@ class Link(asyncio.Protocol):
         """Schedule a flush: immediately if nothing is in flight, or else after `LINGER_S`."""
         if self.is_lost or self._flush_handle is not None or self._fork_count != _fork_count:
             return
-        if len(self.pending) > len(self._batched):
+        # A request that was sent immediately must not delay the others of the same iteration.
+        if len(self.pending) > len(self._batched) and not self._is_sequential:
             self._flush_handle = self._loop.call_later(LINGER_S, self._flush)
         else:
             self._flush_handle = self._loop.call_soon(self._flush)
@@ -218,6 +239,7 @@ class Link(asyncio.Protocol):
     def _flush(self) -> None:
         """Send the batched items and the pending credit, in frames of limited size."""
         self._flush_handle = None
+        self._is_sequential = False
         if self._protocol.state is not State.OPEN:
             return
         items = [self._encode(entry) for entry in group_produces(self._batched)]
@@ -264,6 +286,17 @@ class Link(asyncio.Protocol):
         self._protocol.send_request(request)
         self._write()
 
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the buffer for the next read.
+
+        Without it, asyncio allocates 256 KiB for every read, which takes three more system calls.
+        """
+        return self._read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Handle the bytes that were read into the buffer."""
+        self.data_received(bytes(self._read_buffer[:nbytes]))
+
     def data_received(self, data: bytes) -> None:
         """Parse incoming bytes, and dispatch the frames that they complete."""
         if self.is_lost:
@@ -271,7 +304,7 @@ class Link(asyncio.Protocol):
         self._protocol.receive_data(data)
         events = self._protocol.events_received()
         # The node's own pings do not prove that it receives what this client sends.
-        if not (events and all(type(e) is Frame and e.opcode is Opcode.PING for e in events)):
+        if not (events and all(map(_is_ping, events))):
             self._on_sign_of_life()
         try:
             for event in events:
@@ -333,6 +366,7 @@ class Link(asyncio.Protocol):
     def _dispatch(self, items: list[Reply]) -> None:
         """Pass each response to its waiting request, and the other items to the listener."""
         other_items = []
+        was_alone = len(self.pending) == 1
         for item in self._split_combined(items) if self._combined else items:
             # Remove the request now instead of when its caller resumes. Otherwise, `flush_soon`
             # would count it as in flight and delay the next request.
@@ -348,6 +382,8 @@ class Link(asyncio.Protocol):
                     self._opened.set_result(None)
             else:
                 other_items.append(item)
+        # A consumer's requests share their frames with its credit, which follows them.
+        self._is_sequential = was_alone and not (self.pending or self.subscriptions)
         self._listener.on_items(self, other_items)
         if self._batched and not self.is_lost:  # These items were waiting for a response.
             if self._flush_handle is not None:
