@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
@@ -120,27 +119,21 @@ async def test_messages_of_one_iteration_are_batched_in_order() -> None:
     assert len(one.down) == len(two.down) == 1
 
 
-async def test_linger_delays_flush_until_next_send_size_limit_or_timeout(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(connections, "LINGER_S", 3600.0)
+async def test_send_now_keeps_the_order_and_the_size_limits() -> None:
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
         await wait_until(lambda: one.up)
-        for text in "ab":
-            assert one.links.send("two", TextMessage(text), linger=True)
-            await asyncio.sleep(0)
-        one.links.flush()
-        assert one.links.frames_sent == 0
+        one.links.send_now("two", [TextMessage("a"), TextMessage("b")])
         one.links.send("two", TextMessage("c"))
-        await wait_until(lambda: len(two.received) == 3)
-        one.links.send("two", TextMessage("d" * connections.LINGER_BYTES), linger=True)
-        await wait_until(lambda: len(two.received) == 4)
-        monkeypatch.setattr(connections, "LINGER_S", 0.001)
-        one.links.send("two", TextMessage("e"), linger=True)
-        await wait_until(lambda: len(two.received) == 5)
-        assert [text[0] for _, text in two.received] == list("abcde")
-        assert one.links.frames_sent == 3
+        one.links.send_now("two", [TextMessage("d")])
+        assert one.links.frames_sent == 2, "the queued message shares the second frame"
+        large = [TextMessage(letter * connections.FRAME_TARGET_BYTES) for letter in "ef"]
+        one.links.send_now("two", large)
+        await wait_until(lambda: len(two.received) == 6)
+        assert [text[0] for _, text in two.received] == list("abcdef")
+        assert (one.links.frames_sent, one.links.messages_sent) == (4, 6)
+        one.links.send_now("three", [TextMessage("g"), TextMessage("h")])
+        assert one.links.dropped == 2
 
 
 async def test_large_message_is_delivered_and_oversized_one_dropped() -> None:

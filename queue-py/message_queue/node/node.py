@@ -73,6 +73,7 @@ from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
 from message_queue.node.peer_log_ends import PeerLogEnds
 from message_queue.node.routing import Router
+from message_queue.node.spare_buffer import SpareBuffer
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage import copy_check
 from message_queue.storage.data_dir import Identity
@@ -147,6 +148,7 @@ class QueueNode:
         self.replicator: Replicator
         self._peer_log_ends: PeerLogEnds
         self.links: PeerTransport[AnyMessage]
+        self._spare_buffer: SpareBuffer
         self._proposer = Proposer(self)
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         """The loop time at which each leaderless partition was first seen without a leader.
@@ -260,6 +262,7 @@ class QueueNode:
     def attach(self, links: PeerTransport[AnyMessage]) -> None:
         """Give the node its peer connections."""
         self.links = links
+        self._spare_buffer = SpareBuffer(links.send_all, self.replicator.is_committed)
         links.on_responses_lost = self._on_responses_lost
 
     def start(self) -> None:
@@ -363,7 +366,7 @@ class QueueNode:
             for local_leader in self.leaders.values():
                 local_leader.machine.postpone(effects.jumped_ms)
         if effects.send:  # Send before writing locally, because the remote copies take longer.
-            self.links.send_all(effects.send, effects.spare)
+            self._spare_buffer.send(effects.send, effects.spare)
         if effects.batch:
             self._memory_usage_stale = True
             self.store.persist(effects.batch, effects.persist)
@@ -390,7 +393,7 @@ class QueueNode:
             self.membership.report_progress(event)
 
     def _on_committed(self, commits: list[Committed]) -> None:
-        self._proposer.release()
+        self._proposer.on_commit()
         now_ms, explains = self.cluster_ms(), self.explainer.enabled
         for committed in commits:
             if explains:

@@ -146,7 +146,7 @@ class LeadingNode(MovingNode, Protocol):
         """Return whether the node currently holds the partition's leader lease."""
 
     def flush_soon(self, leader: PartitionLeader) -> None:
-        """Schedule a proposal of the leader's next batch."""
+        """Report a new operation, and schedule a proposal of the leader's next batch."""
 
     def schedule_ticks(self, leader: PartitionLeader, *, is_urgent: bool = True) -> None:
         """Tick `leader` regularly, because it has a pending timer."""
@@ -311,8 +311,7 @@ class PartitionLeader:
 
     def _wait_for_commit(self, token: int, done: ResponseCallback) -> None:
         self._awaiting_commit[token] = (done, self._loop.time())
-        if not self.flushing:
-            self.node.flush_soon(self)
+        self.node.flush_soon(self)
         if self._due_ms is None:
             self._due_ms = _NEVER_MS
             self.node.schedule_ticks(self, is_urgent=False)

@@ -205,11 +205,11 @@ class Index:
             block = blocks[lsn >> BLOCK_BITS] = Block()
         row = lsn & _ROW_MASK
         reduced_meta = reduce_meta(meta)
-        if isinstance(reduced_meta, PlainMeta):
+        if isinstance(reduced_meta, bytes):
+            kind = enqueued_ms = 0
+        else:
             kind = self.names.acquire(reduced_meta.queue) << PRIORITY_BITS | reduced_meta.priority
             enqueued_ms = reduced_meta.enqueued_ms
-        else:
-            kind = enqueued_ms = 0
         frame, length = locator >> 32, locator & 0xFFFFFFFF
         rows = block.rows
         if not rows or rows[-1] < row:
@@ -235,7 +235,7 @@ class Index:
                 block.sizes.insert(position, body_bytes)
                 block.kinds.insert(position, kind)
                 block.times.insert(position, enqueued_ms)
-        if not isinstance(reduced_meta, PlainMeta):
+        if type(reduced_meta) is bytes:
             if block.extras is None:
                 block.extras = {}
             block.extras[row] = reduced_meta

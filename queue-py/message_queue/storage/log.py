@@ -100,7 +100,7 @@ class Fsync(StrEnum):
 ALWAYS, INTERVAL, NEVER = Fsync
 
 
-class WrittenRecord(Struct, Generic[T], frozen=True):
+class WrittenRecord(Struct, Generic[T], frozen=True, gc=False):
     """A record that has reached the disk: the caller's token and the record's location.
 
     `locator` packs the segment, offset and length (see `segments.pack_locator`).
@@ -202,7 +202,7 @@ class SegmentLog(Generic[T]):
         framed = encode_frame(payload)
         self._waiting.append((framed, token))
         self.queued_bytes += len(framed)
-        if self._writer_idle:
+        if self._writer_idle and not self._flush_scheduled:
             self._schedule_flush()
 
     async def read(self, locators: list[int]) -> dict[int, bytes]:

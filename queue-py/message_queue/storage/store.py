@@ -93,6 +93,7 @@ class _AppendToken(Struct, frozen=True, gc=False):
     """The batch number to report to `on_durable`, or 0 unless this is the batch's last record."""
     record: LogRecord | Moved | None = None
     waiting: asyncio.Future[None] | None = None
+    """The future of `Store.flush`, whose token has no record."""
 
 
 class Store:
@@ -240,34 +241,35 @@ class Store:
         newest_batch = 0
         index_later: list[tuple[int, AppendRecord]] = []
         for item in written:
-            batch, record, waiter = item.token.batch, item.token.record, item.token.waiting
-            if batch:
-                newest_batch = batch
-            if type(record) is AppendRecord and self.position not in (
-                None,
-                leader_of(record.epoch),
-            ):
-                index_later.append((item.locator, record))
-            elif isinstance(record, (AppendRecord, CopyRecord, Moved)):
-                self._index_record(item.locator, record)
+            token = item.token
+            record, newest_batch = token.record, token.batch or newest_batch
+            if type(record) is AppendRecord:
+                if self.position is None or self.position == leader_of(record.epoch):
+                    self._index_append(item.locator, record)
+                else:
+                    index_later.append((item.locator, record))
+            elif isinstance(record, (CopyRecord, Moved)):
+                self._index_copies(item.locator, record)
             elif type(record) is ClockRecord:
                 self._clock = record
-            if waiter is not None and not waiter.done():
-                waiter.set_result(None)
+            elif token.waiting is not None and not token.waiting.done():
+                token.waiting.set_result(None)
         if newest_batch:
             self._on_durable(newest_batch)
         # These are indexed last because the leader is waiting for the acknowledgment. Nothing on a
         # follower reads the index before this method returns.
         for locator, record in index_later:
-            self._index_record(locator, record)
+            self._index_append(locator, record)
 
-    def _index_record(self, locator: int, record: AppendRecord | CopyRecord | Moved) -> None:
+    def _index_copies(self, locator: int, record: CopyRecord | Moved) -> None:
         state = self.states.get(record.partition)
-        if state is None:
-            return
-        if type(record) is not AppendRecord:
+        if state is not None:
             for run in stored_runs(record):
                 self._index_run(state, run.first, locator, run.meta, run.sizes)
+
+    def _index_append(self, locator: int, record: AppendRecord) -> None:
+        state = self.states.get(record.partition)
+        if state is None:
             return
         epoch = record.epoch
         for entry in record.entries:

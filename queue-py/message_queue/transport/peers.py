@@ -11,8 +11,7 @@ iteration. Forwarded operations, which arrive one at a time, leave when the curr
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 import msgspec
@@ -109,7 +108,6 @@ class PeerTransport(Generic[M]):
         """The protocol version of each peer's latest link."""
         self.on_responses_lost: Callable[[int], None] = lambda position: None
         """Called when an incoming link opens or closes, because messages may have been lost."""
-        self._batching = False
         self._started = False
         self._links: connections.PeerLinks[int, Hello, M] = connections.PeerLinks(
             "message_queue",
@@ -125,7 +123,7 @@ class PeerTransport(Generic[M]):
             secret=secret,
             client_ssl=client_ssl,
             versions=VERSIONS,
-            schedule_flush=self._write_later,
+            schedule_flush=self._scheduler.at_end,
             slow_motion=slow_motion,
         )
 
@@ -138,37 +136,13 @@ class PeerTransport(Generic[M]):
         """
         return self._links.send(position, message)
 
-    def send_all(self, messages: Sequence[tuple[int, M]], spare: Container[int] = ()) -> None:
-        """Queue several messages and flush immediately, after any that were queued earlier.
-
-        `spare` holds the peers that the last commit did not need. Messages to them may be delayed
-        briefly.
-        """
-        was_batching, self._batching = self._batching, True
-        try:
-            for position, message in messages:
-                self._links.send(position, message, position in spare)
-        finally:
-            self._batching = was_batching
-        if not was_batching:
-            self._links.flush()
-
-    @contextmanager
-    def batching(self) -> Iterator[None]:
-        """Hold back all messages until the block ends, then send one frame to each peer."""
-        if self._batching:
-            yield
-            return
-        self._batching = True
-        try:
-            yield
-        finally:
-            self._batching = False
-            self._links.flush()
-
-    def _write_later(self, flush: Callable[[], None]) -> None:
-        if not self._batching:
-            self._scheduler.at_end(flush)
+    def send_all(self, messages: Sequence[tuple[int, M]]) -> None:
+        """Send one frame to each recipient immediately, with any messages queued for it earlier."""
+        frames: dict[int, list[M]] = {}
+        for position, message in messages:
+            frames.setdefault(position, []).append(message)
+        for position, frame in frames.items():
+            self._links.send_now(position, frame)
 
     @property
     def connected(self) -> frozenset[int]:

@@ -567,9 +567,9 @@ class PartitionMachine:
         self._committed_seq = upto
         proposed = self._proposed
         while proposed and proposed[0][0] <= upto:
-            last, item = proposed.popleft()
+            _, item = proposed.popleft()
             if type(item) is ProduceBatch:
-                self._commit_produces(item, last + 1 - item.lsn_count, now_ms)
+                self._commit_produces(item, now_ms)
             elif type(item) is RemovalBatch:
                 self.queues.remove_all(item.spans, now_ms)
                 if item.purged is not None:
@@ -590,10 +590,10 @@ class PartitionMachine:
                 self._finish(item, item.response)
         self.collect()
 
-    def _commit_produces(self, produce_batch: ProduceBatch, seq: int, now_ms: int) -> None:
-        """Enqueue a committed batch whose first sequence number is `seq`, and respond."""
+    def _commit_produces(self, produce_batch: ProduceBatch, now_ms: int) -> None:
+        """Enqueue the messages of a committed batch, and respond."""
         self._release_storing(produce_batch)
-        first = lsn = pack_lsn(self.epoch, seq)
+        first = lsn = produce_batch.first_lsn
         for run in produce_batch.runs:
             self.queues.put_run(lsn, run.meta, run.bodies, self.keep_bodies, now_ms)
             lsn += len(run.bodies)

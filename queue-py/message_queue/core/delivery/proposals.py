@@ -41,6 +41,7 @@ from message_queue.core.sequence_sets import SequenceSet, Spans
 
 META_SHARING_MS: Final = 5
 """How long a meta, including its timestamp, may be reused for new messages."""
+MAX_TEMPLATE_BODY_BYTES: Final = 4096
 LsnSpans = Iterable[tuple[int, int]]
 """Ranges of consecutive packed LSNs, each as (first, last)."""
 
@@ -77,7 +78,9 @@ class MetaCache:
         meta = build_meta(queue, message, now_ms, wall_ms)
         encoded = encode_meta(meta)
         if not (message.delay_ms or message.ttl_ms):
-            self._template = msgspec.structs.replace(message, body=b"")
+            # Drop a large body, so that the cache does not keep it in memory.
+            is_small = len(message.body) <= MAX_TEMPLATE_BODY_BYTES
+            self._template = message if is_small else msgspec.structs.replace(message, body=b"")
             self._meta, self._encoded = meta, encoded
         return meta, encoded
 
@@ -117,6 +120,8 @@ class ProduceBatch(Struct, eq=False):
     """The new dedupe marks, each with the index of its message within the batch."""
     messages: int = 0
     body_bytes: int = 0
+    first_lsn: int = 0
+    """The LSN of the first message, once the batch has been proposed."""
 
     def add(
         self,
@@ -166,6 +171,8 @@ class ProduceBatch(Struct, eq=False):
     def drafts(self) -> list[Draft]:
         """Return the drafts: first the runs of messages, then their dedupe marks."""
         drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]
+        if not self.marks:
+            return drafts
         if self.combines_marks and len(self.marks) > 1:
             marks = [
                 (dedupe_id, self.messages - offset, moved)
@@ -180,18 +187,16 @@ class ProduceBatch(Struct, eq=False):
             drafts.append(PutDraft(encode_meta(meta), b""))
         return drafts
 
-    @property
-    def lsn_count(self) -> int:
-        """The number of LSNs that the drafts occupy."""
-        return self.messages + (1 if self.combines_marks and self.marks else len(self.marks))
-
     def assign_lsns(self, first: int) -> int:
         """Assign consecutive LSNs, starting at `first`, and return the number of LSNs used."""
+        self.first_lsn = first
+        if not self.marks:
+            return self.messages
         mark_lsn = first + self.messages
         for offset, _, mark in self.marks:
             mark.message_lsn, mark.mark_lsn = first + offset, mark_lsn
             mark_lsn += not self.combines_marks
-        return self.lsn_count
+        return self.messages + (1 if self.combines_marks else len(self.marks))
 
 
 class PurgeProgress(Struct, eq=False):

@@ -13,7 +13,7 @@ candidate simply takes over. Followers acknowledge prefixes of the epoch, so an 
 the same however many records it covers.
 
 Under load, followers that the last commit did not need are called spare. The node may buffer
-messages to them for a few milliseconds, so that they sync once for many batches.
+messages to them for up to 50 ms, so that they sync once for many batches.
 
 Learners are followers that do not count toward a majority. They copy the partition before the next
 seal names them as replicas, so the move itself takes no longer than an election.
@@ -55,8 +55,11 @@ MAX_UNACKED_RECORDS = 16_384
 
 A follower that reaches it must catch up before it receives more.
 """
-BUSY_INTERVAL_MS = 2
-"""The leader counts as busy if a batch follows a commit within this time."""
+BUSY_INTERVAL_MS = 8
+"""The leader counts as busy if a batch follows a commit within this time.
+
+It must exceed the time that the leader needs to send the responses of a large batch.
+"""
 
 
 class Progress:
@@ -96,6 +99,8 @@ class Leadership:
         self.own_match = -1
         """Records 1 to `own_match` are durable locally. -1 means that the seal is not yet durable.
         """
+        self._highest_match = -1
+        """The highest `match` that any follower has reported."""
         self.committed = 0
         """Records 1 to `committed` are durable on a majority."""
         self.serving = False
@@ -308,6 +313,8 @@ class Leadership:
         advanced = reply.upto > follower.match
         if advanced:
             follower.match = reply.upto
+            if reply.upto > self._highest_match:
+                self._highest_match = reply.upto
             follower.last_request_ms = self._step.now_ms
             if reply.upto > follower.sent:
                 follower.sent = reply.upto
@@ -331,7 +338,9 @@ class Leadership:
         """Record that the local log is durable up to `upto`."""
         if upto > self.own_match:
             self.own_match = upto
-        if upto > self.committed or not self.serving:
+        # The local write usually finishes first. It then commits nothing, unless it is the only one.
+        may_commit = self._highest_match > self.committed or len(self.quorum.replicas) == 1
+        if not self.serving or (may_commit and upto > self.committed):
             self._commit()
 
     def _commit(self) -> None:

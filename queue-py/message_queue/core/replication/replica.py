@@ -74,6 +74,7 @@ old leader no longer leads.
 TRANSFER_TIMEOUT_MS = 1_000
 SUCCESSOR_HEAD_START_MS = 300
 """After a transfer, the other replicas give the successor this much time to be elected."""
+_VOTER = ReplicaStatus.VOTER  # Looking up an enum member is slow, and every append needs this one.
 
 
 class Replica:
@@ -275,7 +276,7 @@ class Replica:
         if (
             message.epoch != state.sealed
             or message.epoch != state.current_epoch
-            or state.status is not ReplicaStatus.VOTER
+            or state.status is not _VOTER
         ):
             self._reject(sender, message.epoch)
             return

@@ -38,6 +38,7 @@ from message_queue.core.messages import (
     TransferLeadership,
     Vote,
     is_valid_message,
+    last_seq,
     leader_of,
 )
 from message_queue.core.placement.membership import ChangeRejected, is_changing, nodes
@@ -136,6 +137,15 @@ class Replicator:
             return replica.leadership.epoch
         return self._heartbeats.routes.get(partition, (0, 0))[0]
 
+    def is_committed(self, append: Append) -> bool:
+        """Return whether this node still leads an append's epoch and has committed the append."""
+        leadership = self.replicas[append.partition].leadership
+        return (
+            leadership is not None
+            and leadership.epoch == append.epoch
+            and leadership.committed >= last_seq(append.entries[-1])
+        )
+
     def leading(self) -> tuple[int, ...]:
         """Return the partitions that this node leads or is a candidate for."""
         return tuple(
@@ -223,16 +233,18 @@ class Replicator:
         peer.last_seen_ms = now_ms
         replicas = self.replicas
         for message in messages:
+            # Under load, almost all messages are appends and replies. Replies need no checks.
             if type(message) is AppendReply and message.partition in replicas:
-                # Under load, almost all messages are appends and replies. Replies need no checks.
                 replicas[message.partition].on_append_reply(sender, message)
                 continue
             if sender not in self.peers:
                 break  # One of the messages reported that the sender has left the ring.
-            if is_valid_message(sender, message):
-                self._dispatch(sender, message)
-            else:
+            if not is_valid_message(sender, message):
                 self._step.emit("implausible", 0, 0, f"{type(message).__name__} from {sender}")
+            elif type(message) is Append and message.partition in replicas:
+                replicas[message.partition].on_append(sender, message)
+            else:
+                self._dispatch(sender, message)
         return self._end(effects)
 
     def on_peer_connected(self, peer: int, now_ms: int) -> Effects:
@@ -471,9 +483,6 @@ class Replicator:
         self._on_peer_lost(sender)
 
     def _dispatch(self, sender: int, message: PeerMessage) -> None:
-        if type(message) is Append and message.partition in self.replicas:
-            self.replicas[message.partition].on_append(sender, message)
-            return
         if type(message) is Heartbeat:
             self._heartbeats.on_heartbeat(sender, message)
             return

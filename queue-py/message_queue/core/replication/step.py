@@ -8,7 +8,7 @@ order:
    batches (group commit).
 2. Send the messages in `send`. They need not wait for step 1, because none of them depends on a
    record that this step persists. The core holds back replies that do, such as votes, and returns
-   them from `on_durable`. Messages to a `spare` peer may be delayed by a few milliseconds.
+   them from `on_durable`. Messages to a `spare` peer may be delayed briefly.
 3. Fetch the bodies in `reads` from storage and pass them to `Replicator.on_bodies_read`.
 4. Handle `committed`, then `lost`, then `acquired`: respond to clients, stop delivery, start
    delivery.
@@ -462,7 +462,7 @@ class Peer:
             del self.pending_heartbeats[next(iter(self.pending_heartbeats))]
 
 
-class DeferredReply(Struct, frozen=True):
+class DeferredReply(Struct, frozen=True, gc=False):
     """A reply that must wait until the records it refers to are durable."""
 
     to: int

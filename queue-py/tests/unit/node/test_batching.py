@@ -104,9 +104,33 @@ async def test_partitions_share_the_wave_after_a_commit(monkeypatch: pytest.Monk
     for partition in (2, 0, 2):
         await node.submit(partition)
     assert node.waves == [{0: 1, 1: 1}]
-    node.proposer.release()
+    node.proposer.on_commit()
     await node.submit()
     assert node.waves[1:] == [{2: 2, 0: 1}]
+
+
+async def test_wave_gathers_the_clients_of_its_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
+    monkeypatch.setattr("message_queue.node.batching.MAX_GATHER_S", 3600)
+    node = FakeNode()
+    await node.submit(0, 1, 1)
+    await node.submit(2)
+    node.proposer._wave_started_s -= 3600  # A slow commit allows an equally long wait.
+    node.proposer.on_commit()
+    for partition in (0, 1):
+        await node.submit(partition)
+    assert len(node.waves) == 1
+    await node.submit(2)
+    assert node.waves[1:] == [{2: 2, 0: 1, 1: 1}]
+
+
+async def test_wave_starts_if_the_clients_do_not_return(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
+    node = FakeNode()
+    await node.submit(0, 1, 1)
+    await node.submit(2)
+    node.proposer.on_commit()
+    await until(lambda: node.waves[1:] == [{2: 1}])
 
 
 async def test_partitions_without_a_quorum_do_not_block_others() -> None:
