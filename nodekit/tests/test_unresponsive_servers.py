@@ -1,20 +1,23 @@
-"""Tests of the clients against a name server or a node that never responds."""
+"""Tests of the clients against name servers and nodes that do not respond."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+import ssl
 import threading
 
 import pytest
 
-from nodekit.client import admin_client
+from nodekit.client import admin_client, dns
 from nodekit.client.arguments import read_settings
 from nodekit.client.asyncio_transport import AsyncioTransport
-from nodekit.client.errors import UnavailableError
+from nodekit.client.errors import MisconfiguredError, UnavailableError
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.socket_transport import SocketTransport, run_inline
+from nodekit.tests.test_tls import make_certificate, save_pem
 from nodekit.tests.test_transports import RESPONSE, WRITE, scripted
 
 pytestmark = pytest.mark.full
@@ -65,6 +68,44 @@ def test_request_moves_on_from_failed_and_hung_lookups(send):
         port = server.server_address[1]
         urls = [f"{name}.test:{port}" for name in ("unknown", "hung", "node")]
         assert send(urls, 30).url == f"http://node.test:{port}"
+
+
+def test_plain_request_to_tls_server_is_named(send, tmp_path):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(save_pem(tmp_path, "node", make_certificate("node")))
+    with (
+        scripted(context=context) as server,
+        pytest.raises(MisconfiguredError, match="uses TLS") as raised,
+    ):
+        send(server.address, 30)
+    assert raised.value.definite
+    assert not server.requests
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_fork_waits_for_running_lookup(monkeypatch):
+    library_lock = threading.Lock()
+    is_looking_up, fork_is_waiting = threading.Event(), threading.Event()
+
+    def getaddrinfo(*args, **options):
+        with library_lock:
+            is_looking_up.set()
+            fork_is_waiting.wait()
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(dns, "native_sleep", lambda _: fork_is_waiting.set())
+    monkeypatch.setattr(dns, "MAX_FORK_DELAY_S", 60)
+    monkeypatch.setattr(dns, "MAX_LOOKUP_DELAY_S", 60)
+    lookup = threading.Thread(target=dns.resolve, args=("node.test", 8000))
+    lookup.start()
+    is_looking_up.wait()
+    if (pid := os.fork()) == 0:
+        os._exit(library_lock.locked())
+    fork_is_waiting.set()
+    lookup.join()
+    assert os.waitpid(pid, 0)[1] == 0
 
 
 async def test_command_sends_its_write_past_a_frozen_node():
