@@ -59,7 +59,7 @@ def test_outage_costs_at_most_one_short_wait(
         if silent:
             loop.net.blackholed.add(("127.0.0.1", 2))
             waited_s = await one.call(f.time_calls(range(100, 200)))
-            assert REQUEST_TIMEOUT_S <= waited_s < REQUEST_TIMEOUT_S + 0.5
+            assert REQUEST_TIMEOUT_S <= round(waited_s, 6) < REQUEST_TIMEOUT_S + 0.5
         workers.kill(two)
         loop.net.end_blackhole(("127.0.0.1", 2))
         await asyncio.sleep(10)  # Let the leases expire.

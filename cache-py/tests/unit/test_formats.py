@@ -36,7 +36,7 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import IdempotencyKey, Record
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.node.member import identity
-from mesi_cache.storage import main_memory
+from mesi_cache.storage import store_factory
 from mesi_cache.storage.data_dir import open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.origin_store import OriginStore
@@ -172,7 +172,7 @@ async def test_origin_metadata_is_recovered(
 ) -> None:
     expected = _expected(fixture_dir)
     origin = FakeOrigin({key: value.encode() for key, value in expected["origin"].items()})
-    monkeypatch.setattr(main_memory, "HttpOrigin", lambda *_: origin)
+    monkeypatch.setattr(store_factory, "HttpOrigin", lambda *_: origin)
     store = "--store=http://127.0.0.1:21390/base"
     settings = _config(fixture_dir, "nodeO", "http://127.0.0.1:21303", store)
     _, records_by_key = await _load_records(settings, list(expected["far"]))
