@@ -232,3 +232,13 @@ def test_backup_spreads_the_pending_copies_of_a_message_over_pages(tmp_path: Pat
         assert copies == [queue + body for body in "xy" for queue in "abcde"]
 
     run_script(tmp_path, script, nodes=1)
+
+
+def test_batch_size_is_limited_by_the_number_of_subscriptions(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for number in range(125):
+            await cluster.call(Subscribe("orders", f"q{number}", Subscription({"kind": "a"})))
+        assert (await cluster.request(publish(*range(800)))).status == 201
+        assert (await cluster.request(publish(*range(801)))).status == 400
+
+    run_script(tmp_path, script, nodes=1)

@@ -14,7 +14,6 @@ from urllib.request import Request, urlopen
 
 import boto3
 import pytest
-from aiohttp import ClientResponse, ClientSession, ClientTimeout
 from botocore.exceptions import ClientError
 
 from message_queue import QueueClient, Refused
@@ -232,27 +231,22 @@ def test_sqs_and_sns_reject_other_names(cluster: Cluster) -> None:
         assert ("shop-" in str(listing), "bank" in str(listing)) == (True, False)
 
 
-async def read_until(response: ClientResponse, marker: bytes) -> bytes:
-    text = b""
-    while marker not in text:
-        line = await response.content.readline()
-        assert line, text
-        text += line
-    return text
-
-
-async def test_events_do_not_name_other_queues(cluster: Cluster) -> None:
-    address = call(cluster, "ops", "GET", "/queues/bank")[1]["owner"]
-    owner = [view.bind() for view in cluster.views].index(address)
-    node = (owner + 1) % 3
-    call(cluster, "ops", "POST", "/produce", {"queue": "bank", "body": 1}, node)
-    async with ClientSession(timeout=ClientTimeout(3 * DEADLINE_S)) as session:
-        everything, limited = [
-            await session.get(cluster.url(node, "/events"), headers={"Authorization": header})
-            for header in ("Bearer ops", "Bearer shop")
+def test_events_do_not_name_other_queues(tmp_path: Path) -> None:
+    write_tokens(tmp_path, ["temp"])
+    flags = f"--tokens_file={tmp_path / 'tokens.json'}", "--log_level=lecture"
+    with sqs_cluster(tmp_path, 1, *flags) as cluster:
+        streams = [
+            urlopen(  # noqa: S310
+                Request(cluster.url(0, "/events"), None, {"Authorization": f"Bearer {token}"}),  # noqa: S310
+                timeout=20,
+            )
+            for token in ("ops", "shop")
         ]
-        await cluster.nodes[owner].terminate()
-        await read_until(everything, b"bank")
-        cluster.start(owner)
-        await cluster.ready(owner)
-        assert b"bank" not in await read_until(limited, b"peer_up")
+        with streams[0] as everything, streams[1] as limited:
+            for stream in streams:
+                stream.readline()  # The first line shows that the stream is subscribed.
+            for _ in range(2):  # A commit names the queue only if the queue already exists.
+                call(cluster, "ops", "POST", "/produce", {"queue": "bank", "body": 1})
+            assert any(b"bank" in line for line in everything)
+            asyncio.run(cluster.nodes[0].terminate())
+            assert b"bank" not in limited.read()
