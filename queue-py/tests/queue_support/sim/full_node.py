@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from dataclasses import replace
@@ -67,7 +67,6 @@ class SimTransport:
         """The positions that this node connects to and accepts."""
         self.up: dict[int, int] = {}
         """The connection number of each established outgoing link, by position."""
-        self._batched: list[tuple[int, AnyMessage]] | None = None
         self.oldest_version = VERSIONS[1]
         self.on_responses_lost: Callable[[int], None] = lambda _: None
 
@@ -97,23 +96,7 @@ class SimTransport:
             self.peers.discard(position)
             self._cluster.disconnect(self._machine, position)
 
-    @contextmanager
-    def batching(self) -> Iterator[None]:
-        if self._batched is not None:
-            yield
-            return
-        self._batched = []
-        yield
-        batched, self._batched = self._batched, None
-        self.send_all(batched)
-
-    def send_all(
-        self, messages: Sequence[tuple[int, AnyMessage]], spare: Container[int] = ()
-    ) -> None:
-        """Send messages. The spare peers are ignored, because every frame gets a random delay."""
-        if self._batched is not None:
-            self._batched += messages
-            return
+    def send_all(self, messages: Sequence[tuple[int, AnyMessage]]) -> None:
         frames: dict[int, list[AnyMessage]] = {}
         for position, message in messages:
             if position in self.up:

@@ -124,15 +124,11 @@ async def test_send_all_and_announced_address() -> None:
         assert b.received() == [message, message]
 
 
-async def test_batching_sends_one_frame() -> None:
+async def test_send_all_sends_one_frame() -> None:
     async with running_pair() as (a, b):
         await wait_until(lambda: a.up)
-        with a.links.batching():
-            a.links.send_all([(1, ConsumerLeases(0, 64, b"x"))])
-            with a.links.batching():
-                a.links.send_all(
-                    [(1, ConsumerLeases(1, 64, b"y")), (1, ConsumerLeases(2, 64, b"z"))]
-                )
+        a.links.send(1, ConsumerLeases(0, 64, b"x"))
+        a.links.send_all([(1, ConsumerLeases(1, 64, b"y")), (1, ConsumerLeases(2, 64, b"z"))])
         a.links.send_all([(1, ConsumerLeases(3, 64, b"alone"))])
         await wait_until(lambda: len(b.received()) == 4)
         assert [[message.partition for message in batch] for _, _, batch in b.frames] == [  # type: ignore[union-attr]
