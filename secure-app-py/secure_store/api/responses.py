@@ -469,9 +469,12 @@ class Ready(_StrictResponse, frozen=True):
 
     Attributes:
         status: Always `ready`.
+        warnings: Problems that do not stop the node from serving. Omitted if there are none.
+            Example: ["The replica is not in step, so new writes are stored on one disk only."]
     """
 
     status: Literal["ready"]
+    warnings: list[str] = []
 
 
 class Counters(msgspec.Struct, frozen=True):

@@ -58,7 +58,10 @@ def readyz(context: RequestContext) -> Response:
     reason = context.service.not_ready_reason()
     if reason is not None:
         raise health.not_ready(reason)
-    return json_response({"status": "ready"}, context.read_headers())
+    body: dict[str, object] = {"status": "ready"}
+    if warnings := context.service.readiness_warnings():
+        body["warnings"] = warnings
+    return json_response(body, context.read_headers())
 
 
 def metrics(context: RequestContext) -> Response:

@@ -289,3 +289,6 @@ class Service(Protocol):
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node cannot serve requests, or None."""
+
+    def readiness_warnings(self) -> list[str]:
+        """Return the problems that do not stop the node from serving requests."""

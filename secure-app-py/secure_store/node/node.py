@@ -647,6 +647,10 @@ class StoreNode:
         reason = status.not_ready_reason(self.engine.state, self.audit.unavailable_reason())
         return reason or (DISK_FULL if self._is_disk_full() else None)
 
+    def readiness_warnings(self) -> list[str]:
+        """Return the problems that `GET /readyz` reports although the node is ready."""
+        return status.readiness_warnings(self.engine.state)
+
     def is_degraded(self) -> bool:
         """Return whether this is a primary whose replica is not in step."""
         return self.engine.state.degraded

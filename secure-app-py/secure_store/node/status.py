@@ -48,6 +48,18 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
     return None
 
 
+def readiness_warnings(state: PairState) -> list[str]:
+    """Return the problems of the pair that do not stop this node from serving requests."""
+    if state.desired.role is Role.REPLICA and state.session is None:
+        return [
+            "This replica cannot reach the primary, so writes fail and reads may be stale. Start "
+            "the primary, or promote this node if the primary is lost."
+        ]
+    if state.degraded:
+        return ["The replica is not in step, so new writes are stored on one disk only."]
+    return []
+
+
 def replication(state: PairState, config: Config, disconnect_reason: str) -> dict[str, object]:
     """Return the body of `GET /replication`. `disconnect_reason` is "" while connected.
 

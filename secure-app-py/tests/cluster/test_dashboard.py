@@ -69,7 +69,7 @@ async def test_token_is_required_and_kept_only_in_memory(visitor: Visitor, clust
     await expect(page.get_by_text("shop/password")).to_have_count(0)
     await page.get_by_label("Token").fill("a wrong one")
     await page.keyboard.press("Enter")
-    await expect(page.get_by_role("alert")).to_contain_text("token required or invalid")
+    await expect(page.get_by_role("alert").filter(has_text="required or invalid")).to_be_visible()
 
 
 async def test_both_nodes_show_replication_status(visitor: Visitor, cluster: Pair) -> None:

@@ -45,6 +45,8 @@ async def test_replica_reports_lost_primary_until_promoted(
         await expect(banner).to_contain_text(f"promote --force --url {cluster.url(1)}")
         await expect(banner.page.get_by_text("Stale data")).to_be_visible()
         assert (await set_value(replica, "k", 1)).status == 421
+        page_without_token = await visitor.open(cluster.url(1))
+        await expect(page_without_token.get_by_text("cannot reach the primary")).to_be_visible()
 
         await replica.post("/admin/promote", {"force": True})
         await expect(banner).to_contain_text("Degraded")
