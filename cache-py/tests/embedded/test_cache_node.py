@@ -305,9 +305,9 @@ async def test_writes_resume_after_a_takeover_on_a_congested_link(
     send = Link.send
     congested_links: list[object] = []
 
-    def send_unless_congested(link: Any, message: object, linger: bool = False) -> bool:
+    def send_unless_congested(link: Any, message: object) -> bool:
         is_dropped = link in congested_links and isinstance(message, NewIncarnation)
-        return not is_dropped and send(link, message, linger)
+        return not is_dropped and send(link, message)
 
     def is_in_sync(node: Any) -> bool:
         return bool(node.status()["backups"]["state"] == "in_sync")
