@@ -114,8 +114,10 @@ class Proposals:
     @property
     def is_busy(self) -> bool:
         """Whether more than one request is proposed or waiting to be proposed."""
-        proposed_count = sum([len(proposed.requests) for proposed in self._proposed.values()])
-        return proposed_count + len(self._inbox) > 1
+        count = len(self._inbox)
+        for proposed in self._proposed.values():
+            count += len(proposed.requests)
+        return count > 1
 
     @property
     def pending_count(self) -> int:

@@ -208,10 +208,10 @@ class BlockingSession:
     def _reserve(self, claim: ThreadClaim) -> bool:
         """Reserve the claim's lock names under its client ID, and return whether all were free."""
         claim.reserved_ids.append(claim.client_id)
-        return all(
-            self._reservations.setdefault((claim.client_id, name), claim) is claim
-            for name in claim.spec.names
-        )
+        for name in claim.spec.names:
+            if self._reservations.setdefault((claim.client_id, name), claim) is not claim:
+                return False
+        return True
 
     def _settle(self, claim: ThreadClaim) -> None:
         for client_id in claim.reserved_ids:

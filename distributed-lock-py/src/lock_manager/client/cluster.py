@@ -7,7 +7,7 @@ once, and all copies of a waiting request share one position in the queue.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -31,7 +31,7 @@ _ERROR_CLASSES: dict[type[errors.NodeError], type[Misconfigured]] = {
 _encode = msgspec.json.Encoder().encode
 
 
-class Reply(NamedTuple):
+class Reply(msgspec.Struct, frozen=True):
     """A lock node's final decision, either a success or a rejection."""
 
     status: int

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 KEEPALIVES_PER_LEASE = 3
@@ -13,13 +14,10 @@ MAX_KEEPALIVE_INTERVAL_S = 10.0
 
 _BOOTTIME_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", None)
 
-
-def lease_time() -> float:
-    """Return the time in seconds for measuring leases.
-
-    Where the platform supports it, this clock keeps running while the system is suspended.
-    """
-    return time.monotonic() if _BOOTTIME_CLOCK is None else time.clock_gettime(_BOOTTIME_CLOCK)
+lease_time: Callable[[], float] = (
+    time.monotonic if _BOOTTIME_CLOCK is None else partial(time.clock_gettime, _BOOTTIME_CLOCK)
+)
+"""The clock for leases, in seconds. Where possible, it keeps running while the system sleeps."""
 
 
 class Lease:

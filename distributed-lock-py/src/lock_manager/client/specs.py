@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -28,7 +28,7 @@ class _DefaultWait(int):
 DEFAULT_WAIT_MS: int = _DefaultWait(10_000)
 
 
-class Options(NamedTuple):
+class Options(msgspec.Struct, frozen=True):
     """The options for waiting for locks and for holding them.
 
     Attributes:
@@ -46,7 +46,7 @@ class Options(NamedTuple):
     fields: dict[str, Any]
 
 
-class LockSpec(NamedTuple):
+class LockSpec(msgspec.Struct, frozen=True):
     """A request for one or more locks.
 
     Attributes:

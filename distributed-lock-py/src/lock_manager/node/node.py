@@ -330,11 +330,14 @@ class LockNode:
         try:
             if is_scheduled and (self._unapplied or self._snapshots.is_reading):
                 self._catch_up(deadline_s)
-            if is_scheduled or self._proposals.has_unproposed or self._started_term != core.term:
+            is_new_leader = self._started_term != core.term and core.is_leader
+            if is_scheduled or is_new_leader or self._proposals.has_unproposed:
                 self._propose()
                 self._reads.flush(core.read_index)
             while core.has_effects:
                 self._carry_out(core.drain(), self.links, deadline_s)
+            if is_scheduled and core.is_leader and not self._proposals.is_busy:
+                self._store.commit_now()  # No other request could share the fsync.
             self._set_timer()
         except Exception as error:
             # After failing to apply an entry, this node's state would diverge from the others.
@@ -444,17 +447,18 @@ class LockNode:
             return
         batch = proposed.batch if proposed is not None else decode_batch(entry.payload)
         outcomes = self._machine.apply(entry.index, batch)
-        # After a restart, the clock catches up from the timestamps in the log.
-        self._clock.advance_to(self._machine.now_ms)
         follow_up: list[Command] = []
         if proposed is not None:
-            self._metrics.commit_ms.observe((perf_counter() - proposed.proposed_at_s) * 1000)
+            commit_ms = (perf_counter() - proposed.proposed_at_s) * 1000
             follow_up += self._proposals.complete(proposed.requests, outcomes)
+            self._metrics.commit_ms.observe(commit_ms)
         if outcomes.resolutions:
             follow_up += self._proposals.resolve(outcomes.resolutions)
         if self._core.is_leader:
             for command in follow_up:
                 self._proposals.submit(command, None)
+        # After a restart, the clock catches up from the timestamps in the log.
+        self._clock.advance_to(self._machine.now_ms)
         if self._watches.changed_locks:
             self._watches.publish(self._machine)
         self._reporter.on_applied(batch, outcomes)

@@ -10,7 +10,9 @@ too high, so it is always a lower bound.
 
 from __future__ import annotations
 
+import os
 import struct
+import sys
 import zlib
 from pathlib import Path
 
@@ -51,8 +53,11 @@ class CommitCounter:
 
     def record(self, commits: int) -> None:
         """Record that the commit with this number is synced."""
-        self._file.seek(0)
-        self._file.write(_encode_record(commits))
+        if sys.platform == "win32":
+            self._file.seek(0)
+            self._file.write(_encode_record(commits))
+        else:
+            os.pwrite(self._file.fileno(), _encode_record(commits), 0)
 
     def close(self) -> None:
         """Close the file."""

@@ -217,6 +217,10 @@ class Store:
         if len(self._inline_batch) == 1:
             self._loop.call_soon(self._commit_inline)
 
+    def commit_now(self) -> None:
+        """Commit the writes that the event loop would commit in its next iteration, if any."""
+        self._commit_inline()
+
     def bind_peer(self, peer: PeerIdentity) -> None:
         """Store the identity of a peer. It becomes durable before any later write."""
         self.peers[peer.position] = peer
