@@ -61,10 +61,10 @@ class Table:
     def print(self) -> None:
         """Print the medians, with the ratio of ours to each other system in parentheses."""
         systems = list(dict.fromkeys(name for row in self.rows.values() for name in row))
-        print(f"{'':<54}" + "".join(f"{name:>22}" for name in systems))
+        print(f"{'':<60}" + "".join(f"{name:>22}" for name in systems))
         for row, cells in self.rows.items():
             medians = {name: statistics.median(values) for name, values in cells.items()}
-            line = f"{row:<54}"
+            line = f"{row:<60}"
             for name in systems:
                 if name not in medians:
                     line += f"{'–':>22}"
@@ -160,14 +160,26 @@ class Bench:
 
     async def consume(self) -> None:
         """Measure consuming and acknowledging, singly and in batches."""
-        await self.run_rounds(lambda system: self._consume(system, 32, 1, 40_000))
+        await self.consume_single()
         await self.run_rounds(lambda system: self._consume(system, 4, BATCH_SIZE, 300_000))
 
-    async def _consume(self, system: System, clients: int, batch: int, depth: int) -> None:
+    async def consume_single(self) -> None:
+        """Measure single messages, with and without waiting for the confirmation of each ack."""
+        depth = round(20_000 * self.args.seconds)
+        for is_pipelined in (False, True):
+            await self.run_rounds(
+                partial(self._consume, clients=32, batch=1, depth=depth, is_pipelined=is_pipelined)
+            )
+
+    async def _consume(
+        self, system: System, clients: int, batch: int, depth: int, is_pipelined: bool = False
+    ) -> None:
         await fill(system, depth, FILL_TIME_FACTOR * self.args.seconds)
         sessions = await self.open_sessions(system, clients)
         for session in sessions:
             await session.subscribe(PREFETCH if batch == 1 else 3 * BATCH_SIZE, batch)
+            if is_pipelined:
+                session.pipeline_acks()
 
         async def work(session: Session) -> int:
             return len(await session.consume(batch, 0.3))
@@ -176,6 +188,7 @@ class Bench:
         rate, latencies = await closed_loop(work, sessions, self.args.seconds)
         cpu_us = (read_cpu_time_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
         label = f"{clients} clients" + (f", batches of {batch}" if batch > 1 else "")
+        label += ", pipelined acks" if is_pipelined else ""
         self.table.add(f"consume+ack/s, {label}", system.name, rate)
         self.table.add(f"  CPU us per message, consume, {label}", system.name, cpu_us)
         for session in sessions:
@@ -355,6 +368,7 @@ async def run(args: argparse.Namespace, root: Path) -> None:
         measurements = {
             "produce": bench.produce,
             "consume": bench.consume,
+            "consume_single": bench.consume_single,
             "depth": bench.depth,
             "end_to_end": bench.end_to_end,
             "recovery": bench.recovery,
@@ -381,7 +395,8 @@ def main() -> None:
     parser.add_argument(
         "--parts",
         default="produce,consume,end_to_end",
-        help="Comma-separated parts from produce, consume, end_to_end, depth, recovery and growth.",
+        help="Comma-separated parts from produce, consume, consume_single, end_to_end, depth, "
+        "recovery and growth.",
     )
     parser.add_argument(
         "--peers",

@@ -37,6 +37,14 @@ class Session(ABC):
     arrived_s = 0.0
     """When the messages of the last `consume` call arrived, before they were acknowledged."""
 
+    _acks: PendingAcks
+    """Present only if the system confirms acknowledgments."""
+
+    def pipeline_acks(self) -> None:
+        """Stop waiting for the confirmation of each single acknowledgment (see `PendingAcks`)."""
+        if hasattr(self, "_acks"):
+            self._acks.waits_for_each = False
+
     @abstractmethod
     async def produce(self, body: bytes) -> None:
         """Store one message, and wait for the confirmation."""
@@ -68,11 +76,12 @@ class PendingAcks:
     """The acknowledgments that a consumer has sent and that are not confirmed yet.
 
     A batch consumer continues while at most `MAX_ACKS_IN_FLIGHT` acknowledgments are outstanding. A
-    consumer of single messages waits for each confirmation. The same rule applies to every system
-    that confirms acknowledgments.
+    consumer of single messages waits for each confirmation, unless `waits_for_each` is cleared. The
+    same rule applies to every system that confirms acknowledgments.
     """
 
     def __init__(self, check: Callable[[Any], None] = lambda _: None) -> None:
+        self.waits_for_each = True
         self._check = check
         self._in_flight: deque[tuple[Awaitable[object], list[bytes]]] = deque()
 
@@ -86,7 +95,9 @@ class PendingAcks:
         oldest confirmation. Otherwise, it returns an empty list immediately.
         """
         self._in_flight.append((confirmation, messages))
-        if len(messages) == 1 or len(self._in_flight) > MAX_ACKS_IN_FLIGHT:
+        if (self.waits_for_each and len(messages) == 1) or len(
+            self._in_flight
+        ) > MAX_ACKS_IN_FLIGHT:
             return await self.wait_for_oldest()
         return []
 

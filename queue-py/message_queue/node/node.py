@@ -150,6 +150,7 @@ class QueueNode:
         self.links: PeerTransport[AnyMessage]
         self._spare_buffer: SpareBuffer
         self._proposer = Proposer(self)
+        self.flush_soon = self._proposer.add
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         """The loop time at which each leaderless partition was first seen without a leader.
 
@@ -497,10 +498,6 @@ class QueueNode:
     def may_serve(self, partition: int) -> bool:
         """Return whether this node currently holds the partition's leader lease."""
         return self.replicator.may_serve(partition, monotonic_ms())
-
-    def flush_soon(self, leader: PartitionLeader) -> None:
-        """Schedule a proposal of the leader's next batch, unless too many are in flight."""
-        self._proposer.add(leader)
 
     def propose_all(
         self, batches: list[tuple[int, tuple[Draft, ...]]]

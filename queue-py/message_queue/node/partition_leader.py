@@ -20,7 +20,13 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from message_queue.api.rendering import Slice, delivery_receipt, render_message, render_messages
+from message_queue.api.rendering import (
+    Slice,
+    delivery_receipt,
+    render_message,
+    render_messages,
+    slice_of,
+)
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
 from message_queue.core.delivery.machine import PartitionMachine
@@ -431,11 +437,18 @@ class PartitionLeader:
         While the queue's bodies are being read from disk, this returns None without trying, because
         the lease would only have to be undone.
         """
-        if not (self.reader.bodies_in_memory and self.machine.queues.is_next_body_cached(op.queue)):
-            return None
         if op.ticket is not None and op.ticket in self._revocations:
             return None
-        leased = self.machine.queues.take(
+        queues = self.machine.queues
+        entry = queues.take_cached(op, self.node.cluster_ms()) if op.limit == 1 else None
+        if entry is not None and entry.body is not None:
+            undo = partial(self._release, receipts_of((entry,)))
+            response = self._render_delivery(op, [slice_of(entry, entry.body)])
+            self.process_output()
+            return Delivered(response, undo)
+        if not (self.reader.bodies_in_memory and queues.is_next_body_cached(op.queue)):
+            return None
+        leased = queues.take(
             op.queue,
             op.limit,
             op.visibility_ms,

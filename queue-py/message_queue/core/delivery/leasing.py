@@ -37,7 +37,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.queue_state import Group, QueueState, Waiter
 from message_queue.core.delivery.queue_table import QueueTable
 from message_queue.core.ids import unpack_lsn
-from message_queue.core.operations import MAX_RESPONSE_BYTES, Ticket
+from message_queue.core.operations import MAX_RESPONSE_BYTES, Consume, Ticket
 
 SLICE_SIZE = 1000
 """The number of entries that one step of a purge or of expiry may process.
@@ -51,6 +51,14 @@ Smaller requests use entries, which are created at least 64 at a time.
 """
 SpanVerdict = tuple[int, int, Verdict]
 """The (first LSN, last LSN, verdict) of consecutive messages with the same outcome."""
+
+
+def _lease_duration_ms(queue: QueueState, visibility_ms: int | None, prefetch: bool) -> int:
+    """Return the requested length of a lease, or else the queue's default."""
+    if visibility_ms is not None:
+        return visibility_ms
+    default_ms = queue.settings.visibility_ms
+    return max(default_ms, MIN_PREFETCH_LEASE_MS) if prefetch else default_ms
 
 
 class LeasingQueues(QueueTable):
@@ -82,6 +90,36 @@ class LeasingQueues(QueueTable):
             return []
         return self._take(queue, limit, visibility_ms, prefetch, ticket, whole_groups, now_ms)
 
+    def take_cached(self, op: Consume, now_ms: int) -> MessageEntry | None:
+        """Lease the next message if its body is in memory, which is the usual case.
+
+        This is the fast path for consumers of single messages. If it returns None, nothing was
+        leased, and `take` handles the request.
+        """
+        queue = self.by_name.get(op.queue)
+        if queue is None or queue.waiters or queue.purges:
+            return None
+        entry = self._next_entry(queue, 1)
+        if entry is None or entry.body is None or entry.spent or queue.is_expired(entry, now_ms):
+            return None
+        due_ms = now_ms + _lease_duration_ms(queue, op.visibility_ms, op.prefetch)
+        self._start_delivery(queue, entry, now_ms, due_ms, op.prefetch, op.ticket)
+        return entry
+
+    def _start_delivery(
+        self,
+        queue: QueueState,
+        entry: MessageEntry,
+        now_ms: int,
+        due_ms: int,
+        prefetch: bool,
+        ticket: Ticket | None,
+    ) -> None:
+        entry.epoch = self.epoch
+        entry.attempt += 1
+        entry.prefetched, entry.ticket, entry.leased_ms = prefetch, ticket, now_ms
+        self._lease_until(queue, entry, due_ms)
+
     def _take(
         self,
         queue: QueueState,
@@ -93,18 +131,14 @@ class LeasingQueues(QueueTable):
         now_ms: int,
     ) -> list[Leased]:
         """Lease messages in delivery order, as whole batches where possible."""
-        lease_ms = queue.settings.visibility_ms if visibility_ms is None else visibility_ms
-        if lease_ms < MIN_PREFETCH_LEASE_MS and prefetch and visibility_ms is None:
-            lease_ms = MIN_PREFETCH_LEASE_MS
+        due_ms = now_ms + _lease_duration_ms(queue, visibility_ms, prefetch)
         leased: list[Leased] = []
         remaining, remaining_bytes = 0 if queue.purges else limit, MAX_RESPONSE_BYTES
         while remaining and remaining_bytes > 0:
             if remaining >= MIN_BATCH_LEASE and (
                 batches := self._take_batches(queue, remaining, remaining_bytes)
             ):
-                remaining -= self._lease_batches(
-                    queue, batches, now_ms, now_ms + lease_ms, prefetch, ticket
-                )
+                remaining -= self._lease_batches(queue, batches, now_ms, due_ms, prefetch, ticket)
                 remaining_bytes -= sum([batch.body_bytes for batch in batches])
                 leased += batches
                 continue
@@ -123,10 +157,7 @@ class LeasingQueues(QueueTable):
                     queue, entry.group, remaining - 1, remaining_bytes - entry.body_bytes, now_ms
                 )
             for entry in entries:
-                entry.epoch = self.epoch
-                entry.attempt += 1
-                entry.prefetched, entry.ticket, entry.leased_ms = prefetch, ticket, now_ms
-                self._lease_until(queue, entry, now_ms + lease_ms)
+                self._start_delivery(queue, entry, now_ms, due_ms, prefetch, ticket)
                 remaining_bytes -= entry.body_bytes
             leased += entries
             remaining -= len(entries)

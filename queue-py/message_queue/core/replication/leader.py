@@ -338,7 +338,7 @@ class Leadership:
         """Record that the local log is durable up to `upto`."""
         if upto > self.own_match:
             self.own_match = upto
-        # The local write usually finishes first. It then commits nothing, unless it is the only one.
+        # The local write usually finishes first, and then commits nothing if there are followers.
         may_commit = self._highest_match > self.committed or len(self.quorum.replicas) == 1
         if not self.serving or (may_commit and upto > self.committed):
             self._commit()

@@ -363,6 +363,22 @@ def test_unneeded_follower_is_spare_under_load() -> None:
     assert propose_and_get_spare() == [], "no follower is spare when the leader is idle"
 
 
+def test_append_is_committed_once_a_majority_has_its_last_record() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
+    accepted = harness.core.propose(PARTITION, (RunDraft(b"", (b"a", b"b")),), harness.now_ms)
+    assert isinstance(accepted, Accepted)
+    append = accepted.effects.send[0][1]
+    assert isinstance(append, Append)
+    harness.sync()
+    for upto in (1, 2):
+        assert not harness.core.is_committed(append)
+        harness.receive(0, AppendReply(PARTITION, harness.epoch, upto, False))
+        harness.sync()
+    assert harness.core.is_committed(append)
+    assert not harness.core.is_committed(Append(PARTITION, harness.epoch - 1, append.entries))
+
+
 def test_run_is_one_entry_with_one_seq_per_put() -> None:
     harness = Harness(voter_state())
     harness.become_leader()
