@@ -30,7 +30,7 @@ from .errors import (
     as_misconfiguration,
     describe_error,
 )
-from .messages import Request, Response, Safety
+from .messages import InvalidResponseError, Request, Response, Safety
 from .monitor import TICK_S, NodeMonitor
 from .nodes import FORWARD_HEADER, Health, Node
 from .review import Redirect, Retry, Verdict, WrongService
@@ -191,6 +191,9 @@ class Failover:
             return
         if (misconfiguration := as_misconfiguration(node.url, error)) is not None:
             self._on_misconfiguration(node, misconfiguration)
+        elif isinstance(error, InvalidResponseError) and node.last_response_s == -math.inf:
+            reason = "the server does not respond in HTTP, so it is not a node"
+            self._on_misconfiguration(node, WrongServiceError(f"{node.url}: {reason}"))
         elif not attempt.was_sent:
             is_slow = self._transport.now() - attempt.started_s >= node.late_s
             self._monitor.mark(node, Health.SILENT if is_slow else Health.FAILING)

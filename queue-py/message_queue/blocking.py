@@ -15,8 +15,10 @@ messages to other consumers.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import aclosing
+import os
+import sys
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import aclosing, closing
 from copy import copy
 from functools import partial, wraps
 from threading import current_thread
@@ -37,6 +39,7 @@ from message_queue.client import (
 )
 from message_queue.client.leases import install_sigterm_handler
 from message_queue.client.message import delivery_of
+from message_queue.vendor.nodekit.client.background import Pending, shared_loop
 from message_queue.vendor.nodekit.client.blocking import (
     Blocking,
     Wrapped,
@@ -105,6 +108,29 @@ def _release_unreceived(
     return call
 
 
+def _wrap_consume(
+    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message, None]],
+) -> Callable[Concatenate[QueueClient, P], Generator[Message, None, None]]:
+    """Wrap `consume` as a generator that starts a new subscription in a forked child."""
+    subscribe = wrap_iterator(_release_unreceived(consume), _mark_received)
+
+    @wraps(consume)
+    def call(
+        self: QueueClient, /, *args: P.args, **kwargs: P.kwargs
+    ) -> Generator[Message, None, None]:
+        pid = None
+        while pid != os.getpid():
+            pid = os.getpid()
+            with closing(subscribe(self, *args, **kwargs)) as messages:
+                for message in messages:
+                    message._owner = self
+                    yield message
+                    if pid != os.getpid():
+                        break
+
+    return call
+
+
 def _mark_received(message: Message) -> Message:
     message._is_received = True
     return message
@@ -121,6 +147,7 @@ class Message(Wrapped[client.Message]):
     def __init__(self, inner: client.Message) -> None:
         self._inner = inner
         self._is_received = False
+        self._owner: QueueClient | None = None  # Keeps the client from being garbage collected.
 
     def __repr__(self) -> str:
         return repr(self._inner)
@@ -150,6 +177,21 @@ class Message(Wrapped[client.Message]):
     def lost(self) -> bool:
         """Whether the lease was lost, so that another consumer may process the message too."""
         return self._inner.lost
+
+    @property
+    def settled(self) -> bool:
+        """Whether the message has been acked, nacked or given back."""
+        return self._inner.settled
+
+    @property
+    def suspect(self) -> bool:
+        """Whether this is the last attempt at a message whose previous consumer disappeared."""
+        return self._inner.suspect
+
+    @property
+    def visibility_ms(self) -> int:
+        """The duration of the lease in milliseconds, unless it is extended."""
+        return self._inner.visibility_ms
 
     @property
     def id(self) -> str:
@@ -206,14 +248,36 @@ class QueueClient(Blocking[client.QueueClient]):
     """A blocking client for the message queue.
 
     It takes the same arguments as `message_queue.client.QueueClient`, and connects on first use.
-    Closing it returns prefetched messages to their queues.
+    Closing it returns prefetched messages to their queues. It is also closed when it is garbage
+    collected.
     """
+
+    _client = None
+    _closing: client.QueueClient | None = None
+    """The asyncio client whose closing had to wait for a `with message` block."""
 
     @signature_of(client.QueueClient)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Validate the arguments now. Each process then opens its own copy of the client.
         super().__init__(partial(copy, client.QueueClient(*args, **kwargs)))
         install_sigterm_handler()
+
+    def __del__(self) -> None:
+        # The background loop would keep the connections open forever. The garbage collector may
+        # run on any thread, including that loop's, so this must not wait.
+        if self._client is not None and not sys.is_finalizing():
+            Pending(shared_loop(), self._client.close()).start()
+
+    def inner(self) -> client.QueueClient:
+        """Return the asyncio client, and open a new one if it has been closed."""
+        if self._closing is not None:
+            with self._open_lock:
+                closing_client = self._closing
+                if closing_client and not closing_client._is_processing_in(current_thread()):
+                    if self._client is closing_client:
+                        self._client = None
+                    self._closing = None
+        return super().inner()
 
     def close(self, within_s: float | None = None) -> None:
         """Return all held messages to their queues, and disconnect.
@@ -226,13 +290,14 @@ class QueueClient(Blocking[client.QueueClient]):
         """
         inner = self._client
         if inner is not None and inner._is_processing_in(current_thread()):
+            self._closing = inner
             submit(inner.close())
         else:
             super().close(within_s)
 
     produce = wrap_coroutine(client.QueueClient.produce)
     produce_many = wrap_coroutine(client.QueueClient.produce_many)
-    consume = wrap_iterator(_release_unreceived(client.QueueClient.consume), _mark_received)
+    consume = _wrap_consume(client.QueueClient.consume)
     publish = wrap_coroutine(client.QueueClient.publish)
     publish_many = wrap_coroutine(client.QueueClient.publish_many)
     create_topic = wrap_coroutine(client.QueueClient.create_topic)

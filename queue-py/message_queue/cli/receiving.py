@@ -18,7 +18,7 @@ from message_queue.cli.program import (
     main,
     path_of,
 )
-from message_queue.client import Message, QueueClient, Refused
+from message_queue.client import Message, QueueClient, QueueError, Refused
 from message_queue.client.errors import from_node_error
 from message_queue.vendor.nodekit.cli import commands, subprocesses, terminal
 from message_queue.vendor.nodekit.client import admin_client
@@ -26,6 +26,7 @@ from message_queue.vendor.nodekit.client.errors import NodeError
 
 MAX_PREFETCH = 100
 MAX_RETRY_DELAY_S = 3_600
+MAX_DOUBLINGS = 64  # Keeps the factor within the range of a float.
 FAILOVER_S = 3.0
 """How much longer to wait if a queue has ready messages although none has arrived."""
 
@@ -182,7 +183,7 @@ def _body_text(message: Message) -> str:
 @click.option(
     "--retry",
     "retry_s",
-    type=click.FloatRange(0),
+    type=Seconds(0),
     default=1.0,
     show_default=True,
     help="Seconds before a failed message is retried. Doubles with each attempt.",
@@ -190,7 +191,7 @@ def _body_text(message: Message) -> str:
 @click.option(
     "--idle",
     "idle_s",
-    type=click.FloatRange(0.1),
+    type=Seconds(0.1),
     help="Exit when no command is running and no message has arrived for this many seconds.",
 )
 @click.argument("queue")
@@ -218,6 +219,9 @@ def work(
     If COMMAND exits with 0, the message is acknowledged. Otherwise, it is retried. After the
     queue's max_deliveries (5 by default), it moves to QUEUE.dead. If COMMAND cannot be started, the
     message stays in the queue, and the exit code is 126 or 127.
+
+    The worker outlasts outages. If it cannot acknowledge a message, it prints a warning, and the
+    message is delivered again.
 
     A stop signal is forwarded to the running commands. Messages that they do not finish return to
     the queue.
@@ -288,6 +292,16 @@ class _Worker:
             stop_signal.cancel()
 
     async def _process(self, message: Message) -> None:
+        """Run the command. Failing to settle one message must not stop the other commands."""
+        try:
+            await self._run_and_settle(message)
+        except QueueError as error:
+            if isinstance(error, Refused) and error.status in (401, 403):
+                raise
+            warning = f"{message.id}: the message may be delivered again: {error}"
+            terminal.echo(terminal.escape(warning), error=True)
+
+    async def _run_and_settle(self, message: Message) -> None:
         environment = {
             "MESSAGE_ID": message.id,
             "MESSAGE_QUEUE": message.queue,
@@ -309,7 +323,8 @@ class _Worker:
             if self._runner.last_signal:
                 await message.give_back()
                 return
-            retry_delay_s = min(self._retry_s * 2 ** (message.attempt - 1), MAX_RETRY_DELAY_S)
+            factor = 2 ** min(message.attempt - 1, MAX_DOUBLINGS)
+            retry_delay_s = min(self._retry_s * factor, MAX_RETRY_DELAY_S)
             terminal.echo(
                 f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
             )

@@ -47,6 +47,8 @@ AVOID_S = 2.0
 """How long a route prefers other links after a node has responded with 503."""
 GIVE_UP_SILENCE_S = 2.0
 """How long a silent link is kept while another link is responsive."""
+OUTAGE_WARNING_S = 3.0
+"""How long consumers wait without a responsive link before the client logs a warning."""
 MAX_IN_FLIGHT = 2048
 """The limit on the requests per link, which keeps the client below the server's limit."""
 _TEMPORARY_STATUSES = (429, 503, 507)
@@ -118,6 +120,8 @@ class StreamConnection:
         self._next_deadline_s = math.inf
         self._ticker: asyncio.TimerHandle | None = None
         self._last_tick_s = 0.0
+        self._outage_s = 0.0
+        """For how long subscriptions have been without a responsive link."""
 
     @property
     def connected(self) -> bool:
@@ -461,10 +465,20 @@ class StreamConnection:
             if now_s >= self._next_deadline_s:
                 self._expire_requests(now_s)
             self._update_all()
+            self._report_outage(elapsed_s)
         if any(link.is_in_use for link in self._links) or any(
             route.waiting or route.subscriptions for route in self._routes.values()
         ):
             self._start_ticking()
+
+    def _report_outage(self, elapsed_s: float) -> None:
+        """Log one warning per outage, because a consumer waits without raising an error."""
+        if self.connected or not any(route.subscriptions for route in self._routes.values()):
+            self._outage_s = 0.0
+            return
+        if self._outage_s < OUTAGE_WARNING_S <= self._outage_s + elapsed_s:
+            log.warning("waiting for a node to respond: %s", self._dialer.describe_failures())
+        self._outage_s += elapsed_s
 
 
 def _ability(link: Link, partition: int) -> int:

@@ -170,10 +170,8 @@ class Delivery:
     async def settle(self, op: str, **fields: Any) -> None:
         """Ack, nack or release the message. Raise `LeaseLost` if the lease was lost."""
         self._mark_settled()
-        if op != "ack":
-            self.session.held.pop(
-                self.id, None
-            )  # From now on, treat a redelivery as a new message.
+        if op != "ack":  # From now on, treat a redelivery as a new message.
+            self.session.held.pop(self.id, None)
         try:
             if op == "ack" and monotonic_ms() > self.leased_until_ms:
                 # Confirm the lease first. An ack would succeed even if another consumer had
@@ -188,6 +186,9 @@ class Delivery:
                     reply = await self.session.request(self.partition, item)
                 if reply.status < 400:
                     break
+                if reply.status == 400 and fields:
+                    # The message counts as settled, so it would stay hidden until its lease ends.
+                    self.session.settle_in_background(op, self)
                 if reply.status not in (404, 409):
                     raise Refused(reply.status, reply.body)
                 # Retry if the message was redelivered to this client meanwhile (see `renew`).

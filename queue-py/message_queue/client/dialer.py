@@ -9,11 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable, Sequence
 
-from message_queue.client.errors import QueueError, Refused, WrongService, from_node_error
-from message_queue.client.link import HandshakeRejected, Link, LinkListener
+from message_queue.client.errors import (
+    QueueError,
+    Refused,
+    Unavailable,
+    WrongService,
+    from_node_error,
+)
+from message_queue.client.link import HandshakeRejected, Link, LinkListener, NotHttp
 from message_queue.vendor.nodekit.client import review
 from message_queue.vendor.nodekit.client.errors import as_misconfiguration, describe_error
 from message_queue.vendor.nodekit.client.group import NodeGroup
@@ -142,6 +149,8 @@ class Dialer:
             async with asyncio.timeout(CONNECT_TIMEOUT_S + endpoint.node.late_s):
                 await link.open()
         except (OSError, HandshakeRejected) as error:
+            if _may_require_tls(endpoint.node, error) and endpoint.node.requires_tls is None:
+                await self._group.monitor.detect_tls(endpoint.node)
             endpoint.attempt = None
             self._record_failure(endpoint, error)
             return
@@ -168,6 +177,14 @@ class Dialer:
         else:
             if (misconfiguration := as_misconfiguration(node.url, error)) is not None:
                 permanent_error = from_node_error(misconfiguration)
+            elif _may_require_tls(node, error) and node.requires_tls:
+                permanent_error = Unavailable(
+                    f"{node.url}: the server uses TLS. Use an https:// URL"
+                )
+            elif isinstance(error, NotHttp) and not self._has_connected:
+                permanent_error = WrongService(
+                    f"{node.url} is not a message queue node: {describe_error(error)}"
+                )
             failure = "timed out" if is_timeout else describe_error(error)
         failure = str(permanent_error or failure).removeprefix(f"{node.url}: ")
         if failure != endpoint.failure:  # Log each error once, not at every attempt.
@@ -201,3 +218,9 @@ class Dialer:
                 f"{url} is not a message queue node: it responded to GET /stream with {status}"
             )
         return None
+
+
+def _may_require_tls(node: Node, error: Exception) -> bool:
+    """Return whether a plain connection was cut off by a node that has never responded."""
+    is_cut_off = isinstance(error, ConnectionResetError | ConnectionAbortedError)
+    return is_cut_off and not node.is_secure and node.last_response_s == -math.inf

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import socket
 import time
 from contextlib import suppress
@@ -57,6 +58,8 @@ MAX_FRAME_BYTES = 512 * 1024
 MAX_INCOMING_FRAME_BYTES = 64 << 20
 READ_BUFFER_BYTES = 128 * 1024
 DISCONNECT_TIMEOUT_S = 1.0
+_STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
+_GREETING_BYTES = len(b"HTTP/1.1 101")
 
 # At the debug level, `websockets` would log the Authorization header and the message bodies.
 _protocol_log = logging.Logger(__name__, logging.CRITICAL)
@@ -91,6 +94,10 @@ class HandshakeRejected(Exception):
     def __init__(self, response: Response) -> None:
         super().__init__(f"HTTP status {response.status}")
         self.response = response
+
+
+class NotHttp(ConnectionAbortedError):
+    """The server responded to `GET /stream` in another protocol."""
 
 
 class CreditSource(Protocol):
@@ -143,6 +150,8 @@ class Link(asyncio.BufferedProtocol):
         )
         self._transport: asyncio.Transport | None = None
         self._opened: asyncio.Future[Exception | None] = self._loop.create_future()
+        self._greeting = b""
+        """The first bytes that the server has sent."""
         self._batched: list[bytes | PendingRequest] = []
         self._combined: dict[int, list[PendingRequest]] = {}
         """The produces of each batch that this link has built, by the batch's `cid`."""
@@ -301,6 +310,8 @@ class Link(asyncio.BufferedProtocol):
         """Parse incoming bytes, and dispatch the frames that they complete."""
         if self.is_lost:
             return
+        if len(self._greeting) < _GREETING_BYTES:
+            self._greeting = (self._greeting + data)[:_GREETING_BYTES]
         self._protocol.receive_data(data)
         events = self._protocol.events_received()
         # The node's own pings do not prove that it receives what this client sends.
@@ -335,9 +346,18 @@ class Link(asyncio.BufferedProtocol):
             return
         self.close()
         if not self._opened.done():
-            self._opened.set_result(error)
+            self._opened.set_result(self._explain_failed_handshake() or error)
         elif self._fork_count == _fork_count:
             self._listener.on_change(self)
+
+    def _explain_failed_handshake(self) -> Exception | None:
+        """Return the error for a response that `websockets` cannot parse, such as HTTP/1.0."""
+        if not b"HTTP/".startswith(self._greeting[:5]):
+            return NotHttp(0, "the server does not respond in HTTP")
+        match = _STATUS_LINE.match(self._greeting)
+        if match is None or match[1] == b"101":
+            return None
+        return HandshakeRejected(Response(int(match[1]), {}, b""))
 
     def _on_handshake(self, response: http11.Response) -> None:
         if self._opened.done():  # The caller has given up.

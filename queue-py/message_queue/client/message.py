@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from decimal import InvalidOperation
 from types import TracebackType
 from typing import Any, Self
 
@@ -80,11 +81,22 @@ class Message:
         """The decoded JSON body.
 
         If a number is too large for a float, `Decimal` is used instead.
+
+        Raises:
+            ValueError: A number is too large for Python. The body is still available as `text`.
         """
         try:
             return msgspec.json.decode(self._delivery.fields.body)
         except msgspec.ValidationError:
+            return self._decode_large_numbers()
+
+    def _decode_large_numbers(self) -> Any:
+        try:
             return decode_exactly(self._delivery.fields.body)
+        except (msgspec.ValidationError, InvalidOperation):
+            raise ValueError(
+                f"message {self.id} contains a number that is too large to decode: use its `text`"
+            ) from None
 
     @property
     def text(self) -> str:
@@ -143,6 +155,7 @@ class Message:
         Raises:
             LeaseLost: The lease was lost before the nack took effect.
             OutcomeUnknown: No definite response arrived before the timeout.
+            Refused: The delay is too long. The message returns to the queue without a delay.
         """
         await self._delivery.settle(
             "nack", delay_ms=merge_milliseconds("delay", delay, delay_ms, 0)
@@ -188,7 +201,8 @@ class Message:
         traceback: TracebackType | None,
     ) -> None:
         self._delivery.worker = None
-        if self.settled:
+        # A child that was forked inside the block leaves the message to its parent.
+        if self.settled or self._delivery.session.is_inherited:
             return
         if error is None:
             await self.ack()

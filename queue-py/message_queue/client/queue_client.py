@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
 
+from message_queue.client.connection import TICK_S
 from message_queue.client.delivery import check
 from message_queue.client.errors import QueueError, Refused, from_node_error
 from message_queue.client.items import Reply
@@ -298,6 +299,8 @@ class QueueClient:
         once: bool,
     ) -> Reply:
         """Do the same as `_send_one` for a batch of messages with the same options."""
+        if isinstance(bodies, str | bytes | bytearray | Mapping):
+            raise TypeError(f"bodies must be a list of bodies, got one {type(bodies).__name__}")
         messages = [{"body": encode_value(body, "body"), **options} for body in bodies]
         session = self._current_session()
         if once:
@@ -516,8 +519,9 @@ class QueueClient:
         request = Request(
             method, target, Safety.READ if method == "GET" else Safety.IDEMPOTENT, body
         )
+        limits = Limits(max(self._timeout_s, TICK_S))  # The same minimum as on a link.
         try:
-            response = await session.connection.group.send(request, Limits(self._timeout_s))
+            response = await session.connection.group.send(request, limits)
         except NodeError as error:
             raise from_node_error(error) from None
         if response.status >= 400:

@@ -169,6 +169,8 @@ class Subscription:
         Raises:
             QueueError: The server rejected the subscription, or the client is misconfigured.
         """
+        if self.session.is_inherited:  # The buffered messages belong to the parent process.
+            self.session.check_usable()
         while True:
             while not self._buffer:
                 if self._error is not None:

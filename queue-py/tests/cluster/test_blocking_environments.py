@@ -101,6 +101,66 @@ is_running = False
 busy.join()
 client.produce(queue, "parent again")
 """
+FORK_IN_LOOP = """
+client.produce_many(queue, ["first", "prefetched"])
+messages = client.consume(queue, prefetch=2)  # The parent has no credit for a third message.
+with next(messages):
+    if pid := os.fork():
+        assert os.waitpid(pid, 0)[1] == 0
+if pid == 0:  # The child has left the block normally, and continues the loop.
+    signal.alarm(30)  # Never outlive the test.
+    client.produce(queue, "for the child")
+    with next(messages) as message:
+        assert message.body == "for the child"
+    sys.exit(0)
+with next(messages) as message:
+    assert (message.body, message.attempt) == ("prefetched", 1)
+"""
+FORK_IN_ASYNCIO = """
+import asyncio, message_queue
+
+async def main():
+    async with message_queue.QueueClient(url) as client:
+        await client.produce_many(queue, [1, 2])
+        messages = client.consume(queue)
+        await (await anext(messages)).ack()
+        if (pid := os.fork()) == 0:
+            try:
+                await anext(messages)
+            except message_queue.QueueError:
+                os._exit(0)
+            os._exit(1)
+        assert os.waitpid(pid, 0)[1] == 0
+        await (await anext(messages)).ack()
+        await messages.aclose()
+
+asyncio.run(main())
+"""
+CLOSE_IN_BLOCK = """
+client.produce_many(queue, [1, 2])
+for message in client.consume(queue):
+    with message:
+        client.close()
+        assert not message.settled
+assert message.settled
+with next(client.consume(queue)) as message:
+    assert message.body == 2
+"""
+DROPPED = """
+import gc
+client.produce(queue, 0)
+count_descriptors = lambda: len(os.listdir("/dev/fd"))
+before = count_descriptors()
+for n in range(5):
+    QueueClient(url).produce(queue, n)
+message = next(QueueClient(url).consume(queue, prefetch=1))
+gc.collect()
+message.ack()  # The message has kept its client open.
+del message
+while count_descriptors() > before:
+    gc.collect()
+    time.sleep(0.02)
+"""
 SHUTDOWN = """
 def after_main_thread():
     threading.main_thread().join()
@@ -165,3 +225,23 @@ async def test_forked_children_use_the_client_without_affecting_the_parent(
 async def test_client_works_while_the_interpreter_shuts_down(cluster: Cluster) -> None:
     assert await run(cluster, "shutdown", SHUTDOWN) == 0
     assert await counts(cluster, "shutdown") == (2, 0)
+
+
+@pytest.mark.parametrize(
+    ("queue", "program"), [("loop", FORK_IN_LOOP), ("aio", FORK_IN_ASYNCIO)], ids=["sync", "async"]
+)
+async def test_forked_child_receives_none_of_the_prefetched_messages(
+    cluster: Cluster, queue: str, program: str
+) -> None:
+    assert await run(cluster, queue, program) == 0
+    assert await counts(cluster, queue) == (0, 0)
+
+
+async def test_client_reconnects_after_it_was_closed_inside_a_block(cluster: Cluster) -> None:
+    assert await run(cluster, "reopened", CLOSE_IN_BLOCK) == 0
+    assert await counts(cluster, "reopened") == (0, 0)
+
+
+async def test_garbage_collected_client_closes_its_connections(cluster: Cluster) -> None:
+    assert await run(cluster, "dropped", DROPPED) == 0
+    assert await counts(cluster, "dropped") == (5, 0)

@@ -146,6 +146,31 @@ async def test_worker_is_not_idle_while_its_commands_run(cluster: Cluster) -> No
     assert (worker.returncode, output.split()) == (0, [b"1", b"2", b"3"])
 
 
+async def test_worker_continues_after_a_message_cannot_be_settled(cluster: Cluster) -> None:
+    await run(cluster, "send", "purged", "fail")
+    script = (
+        "import os, sys, time; body = input(); print(body, flush=True)\n"
+        "while not os.path.exists(sys.argv[1]): time.sleep(0.01)\n"
+        "sys.exit(body == 'fail')"
+    )
+    gate = cluster.root / "gate"
+    job = (sys.executable, "-c", script, str(gate))
+    worker = await spawn(cluster, "work", "purged", "--idle=0.1", "--", *job)
+    assert worker.stdout is not None
+    await worker.stdout.readline()
+    await rows(cluster, "purge", "purged")  # The nack now fails.
+    await run(cluster, "send", "purged", "next")
+    gate.touch()
+    output, errors = await worker.communicate()
+    assert (worker.returncode, output.split()) == (0, [b"next"])
+    assert b"was lost" in errors
+
+
+@pytest.mark.parametrize("option", ["--retry=nan", "--retry=inf", "--idle=nan"])
+async def test_worker_rejects_durations_that_are_not_finite(cluster: Cluster, option: str) -> None:
+    assert (await run(cluster, "work", option, "jobs", "--", "program")).exit_code == 2
+
+
 async def test_mistyped_program_stops_the_worker_without_an_attempt(cluster: Cluster) -> None:
     await run(cluster, "send", "typo", "--lines", text="1\n2\n3\n")
     worker = await spawn(cluster, "work", "typo", "--jobs=2", "--", "./resze.sh")
