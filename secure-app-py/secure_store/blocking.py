@@ -70,6 +70,7 @@ class _SocketClient(client.SecureClient):
         return SocketTransport()
 
     async def close(self) -> None:
+        """Close the idle connections, but keep the client usable."""
         await self._session.close()
 
 

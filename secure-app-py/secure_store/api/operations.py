@@ -37,7 +37,7 @@ from secure_store.api.schemas import (
     validate_prefix,
 )
 from secure_store.api.service import Service
-from secure_store.api.watch import LOST_EVENT, Watcher
+from secure_store.api.watch import LOST_EVENT, Watcher, parse_event_id
 from secure_store.core.large_values import MANIFEST_MARK
 from secure_store.core.plan import (
     CheckOp,
@@ -332,8 +332,7 @@ def _initial_events(service: Service, watcher: Watcher, last_id: str) -> bytes:
     if not last_id:
         return service.watch_position()
     records = service.changes_after(last_id)
-    return (
-        LOST_EVENT
-        if records is None
-        else b"".join(watcher.format_events(*record) for record in records)
-    )
+    if records is None or (last_event := parse_event_id(last_id)) is None:
+        return LOST_EVENT
+    watcher.resumed_seq = last_event[0]
+    return b"".join(watcher.format_events(*record) for record in records)

@@ -42,9 +42,12 @@ class Watcher(Subscriber):
         self.prefix = prefix
         self.may_read = may_read
         self.needs_primary = needs_primary
+        self.resumed_seq = 0  # The client has already received the records up to this one.
 
     def format_events(self, changes: Iterable[Change], position: Position) -> bytes:
         """Encode the events of one record that this watcher may see."""
+        if position.seq <= self.resumed_seq:
+            return b""
         lines = [
             line
             for change in changes
@@ -111,4 +114,5 @@ class WatchHub(Streams[Watcher]):
     def publish_lost(self) -> None:
         """Notify all watchers that they may have missed changes, as happens after a snapshot."""
         for watcher in self.subscribers:
+            watcher.resumed_seq = 0  # The snapshot may belong to another history.
             watcher.put(LOST_EVENT)

@@ -48,8 +48,8 @@ class SecureClient(CredentialMethods):
     The token is sent only to nodes whose certificate has been verified. It never appears in logs,
     errors or `repr`.
 
-    Use the client with `async with`, which closes its connections at the end. A write that is in
-    flight when the client closes or the caller is canceled may still take effect.
+    Close the client with `close` or `async with`. A write that is in flight when the client closes
+    or the caller is canceled may still take effect.
 
     Every request may raise `Unauthenticated`, `Forbidden`, `Unavailable` or `Untrusted`.
 
@@ -60,7 +60,8 @@ class SecureClient(CredentialMethods):
         tls: How to verify the nodes: a `Trust`, the path of a CA file, or an `ssl.SSLContext`. The
             default is `SECURE_STORE_CERT` or `SECURE_STORE_CA`, or the system's authorities.
         timeout: How long to retry a request, in seconds or as a `timedelta`. The default is 15 s.
-            Time during which the event loop is blocked does not count.
+            Time during which the event loop is blocked does not count. With 0, each node is tried
+            once.
         trust: The earlier name of `tls`.
         persist_s: The earlier name of `timeout`.
         read_from: Which node serves reads. With `"prefer_primary"`, the replica serves keys while
@@ -128,6 +129,11 @@ class SecureClient(CredentialMethods):
         elif self._open_counts.pop(loop, 0):
             self._session.is_closed = not self._open_counts
             await self._session.close()
+
+    async def close(self) -> None:
+        """Disconnect. Requests raise `Unavailable` until `async with` opens the client again."""
+        self._session.is_closed = True
+        await self._session.close()
 
     @property
     def primary(self) -> str:
@@ -357,7 +363,8 @@ class SecureClient(CredentialMethods):
             Conflict: An `expected_version` did not match. Nothing was changed.
             NotFound: A key to delete has no value. Nothing was changed.
         """
-        body = {"ops": [_encode_op(op, f"ops[{index}]") for index, op in enumerate(ops)]}
+        rows = _to_rows(ops, "ops")
+        body = {"ops": [_encode_op(op, f"ops[{index}]") for index, op in enumerate(rows)]}
         response = await self._mutate("POST", "/txn", body, idempotency_key=idempotency_key)
         versions: Versions = response.body["versions"]
         return versions
@@ -409,7 +416,8 @@ class SecureClient(CredentialMethods):
             exact: Decode fractional numbers as `Decimal` instead of `float`.
 
         Yields:
-            Each change to a key that the token may read.
+            Each change to a key that the token may read. A change of the kind `lost` means that the
+            node could not resume the stream, so the caller must read the keys again.
 
         Raises:
             Unauthenticated: The token was revoked or has expired.
@@ -544,7 +552,7 @@ class SecureClient(CredentialMethods):
         Raises:
             Conflict: The change would remove the client's own access to policies.
         """
-        body = {"rules": [dict(rule) for rule in rules]}
+        body = {"rules": _to_rows(rules, "rules")}
         path = f"/policies/{quote(role, safe='')}"
         response = await self._mutate("PUT", path, body, idempotency_key=idempotency_key)
         return Written(None, response.degraded)
@@ -675,8 +683,15 @@ def _parse_change(event: Event, *, exact: bool) -> Change:
         raise WrongService(f"received a malformed watch event: {e}", definite=True) from None
 
 
-def _encode_op(op: Mapping[str, Any], name: str) -> dict[str, Any]:
-    fields = dict(op)
+def _to_rows(items: Iterable[Mapping[str, Any]], name: str) -> Rows:
+    """Copy a list of dictionaries, or raise a `TypeError` that names it."""
+    try:
+        return [dict(item) for item in items]
+    except (TypeError, ValueError):
+        raise TypeError(f"{name} must be a list of dictionaries") from None
+
+
+def _encode_op(fields: dict[str, Any], name: str) -> dict[str, Any]:
     if (ttl := fields.pop("ttl", None)) is not None:
         fields["ttl_ms"] = merge_milliseconds(f"{name}.ttl", ttl, fields.get("ttl_ms"))
     return {field: _encode_json(value, f"{name}.{field}") for field, value in fields.items()}

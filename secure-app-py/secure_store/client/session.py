@@ -32,6 +32,7 @@ SERVICE = "secure_store"
 # How long the primary must be unavailable before reads fall back to the replica. A handover or an
 # automatic failover takes less than this, so neither causes a stale read.
 PRIMARY_WAIT_S = 2.0
+SINGLE_ROUND_TIMEOUT_S = 2.0  # How long to wait for a response if the timeout allows no retries.
 READ_RETRY_PAUSE_S = 0.1
 WATCH_RETRY_PAUSE_S = 0.3
 MAX_SINGLE_NODES = 16  # Limit on the cached connection pools for `ask`.
@@ -83,7 +84,7 @@ class Session:
         self.is_closed = False
         self._group = _Pair(Settings(SERVICE, urls, tls=tls_context), transport)
         self._single_nodes: dict[str, NodeGroup] = {}
-        self._limits = Limits(timeout_s)
+        self._limits = Limits(timeout_s) if timeout_s else Limits(SINGLE_ROUND_TIMEOUT_S, retry_s=0)
         self._read_from = read_from
         self._headers = b""
         # When the primary last reported that its replica is behind, or None if it has caught up.
@@ -171,7 +172,7 @@ class Session:
         is_stale = False
         if self._read_from == "any":
             response = await self._send(self._group, self._any_node_request(target, self.primary))
-        elif self._read_from == "primary" or not reads_keys:
+        elif self._read_from == "primary" or not (reads_keys and self._limits.retry_s):
             response = await self._send(self._group, self._primary_request(target))
         else:
             response, is_stale = await self._read_with_fallback(target)
@@ -284,5 +285,8 @@ def _find_node_without_primary(error: errors.UnavailableError) -> str | None:
 def _convert_error(error: errors.NodeError) -> SecureError:
     if isinstance(error, errors.UntrustedError):
         return Untrusted(str(error))
-    error_class = WrongService if isinstance(error, errors.MisconfiguredError) else Unavailable
-    return error_class(str(error), definite=error.definite)
+    if isinstance(error, errors.MisconfiguredError):
+        # The general advice for a server without TLS does not apply, because every node uses TLS.
+        message = str(error).replace(". Use an http:// URL", ", so it is not a secure-store node")
+        return WrongService(message, definite=error.definite)
+    return Unavailable(str(error), definite=error.definite)

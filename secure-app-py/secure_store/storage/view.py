@@ -155,9 +155,10 @@ class StoreView:
 
         `hash_digits` is the hex prefix of that record's hash. The result is None if the record is
         not in this history, or if the later records were trimmed or exceed the replay limits.
+        The record need not be visible yet, because this node may lag or may have just restarted.
         """
         position = self._database.position(seq)
-        if position is None or seq > visible_seq or position.hash.hex()[:16] != hash_digits:
+        if position is None or position.hash.hex()[:16] != hash_digits:
             return None
         records = self._database.read_log(seq, MAX_REPLAY_RECORDS, MAX_REPLAY_BYTES)
         if records is None or (records and records[-1].seq < visible_seq):

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from secure_store import Entry, SecureClient, Trust, Unavailable, WrongService, blocking
 from store_support.cluster import DEADLINE_S, MAIN, make_pair
 from store_support.witnessed_pair import make_witnessed_pair
-from testkit.cluster import CLIENTS, namespaces_unavailable
+from testkit.cluster import CLIENTS, namespaces_unavailable, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -100,3 +101,35 @@ async def test_blocking_client_works_whenever_gevent_patches(tmp_path: Path, mon
                 subprocess.run, command, cwd=tmp_path, capture_output=True, text=True, timeout=60
             )
             assert result.stdout.strip() == "5", result.stderr
+
+
+async def test_watch_misses_and_repeats_nothing_when_primary_restarts(tmp_path: Path) -> None:
+    async with make_pair(tmp_path) as cluster, asyncio.timeout(3 * DEADLINE_S):
+        trust = Trust(cert=tmp_path / "server.crt")
+        async with (
+            SecureClient(cluster.urls, TOKEN, tls=trust, timeout=DEADLINE_S) as store,
+            aclosing(store.watch(last_id="unknown")) as changes,
+        ):
+            assert (await anext(changes)).kind == "lost"  # The stream is now open.
+            await store.set("k", "before")
+            last_id = (await anext(changes)).id
+            # Without its replica, the restarted primary cannot tell which records were decided.
+            cluster.kill(0)
+            cluster.pause(1)
+            cluster.start(0)
+            headers = {"Authorization": f"Bearer {TOKEN}", "Last-Event-ID": last_id}
+            async with aiohttp.ClientSession(headers=headers) as session:
+
+                async def open_stream() -> aiohttp.ClientResponse | None:
+                    with suppress(aiohttp.ClientError):
+                        url = f"{cluster.urls[0]}/watch"
+                        return await session.get(url, ssl=trust.context(), raise_for_status=True)
+                    return None
+
+                async with await until(open_stream, "the primary to accept a watch") as stream:
+                    cluster.resume(1)
+                    await store.set("k", "after")
+                    await stream.content.readuntil(b"event: ")
+                    assert await stream.content.readline() == b"set\n"
+                    assert b"after" in await stream.content.readline()
+            assert (await anext(changes)).value == "after"

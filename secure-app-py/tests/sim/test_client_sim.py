@@ -365,6 +365,45 @@ def test_closed_client_fails_immediately() -> None:
     run_scenario(scenario)
 
 
+def test_client_without_a_block_can_be_closed_and_reopened() -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
+        store = make_client()
+        await store.set("k", 1)
+        await store.close()
+        with pytest.raises(Unavailable, match="closed"):
+            await store.get("k")
+        async with store:
+            assert (await store.get("k")).value == 1
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("argument", ["timeout", "persist_s"])
+def test_zero_timeout_tries_each_node_once(argument: str) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
+        async with make_client(**{argument: 0}) as store:
+            await store.set("k", 1)
+            assert (await store.get("k")).value == 1
+            loop.net.blackholed.update((host, fake_pair.PORT) for host in fake_pair.HOSTS)
+            before_s = loop.time()
+            with pytest.raises(Unavailable):
+                await store.get("k")
+            assert loop.time() - before_s < 3
+
+    run_scenario(scenario)
+
+
+def test_single_dictionary_in_place_of_a_list_is_named() -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
+        store: Any = make_client()
+        with pytest.raises(TypeError, match="ops"):
+            await store.txn({"op": "delete", "key": "k"})
+        with pytest.raises(TypeError, match="rules"):
+            await store.put_policy("role", {"pattern": "*", "verbs": ["read"]})
+
+    run_scenario(scenario)
+
+
 def test_rejection_after_unanswered_attempt_is_not_definite() -> None:
     """An error is definite only if no attempt can have applied the write."""
 
