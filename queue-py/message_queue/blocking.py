@@ -252,7 +252,7 @@ class QueueClient(Blocking[client.QueueClient]):
     collected.
     """
 
-    _client = None
+    _client: client.QueueClient | None = None  # `__del__` also runs if `__init__` has raised.
     _closing: client.QueueClient | None = None
     """The asyncio client whose closing had to wait for a `with message` block."""
 
@@ -273,7 +273,9 @@ class QueueClient(Blocking[client.QueueClient]):
         if self._closing is not None:
             with self._open_lock:
                 closing_client = self._closing
-                if closing_client and not closing_client._is_processing_in(current_thread()):
+                if closing_client is not None and not closing_client._is_processing_in(
+                    current_thread()
+                ):
                     if self._client is closing_client:
                         self._client = None
                     self._closing = None
