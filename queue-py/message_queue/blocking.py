@@ -270,14 +270,12 @@ class QueueClient(Blocking[client.QueueClient]):
 
     def inner(self) -> client.QueueClient:
         """Return the asyncio client, and open a new one if it has been closed."""
-        if self._closing is not None:
+        closing_client = self._closing
+        if closing_client is not None and not closing_client._is_processing_in(current_thread()):
             with self._open_lock:
-                closing_client = self._closing
-                if closing_client is not None and not closing_client._is_processing_in(
-                    current_thread()
-                ):
-                    if self._client is closing_client:
-                        self._client = None
+                if self._client is closing_client:
+                    self._client = None
+                if self._closing is closing_client:
                     self._closing = None
         return super().inner()
 
