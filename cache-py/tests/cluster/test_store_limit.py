@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from cache_support.processes import argv, get_json, until, wait_for_backups
+from mesi_cache import CacheClient
 from testkit.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -69,3 +70,33 @@ async def test_limit_applies_to_existing_data_and_spares_it_from_a_huge_value(
             await client.post("/write", {"key": "huge", "value": "x" * 2 * LIMIT_BYTES})
         await wait_until_within_limit(cluster)
         assert await present_keys(cluster, 0, [*keys, "huge"]) == present
+
+
+async def test_popular_value_survives_while_all_values_are_cached(tmp_path: Path) -> None:
+    flags = argv(f"--store_bytes={LIMIT_BYTES}", "--capacity=1000")
+    async with (
+        Cluster(flags, 1, root=tmp_path) as cluster,
+        CacheClient(cluster.urls) as cache,
+    ):
+        await cache.set("popular", 1)
+        for number in range(60):
+            await cache.set(f"key{number}", VALUE * 4)
+            await wait_until_within_limit(cluster)
+            assert await cache.get(f"key{number}") == VALUE * 4
+            assert await cache.get("popular") == 1
+        assert await cache.get("key0") is None
+
+
+async def test_lowering_the_limit_does_not_empty_a_cluster_with_backups(tmp_path: Path) -> None:
+    keys = [f"key{number}" for number in range(500)]
+    async with Cluster(argv(), 3, root=tmp_path) as cluster:
+        await wait_for_backups(cluster, "in_sync")
+        async with cluster.client(0) as client:
+            await client.post("/mwrite", {"items": [{"key": key, "value": VALUE} for key in keys]})
+        for node in cluster.nodes:
+            node.kill()
+            node.argv.append(f"--store_bytes={LIMIT_BYTES}")
+        await cluster.start_all()
+        await wait_for_backups(cluster, "in_sync")
+        await wait_until_within_limit(cluster)
+        assert len(await present_keys(cluster, 0, keys)) > 20  # About 135 values fit.
