@@ -81,6 +81,14 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
         full_key = self.make_and_validate_key(key, version)
         return self._web_cache.add(full_key, value, self._to_ttl(timeout))
 
+    def get_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Return the value of `key`, after writing `default` or its result if there is none."""
+        full_key = self.make_and_validate_key(key, version)
+        create_value = default if callable(default) else lambda: default
+        return self._web_cache.get_or_set(full_key, create_value, self._to_ttl(timeout))
+
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
@@ -127,7 +135,13 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
         """Delete all keys in this backend's namespace."""
         self._web_cache.clear()
 
-    # The inherited versions of these methods handle one key at a time, and `aincr` is not atomic.
+    # The inherited versions of these methods do not call the synchronous methods above.
+
+    async def aget_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Like `get_or_set`, for coroutines."""
+        return await sync_to_async(self.get_or_set)(key, default, timeout, version)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Like `get_many`, for coroutines."""

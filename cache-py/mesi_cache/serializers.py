@@ -63,6 +63,12 @@ class PickleSerializer:
             raise TypeError("fallback_secrets: expected a list of secrets")
         self._keys = [_derive_key(each) for each in (secret, *fallback_secrets)]
 
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and vars(other) == vars(self)
+
+    def __hash__(self) -> int:
+        return hash(tuple(self._keys))
+
     def dumps(self, value: Any, /) -> bytes:
         """Pickle and sign a value.
 

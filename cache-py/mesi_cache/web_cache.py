@@ -7,12 +7,21 @@ Python API would raise an exception about the value.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
 
 from mesi_cache.blocking import CacheClient, CacheNode
 from mesi_cache.blocking.base import BlockingCache
-from mesi_cache.errors import CacheUnavailable, UnreadableValue, ValueTooLarge, VersionMismatch
+from mesi_cache.errors import (
+    CacheUnavailable,
+    Entry,
+    UnreadableValue,
+    ValueTooLarge,
+    VersionMismatch,
+)
+from mesi_cache.operations import MAX_VERSION
 from mesi_cache.serializers import PickleSerializer
 from mesi_cache.validation import MAX_TTL_S, check_prefix
 
@@ -23,8 +32,20 @@ Secrets = tuple[str | bytes | None, Iterable[str | bytes]]
 """The framework's secret key, and its earlier secret keys."""
 
 _ABSENT = object()
+# The frameworks allow NUL and lone surrogates in keys. U+FFFF starts their escape sequences.
+_ESCAPED_CHARACTERS = re.compile("[\x00\ud800-\udfff\uffff]")
+
+
+class _SharedCache(NamedTuple):
+    """A node or client, and the settings from which it was created."""
+
+    arguments: dict[str, Any]
+    cache: BlockingCache
+
+
 # Django creates a backend for each thread, but a process needs only one node or connection pool.
-_shared_caches: dict[str, BlockingCache] = {}
+_nodes: dict[frozenset[str], _SharedCache] = {}  # By addresses.
+_clients: dict[tuple[str, ...], list[_SharedCache]] = {}
 
 
 class WebCache:
@@ -54,26 +75,29 @@ class WebCache:
         is_embedded: bool,
     ) -> None:
         arguments = {name.lower(): value for name, value in options.items()}
-        self._namespace = check_prefix(arguments.pop("namespace", namespace))
+        if "namespace" in arguments:
+            namespace = arguments.pop("namespace")
+            if check_prefix(namespace) and not namespace.endswith(":"):
+                namespace += ":"  # Clearing "shop" must not delete the keys of "shop2".
+        self._namespace = check_prefix(namespace)
         self._ignores_write_errors = arguments.pop("ignore_write_errors", False)
         if isinstance(location, str):
             location = location.replace(",", " ").replace(";", " ").split()
         addresses = list(location or ())
-        if is_embedded and not addresses:
-            raise ValueError("an embedded cache needs a location with one address for each process")
-        secrets = get_secrets() if "serializer" not in arguments else None
-        # An address can have only one node, so a changed secret does not start a second one.
-        identity = repr((is_embedded, addresses, sorted(arguments.items()), is_embedded or secrets))
-        if identity not in _shared_caches:
-            if secrets is not None:
-                arguments["serializer"] = _create_serializer(*secrets)
-            cache_class: Any = CacheNode if is_embedded else CacheClient
-            _shared_caches.setdefault(identity, cache_class(addresses or None, **arguments))
-        self.cache = _shared_caches[identity]
+        defaults = (
+            {} if "serializer" in arguments else {"serializer": _create_serializer(*get_secrets())}
+        )
+        if is_embedded:
+            self.cache = _get_node(addresses, arguments, defaults)
+        else:
+            self.cache = _get_client(addresses, defaults | arguments)
+        self._misses_on_outage = arguments.get("miss_on_outage", False)
 
     def _to_cache_key(self, key: str) -> str:
-        # The frameworks allow NUL in keys. U+FFFF is reserved for such internal use.
-        return f"{self._namespace}{key}".replace("\x00", "\uffff")
+        cache_key = f"{self._namespace}{key}"
+        if cache_key.isascii() and "\x00" not in cache_key:
+            return cache_key
+        return _ESCAPED_CHARACTERS.sub(lambda match: f"\uffff{ord(match[0]):04x}", cache_key)
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent or cannot be decoded."""
@@ -129,6 +153,19 @@ class WebCache:
             log.warning("not caching %r: %s", key, error)
             return False
 
+    def get_or_set(self, key: str, create_value: Callable[[], Any], ttl: float | None) -> Any:
+        """Return the value of `key`. If it is absent or cannot be decoded, write a new value."""
+        try:
+            value, write = self.cache.get(self._to_cache_key(key), _ABSENT), self.add
+        except UnreadableValue as error:  # `add` would fail until the value expires.
+            log.warning("replacing a value: %s", error)
+            value, write = _ABSENT, self.set
+        if value is not _ABSENT:
+            return value
+        value = create_value()
+        write(key, value, ttl)
+        return self.get(key, value)  # Another caller may have added a value first.
+
     def set_many(self, values: Mapping[str, Any], ttl: float | None) -> list[str]:
         """Write several values, and return the keys whose write may have failed."""
         by_cache_key = {self._to_cache_key(key): value for key, value in values.items()}
@@ -167,7 +204,7 @@ class WebCache:
     def increment_existing(self, key: str, delta: Any) -> Any:
         """Atomically add to a number and keep its expiry time. Raise KeyError if it is absent."""
         cache_key = self._to_cache_key(key)
-        while (entry := self.cache.entry(cache_key)) is not None:
+        while (entry := self._read_for_update(cache_key)) is not None:
             total = entry.value + delta
             try:
                 self.cache.cas(cache_key, entry.version, total)
@@ -175,6 +212,20 @@ class WebCache:
                 continue
             return total
         raise KeyError(key)
+
+    def _read_for_update(self, cache_key: str) -> Entry | None:
+        """Return the entry, or None if it is absent or unreadable. Raise during an outage."""
+        try:
+            entry = self.cache.entry(cache_key)
+            if entry is None and self._misses_on_outage:
+                # The miss may hide an outage. A write reports that, and this one never matches.
+                with suppress(VersionMismatch):
+                    self.cache.cas(cache_key, MAX_VERSION, 0)
+                entry = self.cache.entry(cache_key)
+        except UnreadableValue as error:
+            log.warning("treating a value as a miss: %s", error)
+            return None
+        return entry
 
     def delete(self, key: str) -> bool:
         """Delete `key`, and return whether it existed."""
@@ -187,6 +238,39 @@ class WebCache:
     def clear(self, prefix: str = "") -> int:
         """Delete the keys of this namespace that start with `prefix`, and return their number."""
         return self.cache.clear(self._to_cache_key(prefix))
+
+
+def _get_node(
+    addresses: list[str], arguments: dict[str, Any], defaults: dict[str, Any]
+) -> BlockingCache:
+    """Return this process's node for `addresses`. A second node would take a worker's address.
+
+    The node keeps its first `defaults`, because tests and application factories change the secret.
+    """
+    if not addresses:
+        raise ValueError("an embedded cache needs a location with one address for each process")
+    shared = _nodes.get(frozenset(addresses))
+    if shared is None:
+        node = CacheNode(addresses, **defaults, **arguments)
+        shared = _nodes.setdefault(frozenset(addresses), _SharedCache(arguments, node))
+    names = shared.arguments.keys() | arguments.keys()
+    if differing := sorted(n for n in names if shared.arguments.get(n) != arguments.get(n)):
+        raise ValueError(
+            f"embedded caches with the location {','.join(addresses)} share one node, but their "
+            f"options differ in {', '.join(differing)}: use the same options or other addresses"
+        )
+    return shared.cache
+
+
+def _get_client(addresses: list[str], arguments: dict[str, Any]) -> BlockingCache:
+    """Return this process's client for `addresses` and `arguments`."""
+    clients = _clients.setdefault(tuple(addresses), [])
+    for shared in clients:
+        if shared.arguments == arguments:
+            return shared.cache
+    client = CacheClient(addresses or None, **arguments)
+    clients.append(_SharedCache(arguments, client))
+    return client
 
 
 def _create_serializer(

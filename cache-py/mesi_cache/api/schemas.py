@@ -11,7 +11,7 @@ from msgspec import Meta
 from multidict import MultiMapping
 
 from mesi_cache.core import records
-from mesi_cache.core.stored_form import MAX_KEY_BYTES, MAX_PREFIX_BYTES, UNREADABLE
+from mesi_cache.core.stored_form import MAX_DIGITS, MAX_KEY_BYTES, MAX_PREFIX_BYTES, UNREADABLE
 from mesi_cache.validation import HEADER_SAFE_TEXT
 from mesi_cache.vendor.nodekit.formats import encoding
 from mesi_cache.vendor.nodekit.http import json_body
@@ -20,7 +20,6 @@ from mesi_cache.vendor.nodekit.http.request import parse_query
 
 MAX_NAME_LENGTH = 256  # Of an address, a cursor or a search text.
 MAX_BATCH = 1000
-MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 IDEMPOTENCY_KEY = "Idempotency-Key"
 IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
     "name": IDEMPOTENCY_KEY, "in": "header", "required": False,

@@ -16,6 +16,7 @@ MAX_KEY_BYTES = 65_536  # The longest key that a client may use.
 MAX_STORED_KEY_BYTES = 256
 MAX_PREFIX_BYTES = 200  # A shortened key keeps at least this many of its first bytes.
 MAX_VALUE_BYTES = 16 << 20  # Larger values would hold up other peer messages.
+MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 
 MARKER_START = b'{"$mesi_'  # The beginning of both binary values and placeholders.
 UNREADABLE = b'{"$mesi_unreadable":true}'

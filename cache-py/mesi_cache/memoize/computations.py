@@ -14,7 +14,9 @@ delays the waiting callers by at most that time.
 
 Each function has a *generation*, a random number that is stored under a key of its own. Markers and
 results record the generation that was current before the function was called, and count as absent
-in any other generation. `invalidate_all` therefore only has to delete that one key.
+in any other generation. `invalidate_all` therefore only has to delete that one key. If the function
+has a time to live, the generation expires some time after its last result. A program that creates
+functions dynamically would otherwise leave a key behind for each of them.
 
 An exception is not cached, and is raised to all callers in this process that were waiting for the
 computation. While the node that stores a key is unavailable (see `circuit_breaker.py`), every
@@ -26,6 +28,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import time
 from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import Any, NamedTuple, Protocol
@@ -39,10 +42,12 @@ from mesi_cache.errors import CacheUnavailable, ValueTooLarge
 from mesi_cache.memoize.cached_function import CachedFunction
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.validation import MAX_TTL_S
 
 log = logging.getLogger(__name__)
 
 CLAIM_TTL_S = 5.0
+GENERATION_MARGIN_MS = 3_600_000  # A generation outlives its results by one or two of these.
 MAX_RESULT_BYTES = MAX_VALUE_BYTES
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
@@ -126,7 +131,7 @@ class Computations:
         """Return the cached result, or a computation in this process that will produce it."""
         while True:
             found, generation = await asyncio.gather(
-                self._breaker.read(key), self._read_generation(function.generation_key)
+                self._breaker.read(key), self._read_generation(function)
             )
             token = _claim_token(found, generation)
             if token is None and found is not None and found.value != unusable:
@@ -147,14 +152,22 @@ class Computations:
                 if (computation := await asyncio.shield(claim)) is not None:
                     return computation
 
-    async def _read_generation(self, key: str) -> str:
-        """Return the generation that is stored under `key`, and create one if there is none."""
-        while (found := await self._breaker.read(key)) is None:
-            # A counter would restart after an eviction, and so revive invalidated results.
-            generation = b"%d" % secrets.randbits(53)
-            if (await self._breaker.change(key, Cas(0, generation))).status == "done":
-                return generation.decode()
-        return found.value.decode()
+    async def _read_generation(self, function: CachedFunction) -> str:
+        """Return the function's generation. Create or renew it, so that it outlives a result."""
+        key, ttl_ms = function.generation_key, function.ttl_ms + 2 * GENERATION_MARGIN_MS
+        if not function.ttl_ms or ttl_ms > MAX_TTL_S * 1000:
+            ttl_ms = 0
+        while True:
+            found = await self._breaker.read(key)
+            if found is None:
+                # A counter would restart after an eviction, and so revive invalidated results.
+                operation = Cas(0, b"%d" % secrets.randbits(53), ttl_ms)
+            elif _needs_renewal(found, ttl_ms):
+                operation = Cas(found.version, found.value, ttl_ms)
+            else:
+                return found.value.decode()
+            if (await self._breaker.change(key, operation)).status == "done":
+                return operation.value.decode()
 
     def _start_claim(self, call: _Call, version: int) -> asyncio.Task[asyncio.Task[bytes] | None]:
         claim = asyncio.ensure_future(self._claim(call, version))
@@ -222,6 +235,13 @@ class Computations:
         """Compare-and-set `key`. Return the new version, or 0 if `version` is outdated."""
         outcome = await self._breaker.change(key, Cas(version, value, round(ttl * 1000)))
         return outcome.version if outcome.status == "done" else 0
+
+
+def _needs_renewal(generation: Found, ttl_ms: int) -> bool:
+    """Return whether a generation expires well before `ttl_ms` from now, where 0 means never."""
+    if not generation.expires_ms:
+        return False
+    return not ttl_ms or generation.expires_ms < time.time() * 1000 + ttl_ms - GENERATION_MARGIN_MS
 
 
 def _claim_token(found: Found | None, generation: str) -> str | None:

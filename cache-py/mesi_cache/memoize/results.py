@@ -1,7 +1,7 @@
 """Serialization of memoized results, such that a cached result is a faithful copy of the original.
 
-If the cache has a serializer, results are stored with it. Otherwise a result is stored in the first
-of these forms that preserves its types and values:
+If the cache has a serializer, results are stored with it, provided that it restores their types.
+Otherwise a result is stored in the first of these forms that preserves its types and values:
 
 1. As plain JSON.
 2. As JSON that is decoded with the return annotation, such as `-> City` or `-> tuple[int, int]`.
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
@@ -22,14 +23,18 @@ from typing import Any, Generic, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from mesi_cache.core.stored_form import MAX_DIGITS
 from mesi_cache.memoize.arguments import resolve_annotations
-from mesi_cache.memoize.equivalence import are_equivalent
+from mesi_cache.memoize.equivalence import are_equivalent, have_same_types
 from mesi_cache.memoize.type_tags import add_tags, remove_tags
-from mesi_cache.serializers import Serializer, serialize
+from mesi_cache.memoize.unset_fields import list_unset_fields, restore_unset_fields
+from mesi_cache.serializers import PickleSerializer, Serializer, serialize
 
 log = logging.getLogger(__name__)
 
 A = TypeVar("A")
+
+_HUGE_INTEGER = re.compile(rb"[:,\[]-?\d{%d}" % (MAX_DIGITS + 1))
 
 
 def _encode_hook(value: Any) -> Any:
@@ -53,7 +58,7 @@ class StoredResult(msgspec.Struct, Generic[A], omit_defaults=True):
 
     `value` is plain JSON, `annotated` is decoded with the return annotation, `tagged` has type
     tags, and `serialized` is the output of a serializer. `generation` is added when the result is
-    stored (see `computations.py`).
+    stored (see `computations.py`). `unset_fields` accompanies `annotated` (see `unset_fields.py`).
     """
 
     generation: str = ""
@@ -61,6 +66,7 @@ class StoredResult(msgspec.Struct, Generic[A], omit_defaults=True):
     annotated: A | UnsetType = UNSET
     tagged: Any = UNSET
     serialized: bytes | UnsetType = UNSET
+    unset_fields: list[list[str]] = []
 
 
 class ResultCodec:
@@ -95,6 +101,8 @@ class ResultCodec:
             if generation is not None and stored.generation != generation:
                 return UNSET
             if self._has_explicit_type or stored.annotated is not UNSET:
+                if stored.unset_fields:
+                    restore_unset_fields(stored.annotated, stored.unset_fields)
                 return stored.annotated
             if stored.value is not UNSET:
                 return stored.value
@@ -113,13 +121,18 @@ class ResultCodec:
             TypeError: No form preserves the result.
         """
         if self._serializer is not None:
-            return _encode(StoredResult(serialized=serialize(self._serializer, result)))
+            return self._serialize(self._serializer, result)
+        text = None
         for stored in self._candidate_forms(result):
             with suppress(TypeError, ValueError, OverflowError):  # Try the next form.
-                text = _encode(stored)
-                copy = self.decode(text)
+                candidate = _encode(stored)
+                copy = self.decode(candidate)
                 if copy is not UNSET and are_equivalent(copy, result):
-                    return text
+                    text = candidate
+                    if not _HUGE_INTEGER.search(text):  # The HTTP API needs those tagged.
+                        break
+        if text is not None:
+            return text
         remedy = (
             "pass its exact type as type=, or omit type= and"
             if self._has_explicit_type
@@ -131,12 +144,28 @@ class ResultCodec:
             "serializer=PickleSerializer(secret)"
         )
 
+    def _serialize(self, serializer: Serializer, result: Any) -> bytes:
+        """Return the stored form of `result`, or raise TypeError if `serializer` changes it."""
+        data = serialize(serializer, result)
+        failure = f"memoize: the serializer cannot restore the result of {self._name}"
+        try:
+            copy = serializer.loads(data)
+        except Exception as e:  # Each serializer has its own exceptions.
+            raise TypeError(f"{failure}: {e!r}") from e
+        # A class defines its own pickled form. Django's lazy strings, for example, may evaluate.
+        if not isinstance(serializer, PickleSerializer) and not have_same_types(copy, result):
+            raise TypeError(
+                f"{failure} with its original types: return only types that the serializer "
+                "preserves, or use PickleSerializer(secret)"
+            )
+        return _encode(StoredResult(serialized=data))
+
     def _candidate_forms(self, result: Any) -> Iterator[StoredResult[Any]]:
         if self._has_explicit_type:
-            yield StoredResult(annotated=result)
+            yield StoredResult(annotated=result, unset_fields=list_unset_fields(result))
             return
         yield StoredResult(value=result)
-        yield StoredResult(annotated=result)
+        yield StoredResult(annotated=result, unset_fields=list_unset_fields(result))
         try:
             tagged = add_tags(result)
         except TypeError:

@@ -19,6 +19,10 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from mesi_cache.core.stored_form import MAX_DIGITS
+
+_INTEGER_LIMIT: Final = 10**MAX_DIGITS  # The HTTP API rejects longer integers.
+
 # Types that are encoded as JSON strings.
 STRING_TYPES: Final = frozenset(
     {
@@ -49,8 +53,10 @@ def add_tags(value: Any) -> Any:
         TypeError: The value contains an unsupported type.
     """
     cls = type(value)
-    if cls in (str, int, bool, type(None)) or (cls is float and math.isfinite(value)):
+    if cls in (str, bool, type(None)) or (cls is float and math.isfinite(value)):
         return value
+    if cls is int:
+        return value if abs(value) < _INTEGER_LIMIT else {"int": hex(value)}
     if cls is list:
         return [add_tags(item) for item in value]
     tag, content = _to_tag_and_content(value)
@@ -112,6 +118,8 @@ def _from_special_tag(tag: str, content: Any) -> Any:
     match tag, content:
         case "float", text:
             return float(text)
+        case "int", text:
+            return int(text, 16)
         case "zoned", [text, zone, fold]:
             return datetime.datetime.fromisoformat(text).replace(tzinfo=ZoneInfo(zone), fold=fold)
         case "defaultdict", [factory, items]:

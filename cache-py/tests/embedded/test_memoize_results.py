@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime as dt
 import enum
+import json
 import math
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from decimal import Decimal
@@ -15,6 +16,7 @@ import pytest
 from msgspec import UNSET
 
 from mesi_cache.memoize.results import ResultCodec
+from mesi_cache.serializers import PickleSerializer
 
 
 class Size(enum.StrEnum):
@@ -105,3 +107,38 @@ def test_result_that_would_change_raises(result: Any, annotation: Any) -> None:
 )
 def test_invalid_stored_result_is_a_miss(text: bytes) -> None:
     assert ResultCodec(round_trip, Any, None).decode(text) is UNSET
+
+
+@pytest.mark.parametrize("result", [{1: "one"}, {"point": (1, 2)}, [Size.SMALL], Counter("a")])
+def test_serializer_that_changes_types_raises(result: Any) -> None:
+    with pytest.raises(TypeError, match="cannot restore"):
+        ResultCodec(round_trip, Any, json).encode(result)
+
+
+def test_serializer_that_preserves_types_is_used() -> None:
+    codec, result = ResultCodec(round_trip, Any, json), {"point": [1, 2.0, None]}
+    assert codec.decode(codec.encode(result)) == result
+
+
+class RangeError(Exception):
+    """An object that can be pickled but not unpickled."""
+
+    def __init__(self, low: int, high: int) -> None:
+        super().__init__(f"{low} to {high}")
+
+
+def test_result_that_cannot_be_unpickled_raises() -> None:
+    with pytest.raises(TypeError, match="cannot restore"):
+        ResultCodec(round_trip, Any, PickleSerializer("secret")).encode(RangeError(1, 2))
+
+
+@pytest.mark.full
+def test_models_keep_their_unset_fields() -> None:
+    pydantic = pytest.importorskip("pydantic")
+    address = pydantic.create_model("Address", city=(str, "Berlin"), street=(str, ""))
+    user = pydantic.create_model("User", name=(str, ""), addresses=(list[address], []))
+    users = [user(addresses=[address(city="Berlin"), address()]), user(name="Siti")]
+    assert [copy.model_dump(exclude_unset=True) for copy in round_trip(users, list[user])] == [
+        {"addresses": [{"city": "Berlin"}, {}]},
+        {"name": "Siti"},
+    ]

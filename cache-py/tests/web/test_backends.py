@@ -1,0 +1,125 @@
+"""Tests of the Django backends with a real node, including unreadable values and outages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cache_support.embedded_nodes import free_ports
+from mesi_cache import web_cache
+from mesi_cache.blocking import CacheNode, CacheUnavailable, PickleSerializer
+
+pytestmark = [pytest.mark.full, pytest.mark.cluster]
+
+CreateBackend = Callable[..., Any]
+
+
+@pytest.fixture
+def create_backend(monkeypatch: pytest.MonkeyPatch) -> Iterator[CreateBackend]:
+    """Yield a function that creates a backend as Django does for an alias."""
+    pytest.importorskip("django")
+    from mesi_cache import django as backends
+
+    def create(location: Any, name: str = "ClientCache", signer: str = "s", **options: Any) -> Any:
+        monkeypatch.setattr(backends, "_get_secrets", lambda: (signer, ()))
+        return getattr(backends, name)(location, {"OPTIONS": options})
+
+    monkeypatch.setattr(web_cache, "_nodes", {})
+    monkeypatch.setattr(web_cache, "_clients", {})
+    yield create
+    for shared in chain(web_cache._nodes.values(), *web_cache._clients.values()):
+        shared.cache.close()
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with CacheNode(address, data_dir=tmp_path_factory.mktemp("node")) as node:
+        yield node.url
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_get_or_set_replaces_an_unreadable_value(
+    create_backend: CreateBackend, url: str, is_async: bool
+) -> None:
+    create_backend(url, signer="old").set("menu", "outdated", None)
+    cache = create_backend(url, signer="new")
+    results = iter(["first", "second"])
+
+    def get_or_set() -> Any:
+        arguments = "menu", lambda: next(results), None
+        return (
+            asyncio.run(cache.aget_or_set(*arguments)) if is_async else cache.get_or_set(*arguments)
+        )
+
+    assert [get_or_set(), get_or_set()] == ["first", "first"]
+
+
+def test_add_respects_a_lock_that_was_signed_with_another_secret(
+    create_backend: CreateBackend, url: str
+) -> None:
+    assert create_backend(url, signer="new").add("lock", "worker 1")
+    assert not create_backend(url, signer="old").add("lock", "worker 2")
+
+
+def test_incr_treats_an_unreadable_value_as_absent(create_backend: CreateBackend, url: str) -> None:
+    create_backend(url, signer="old").set("total", 1.5)
+    with pytest.raises(ValueError, match="not found"):
+        create_backend(url, signer="new").incr("total")
+
+
+def test_incr_distinguishes_an_outage_from_an_absent_key(
+    create_backend: CreateBackend, url: str
+) -> None:
+    # Applications respond to ValueError by resetting the counter.
+    with pytest.raises(ValueError, match="not found"):
+        create_backend(url, miss_on_outage=True).incr("absent")
+    unreachable = create_backend(f"127.0.0.1:{free_ports(1)[0]}", miss_on_outage=True, timeout=0.2)
+    with pytest.raises(CacheUnavailable):
+        unreachable.incr("attempts")
+
+
+@pytest.mark.filterwarnings("ignore:Cache key contains characters")
+def test_distinct_keys_never_collide(create_backend: CreateBackend, url: str) -> None:
+    keys = ["\x00", "\uffff", "\uffff0000", "\uffff\x00", "\x00\uffff", "\udc80", "\udc81"]
+    values = {f"name:{key}": index for index, key in enumerate(keys)}
+    cache = create_backend(url)
+    assert cache.set_many(values) == []
+    assert cache.get_many(values) == values
+    assert cache.delete_prefix("name:\x00") == 2
+
+
+def test_clear_spares_a_namespace_with_a_longer_name(
+    create_backend: CreateBackend, url: str
+) -> None:
+    shop, shop2 = (create_backend(url, namespace=name) for name in ("shop", "shop2"))
+    shop.set("key", 1)
+    shop2.set("key", 2)
+    shop.clear()
+    assert (shop.get("key"), shop2.get("key")) == (None, 2)
+
+
+def test_embedded_aliases_never_start_a_second_node(
+    create_backend: CreateBackend, tmp_path: Path
+) -> None:
+    from django.core.exceptions import ImproperlyConfigured
+
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
+    first, second = (
+        create_backend(
+            location, "EmbeddedCache", data_dir=tmp_path, serializer=PickleSerializer("s")
+        )
+        for location in (addresses, addresses[::-1])
+    )
+    assert first._web_cache.cache is second._web_cache.cache
+    with pytest.raises(ImproperlyConfigured, match="capacity"):
+        create_backend(addresses, "EmbeddedCache", data_dir=tmp_path, capacity=5)
+
+
+def test_backends_of_all_threads_share_a_client(create_backend: CreateBackend, url: str) -> None:
+    assert create_backend(url)._web_cache.cache is create_backend(url)._web_cache.cache
