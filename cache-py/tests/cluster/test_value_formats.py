@@ -1,14 +1,17 @@
-"""A data directory with binary values and long keys still opens.
+"""Data directories with binary values, long keys and memoized results still open.
 
-`fixtures/value_forms.tar.xz` holds a single node that stored `VALUES` and was then killed.
+Each fixture holds a single node that was killed. The node in `value_forms.tar.xz` had stored
+`VALUES`, and the one in `memoized_results.tar.xz` had memoized `RESULTS` and a `City`.
 """
 
 from __future__ import annotations
 
 import sys
 import tarfile
+from datetime import date
 from pathlib import Path
 
+import pydantic
 import pytest
 
 from cache_support.processes import MAIN
@@ -16,8 +19,14 @@ from mesi_cache import CacheClient
 from testkit.cluster import Cluster, NodeView
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
-FIXTURE = Path(__file__).parents[1] / "fixtures" / "value_forms.tar.xz"
+FIXTURES = Path(__file__).parents[1] / "fixtures"
 VALUES = {"binary": bytes(range(256)), "long/" + "ä" * 500: "text", "json": {"a": [1, None]}}
+RESULTS = {"plain": {"a": [1, None]}, "tagged": (date(2026, 1, 2), {3}, b"4"), "huge": 10**400}
+
+
+class City(pydantic.BaseModel):
+    name: str
+    country: str = "Indonesia"
 
 
 def single_node(root: Path) -> Cluster:
@@ -29,7 +38,22 @@ def single_node(root: Path) -> Cluster:
 
 
 async def test_binary_values_and_long_keys_are_recovered(tmp_path: Path) -> None:
-    with tarfile.open(FIXTURE) as archive:
+    with tarfile.open(FIXTURES / "value_forms.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
         assert await client.get_many(VALUES) == VALUES
+
+
+async def test_memoized_results_are_recovered(tmp_path: Path) -> None:
+    with tarfile.open(FIXTURES / "memoized_results.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
+
+        async def compute(name: str):
+            pytest.fail(f"{name} was computed again")
+
+        load_result = client.memoize(prefix="result")(compute)
+        assert {name: await load_result(name) for name in RESULTS} == RESULTS
+        city = await client.memoize(prefix="city", type=City)(compute)("Balikpapan")
+        assert city == City(name="Balikpapan")
+        assert city.model_fields_set == {"name"}
