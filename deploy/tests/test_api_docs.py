@@ -34,4 +34,5 @@ async def test_example_request_works_on_every_node(visitor, tmp_path, service, p
                 await page.get_by_role("button", name="TRY").click()
             response = await response_info.value
             assert response.ok
+            assert response.url == f"{url}{path}", "optional parameters must not be sent"
             assert expected_text in await response.text()
