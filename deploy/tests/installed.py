@@ -41,6 +41,7 @@ for source in sys.argv[2:]:
         sys.exit(1)
 """
 TIMEOUT_S = 60
+INSTALL_TIMEOUT_S = 240  # An installation competes with the other test workers for the CPU.
 _NO_VARIABLES: Mapping[str, str] = {}
 
 
@@ -75,7 +76,7 @@ class Installation:
             [sys.executable, "-c", _BUILD_WHEELS, wheels, *sources],
             check=True,
             capture_output=True,
-            timeout=TIMEOUT_S,
+            timeout=INSTALL_TIMEOUT_S,
         )
         options = [arg for arguments in pip_arguments for arg in arguments if arg not in sources]
         subprocess.run(
@@ -92,7 +93,7 @@ class Installation:
             ],
             check=True,
             env={**self.environment, **_OFFLINE_PIP},
-            timeout=TIMEOUT_S,
+            timeout=INSTALL_TIMEOUT_S,
         )
 
     def run(

@@ -32,6 +32,7 @@ ADMIN_TOKEN = "token-admin-123"
 pytestmark = [
     pytest.mark.full,
     pytest.mark.cluster,
+    pytest.mark.timeout(120, func_only=True),  # The installation has its own timeouts.
     pytest.mark.skipif(sys.platform == "win32", reason="parses the POSIX shell output of `dev`"),
 ]
 NODE_COUNTS = {"lock-manager": 3, "message-queue": 1, "mesi-cache": 1, "secure-store": 1}
