@@ -27,4 +27,5 @@ cd "$ROOT"
 unset PYTHONDONTWRITEBYTECODE
 exec "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
   -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder \
-  -p testkit.ordering -p testkit.interrupts -p testkit.selection "--suite=$suite" "$@"
+  -p testkit.ordering -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection \
+  "--suite=$suite" "$@"

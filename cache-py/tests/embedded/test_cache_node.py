@@ -197,6 +197,8 @@ async def test_json_values_round_trip(tmp_path: Path) -> None:
 
 
 async def test_node_does_not_change_process_state(tmp_path: Path) -> None:
+    unfrozen: list[object] = []
+
     def process_state() -> tuple[Any, ...]:
         return (
             [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)],
@@ -204,7 +206,7 @@ async def test_node_does_not_change_process_state(tmp_path: Path) -> None:
             logging.getLogger().level,
             logging.getLogger("aiohttp").level,
             gc.get_threshold(),
-            gc.get_freeze_count(),
+            any(tracked is unfrozen for tracked in gc.get_objects()),  # False after `gc.freeze`.
             asyncio.get_event_loop_policy(),
         )
 
