@@ -39,8 +39,11 @@ TIMING_DEPENDENT_FIELDS = {
     "match_index",
     "next_index",
     "epoch",
-    "messages",
     "seq",
+    # A queue node counts its own copies, and a follower may lag behind the majority.
+    "messages",
+    "stored_records",
+    "index_bytes",
     # Depends on when the peer last sent an audit checkpoint, which it does periodically.
     "peer_anchor_seq",
 }
