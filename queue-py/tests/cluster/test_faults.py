@@ -236,9 +236,17 @@ async def test_isolated_owner_rejects_requests_and_is_replaced(
                 return isinstance(reply, Reply) and reply.status == 200
 
             await until("the isolated node is ready again", is_ready)
-            peek_reply = await isolated_client.get("/queues/split/peek?max=100")
-            assert isinstance(peek_reply, Reply)
-            bodies = [message["body"] for message in peek_reply.json["messages"]]
+            bodies = []
+
+            async def serves_peek() -> bool:
+                reply = await isolated_client.get("/queues/split/peek?max=100")
+                assert isinstance(reply, Reply)
+                if reply.status == 503:  # The links or the partition's owner are still changing.
+                    return False
+                bodies.extend(message["body"] for message in reply.json["messages"])
+                return True
+
+            await until("the isolated node serves the queue again", serves_peek)
             assert bodies[0] == "before"
             assert "after" in bodies
             # A produce with an unknown outcome may be stored, but a definitely rejected one must
