@@ -1,18 +1,20 @@
-"""Tests of the real Terraform while the primary fails, with the setup from the manual."""
+"""Tests of the real Terraform while the primary fails, with the setup from the manual.
+
+Terraform keeps its default retry settings, and knows the address of only one process.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from store_support.cluster import DEADLINE_S
-from store_support.hashicorp import TERRAFORM, isolated_environment, needs_terraform
-from store_support.initialized_pair import InitializedPair, initialized_pair
+from store_support.hashicorp import http_backend_variables, needs_terraform, run_terraform
+from store_support.initialized_pair import initialized_pair
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full, needs_terraform]
 
@@ -34,32 +36,6 @@ output "command" {
 """
 
 
-async def run_terraform(directory: Path, pair: InitializedPair, name: str, *args: str) -> str:
-    """Run Terraform with its default retry settings and the address of one process."""
-    address = f"{pair.urls[name]}/terraform/prod"
-    environment = isolated_environment(
-        directory,
-        TF_HTTP_ADDRESS=address,
-        TF_HTTP_LOCK_ADDRESS=address,
-        TF_HTTP_UNLOCK_ADDRESS=address,
-        TF_HTTP_USERNAME="terraform",
-        TF_HTTP_PASSWORD=pair.token,
-        TF_HTTP_CLIENT_CA_CERTIFICATE_PEM=pair.certificates.read_text(),
-    )
-    result = await asyncio.to_thread(
-        subprocess.run,
-        [str(TERRAFORM), *args],
-        cwd=directory,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=6 * DEADLINE_S,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
-    return result.stdout
-
-
 @pytest.mark.skipif(sys.platform == "win32", reason="freezes a node with SIGSTOP")
 async def test_apply_survives_a_failover(tmp_path: Path) -> None:
     (tmp_path / "main.tf").write_text(CONFIG)
@@ -67,12 +43,13 @@ async def test_apply_survives_a_failover(tmp_path: Path) -> None:
         # In the second round, the replica is the former primary that has returned.
         for uses_relay, signal_name in ((True, "STOP"), (False, "KILL")):
             primary, replica = await pair.wait_failover_ready()
-            name = "relay" if uses_relay else replica
+            address = pair.urls["relay" if uses_relay else replica] + "/terraform/prod"
+            variables = http_backend_variables(address, pair.token, pair.certificates)
+            terraform = partial(asyncio.to_thread, run_terraform, tmp_path, **variables)
             command = f"kill -{signal_name} {pair.processes[primary].pid}"
-            await run_terraform(tmp_path, pair, name, "init", "-reconfigure")
-            variable = f"-var=command={command}"
-            await run_terraform(tmp_path, pair, name, "apply", "-auto-approve", variable)
-            state = json.loads(await run_terraform(tmp_path, pair, name, "state", "pull"))
+            await terraform("init", "-reconfigure")
+            await terraform("apply", "-auto-approve", f"-var=command={command}")
+            state = json.loads(await terraform("state", "pull"))
             assert state["outputs"]["command"]["value"] == command
             if signal_name == "STOP":
                 pair.processes[primary].resume()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,11 +18,10 @@ import pytest
 
 from store_support.cluster import DEADLINE_S
 from store_support.hashicorp import (
-    TERRAFORM,
     VAULT,
-    isolated_environment,
     needs_terraform,
     needs_vault,
+    run_terraform,
     running_program,
 )
 from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
@@ -249,18 +247,7 @@ def test_agent_logs_in_once_and_renews(store: Store, tmp_path: Path) -> None:
 @pytest.mark.skipif(PLUGIN_DIR is None, reason="TF_PLUGIN_DIR is not set")
 def test_terraform_provider_works_with_default_settings(store: Store, tmp_path: Path) -> None:
     def terraform(*args: str, token: str = "") -> str:
-        environment = isolated_environment(tmp_path, VAULT_TOKEN=token, **vault_variables(store))
-        result = subprocess.run(
-            [str(TERRAFORM), *args],
-            cwd=tmp_path,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=6 * DEADLINE_S,
-            check=False,
-        )
-        assert result.returncode == 0, result.stdout + result.stderr
-        return result.stdout
+        return run_terraform(tmp_path, *args, VAULT_TOKEN=token, **vault_variables(store))
 
     store.client().put_approle("terraform", "user")
     credentials = store.client().create_secret_id("terraform")

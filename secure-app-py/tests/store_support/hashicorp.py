@@ -45,6 +45,33 @@ def isolated_environment(home: Path, **variables: str) -> dict[str, str]:
     }
 
 
+def run_terraform(directory: Path, *args: str, **variables: str) -> str:
+    """Run Terraform in a directory, check that it succeeds, and return its standard output."""
+    result = subprocess.run(
+        [str(TERRAFORM), *args],
+        cwd=directory,
+        env=isolated_environment(directory, **variables),
+        capture_output=True,
+        text=True,
+        timeout=6 * DEADLINE_S,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def http_backend_variables(address: str, token: str, certificates: Path) -> dict[str, str]:
+    """Return the environment variables that configure Terraform's `http` backend."""
+    return {
+        "TF_HTTP_ADDRESS": address,
+        "TF_HTTP_LOCK_ADDRESS": address,
+        "TF_HTTP_UNLOCK_ADDRESS": address,
+        "TF_HTTP_USERNAME": "terraform",
+        "TF_HTTP_PASSWORD": token,
+        "TF_HTTP_CLIENT_CA_CERTIFICATE_PEM": certificates.read_text(),
+    }
+
+
 @contextmanager
 def running_program(home: Path, *command: str | None, **variables: str) -> Iterator[None]:
     """Run a program in the background, with its output in `home / "output.log"`."""
