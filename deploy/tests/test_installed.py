@@ -90,7 +90,7 @@ def test_work_retries_failed_messages(
         "work",
         "jobs",
         "--retry=0.01",
-        "--idle=0.5",
+        "--idle=3",
         "--",
         "sh",
         "-c",

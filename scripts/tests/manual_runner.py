@@ -13,7 +13,7 @@ from pathlib import Path
 
 from scripts.tests.manual_pages import shell_commands
 from scripts.tests.releases import MAIN_FILES
-from scripts.tests.sandbox import ROOT
+from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
 from testkit.cluster import NodeProcess, Reservation, until, unverified_tls_context
 
 # Only four-digit ports match. Reserved ports have five digits, so no address is replaced twice.
@@ -96,9 +96,8 @@ class ManualRunner(ExitStack):
         options = dict(flag.split("=", 1) for flag in flags)
         name = options["--id"]
         log = self._directory / f"{name}.log"
-        node = NodeProcess(
-            name, [*self._main_command, *flags], log=log, cwd=self._directory, fork=True
-        )
+        argv = [*self._main_command, *flags]
+        node = NodeProcess(name, argv, log=log, cwd=self._directory, env=LONG_TIMEOUTS, fork=True)
         self.nodes[name] = self.enter_context(node)
         self._unready_addresses[name] = options.get("--addr") or options["--http_addr"]
 

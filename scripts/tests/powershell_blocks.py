@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from scripts.tests.manual_pages import SHELL_LANGUAGES, CodeBlock, all_pages, code_blocks
+from scripts.tests.sandbox import LONG_TIMEOUTS
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 # A service's own manual assumes port 8000, but the test runs all four services together.
@@ -107,6 +108,7 @@ def run_blocks(
         cwd=root,
         env={
             **os.environ,
+            **LONG_TIMEOUTS,
             "PATH": os.pathsep.join((str(bin_dir), os.environ["PATH"])),
             "PORT_BASE": str(port_base),
             "RECORDED_CALLS": str(calls_file),

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from scripts.tests.sandbox import ROOT
+from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
@@ -59,6 +59,7 @@ def service_cluster(service: str, main_file: Path, root: Path) -> Cluster:
         root=root,
         channels=layout.channels,
         cwd=root,
+        env=LONG_TIMEOUTS,
         scheme=layout.scheme,
         headers={"Authorization": f"Bearer {TOKEN}"} if layout.scheme == "https" else None,
     )

@@ -32,6 +32,9 @@ SERVICE_DIRECTORIES = ("distributed-lock-py", "queue-py", "cache-py", "secure-ap
 
 # Sandboxes use the ports from here up to EVEN_PORTS, which testkit's clusters use.
 FIRST_TEST_PORT = 9_000
+# On a busy machine, a lock node can stall for longer than the default election timeout of 300 ms.
+# The resulting election would change the documented responses.
+LONG_TIMEOUTS = {"LOCK_MANAGER_ELECTION_TIMEOUT_MS": "2000"}
 # The environment variable STUB_<NODE ID> selects a failure mode: exit, unready or ignore-sigterm.
 STUB_MAIN = """
 import http.server, os, signal, ssl, sys, threading
@@ -118,6 +121,7 @@ class Sandbox:
         """Return the environment variables for the scripts and the stub services."""
         return {
             **os.environ,
+            **LONG_TIMEOUTS,
             "PORT_BASE": str(self.port_base),
             "STUB_CERT": str(self.root / "stub.pem"),
         }

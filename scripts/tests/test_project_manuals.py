@@ -11,8 +11,6 @@ from scripts.tests.releases import MAIN_FILES
 from scripts.tests.sandbox import ROOT
 
 pytestmark = [*CHECKOUT_MARKS, pytest.mark.full]
-# On a busy machine, the default timeouts could expire and change the documented responses.
-LONG_TIMEOUTS = {"LOCK_MANAGER_ELECTION_TIMEOUT_MS": "2000", "MESI_CACHE_LEASE_MS": "6000"}
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +22,8 @@ def checkout(tmp_path_factory):
 def test_readme_walkthrough_and_lock_example(checkout):
     start, demo, test, stop = shell_lines("README.md")
     assert shell_lines("README.id.md") == [start, demo, test, stop]
-    checkout.shell(start, **LONG_TIMEOUTS)
+    # On a busy machine, the default lease could expire and turn a documented hit into a miss.
+    checkout.shell(start, MESI_CACHE_LEASE_MS="6000")
     assert "INVALIDATE key=nama-kota S->I" in checkout.run_examples(
         "docs/running.md", "The walkthrough"
     )

@@ -38,7 +38,9 @@ async def use_lock(cluster: Cluster, step: int) -> None:
 async def use_queue(cluster: Cluster, step: int) -> None:
     for node_index in range(cluster.size):
         for name in ("a", "b", "c", "d"):  # Several queues, so that nodes of both releases own one.
-            await send(cluster, node_index, "/produce", {"queue": name, "body": [step, node_index]})
+            # `send` repeats a request after a 503, which must not add the message twice.
+            message = {"body": [step, node_index], "dedupe_id": f"{step}-{node_index}"}
+            await send(cluster, node_index, "/produce", {"queue": name, **message})
             response = await send(
                 cluster, (node_index + 1) % cluster.size, f"/consume?queue={name}&wait_ms=9000"
             )

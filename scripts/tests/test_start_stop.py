@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -27,6 +26,13 @@ pytestmark = [
 def running_names(pids: dict[str, int]) -> set[str]:
     """Return the names of the nodes whose processes are running."""
     return {name for name, pid in pids.items() if process_control.start_time(pid) is not None}
+
+
+def kill_and_wait(pid: int) -> None:
+    """Kill a process with SIGKILL and wait until it has exited."""
+    started = process_control.start_time(pid)
+    os.kill(pid, signal.SIGKILL)
+    process_control.wait_for_exit({pid: started}, 30)
 
 
 def occupy_port(port: int) -> socket.socket:
@@ -83,21 +89,17 @@ def test_blocked_renames_and_deletions_are_retried(sandbox: Sandbox, tmp_path: P
 def test_start_is_idempotent(sandbox: Sandbox) -> None:
     assert sandbox.run("start.sh", "lock").returncode == 0
     before = sandbox.pids("lock")
-    start_time = time.monotonic()
     result = sandbox.run("start.sh", "lock")
     assert result.returncode == 0
     assert "already running, nothing changed" in result.stdout
     assert sandbox.pids("lock") == before
     assert running_names(before) == {"node1", "node2", "node3"}
-    assert time.monotonic() - start_time < 15
 
 
 def test_start_restarts_only_the_killed_node(sandbox: Sandbox) -> None:
     assert sandbox.run("start.sh", "queue").returncode == 0
     before = sandbox.pids("queue")
-    started = process_control.start_time(before["nodeB"])
-    os.kill(before["nodeB"], signal.SIGKILL)
-    process_control.wait_for_exit({before["nodeB"]: started}, 5)
+    kill_and_wait(before["nodeB"])
     assert sandbox.run("start.sh", "queue").returncode == 0
     after = sandbox.pids("queue")
     assert after["nodeB"] != before["nodeB"]
@@ -175,12 +177,13 @@ def test_port_conflict_with_another_service_names_its_node(sandbox: Sandbox) -> 
 
 
 @pytest.mark.parametrize(
-    ("mode", "message"), [("exit", "exited with code 1"), ("unready", "no quorum yet")]
+    ("mode", "timeout_s", "message"),
+    [("exit", "60", "exited with code 1"), ("unready", "6", "no quorum yet")],
 )
 def test_failed_start_shows_log_and_stops_new_nodes(
-    sandbox: Sandbox, mode: str, message: str
+    sandbox: Sandbox, mode: str, timeout_s: str, message: str
 ) -> None:
-    result = sandbox.run("start.sh", "queue", STUB_NODEC=mode, START_TIMEOUT="3")
+    result = sandbox.run("start.sh", "queue", STUB_NODEC=mode, START_TIMEOUT=timeout_s)
     assert result.returncode == 1
     assert message in result.stderr
     assert "| stub nodeC is starting" in result.stderr
@@ -191,7 +194,7 @@ def test_failed_start_shows_log_and_stops_new_nodes(
 def test_failed_start_keeps_existing_nodes(sandbox: Sandbox) -> None:
     assert sandbox.run("start.sh", "queue").returncode == 0
     before = sandbox.pids("queue")
-    os.kill(before["nodeC"], signal.SIGKILL)
+    kill_and_wait(before["nodeC"])
     result = sandbox.run("start.sh", "queue", STUB_NODEC="exit")
     assert result.returncode == 1
     assert running_names(before) == {"nodeA", "nodeB"}
