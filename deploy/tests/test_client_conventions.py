@@ -100,6 +100,36 @@ def test_arguments_default_to_the_environment(environment, monkeypatch, service,
     assert call(service, is_blocking, timeout=timedelta(minutes=1)) is not None
 
 
+@each_client
+def test_timeout_of_zero_allows_an_attempt(environment, monkeypatch, service, is_blocking):
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    assert call(service, is_blocking, timeout=0) is not None
+
+
+async def test_closing_the_asyncio_lock_client_releases_its_locks(clusters):
+    async with clusters["lock"].client() as client, clusters["lock"].client() as other:
+        await client.lock("closed", ttl=3600).acquire()
+        assert await other.holders("closed")
+        await client.close()
+        assert await other.holders("closed") == []
+
+
+async def test_repeated_batch_is_stored_once(clusters):
+    async with clusters["queue"].client() as client:
+        key = "k" * 1000
+        ids = await client.produce_many("batches", [1, 1], idempotency_key=key)
+        assert await client.produce_many("batches", [1, 1], idempotency_key=key) == ids
+        other_ids = await client.produce_many("batches", [1, 1], idempotency_key="another")
+        assert len({*ids, *other_ids}) == 4
+
+        await client.subscribe("news", "reader")
+        first = await client.publish_many("news", [1, 2], idempotency_key=key)
+        second = await client.publish_many("news", [1, 2], idempotency_key=key)
+        assert not first.duplicate
+        assert second.duplicate is not False  # It is None if the client had to resend the request.
+
+
 # With a timeout of an hour, these tests finish only if the client does not retry.
 
 

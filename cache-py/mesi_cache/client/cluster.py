@@ -23,7 +23,7 @@ from mesi_cache.client.write_ids import release_session, take_session
 from mesi_cache.errors import CacheError, Untrusted, WrongService
 from mesi_cache.vendor.nodekit.client.arguments import Settings
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
-from mesi_cache.vendor.nodekit.client.failover import Limits
+from mesi_cache.vendor.nodekit.client.failover import Limits, limits_for
 from mesi_cache.vendor.nodekit.client.group import NodeGroup
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
 from mesi_cache.vendor.nodekit.client.nodes import Health
@@ -63,9 +63,9 @@ class Cluster:
         self.group = NodeGroup(settings, transport)
         self.router = HomeRouter(self.group, is_enabled=route_to_home)
         self._now = transport.now
-        self._timeout_s = timeout_s
         # Until a node has responded, the URLs may be wrong, and waiting would not help.
-        self._limits = Limits(timeout_s, retry_unreachable=False)
+        self._limits = replace(limits_for(timeout_s), retry_unreachable=False)
+        self._timeout_s = self._limits.timeout_s
         self._down_homes: set[str] = set()
 
     async def send(self, key: str, request: Request, fail_after_s: float | None = None) -> Row:
@@ -174,7 +174,7 @@ class Cluster:
 
     def _record_response(self, chosen_url: str | None, response: Response) -> None:
         if not self._limits.retry_unreachable:
-            self._limits = Limits(self._timeout_s)
+            self._limits = replace(self._limits, retry_unreachable=True)
         self.router.record_response(chosen_url, response)
 
     def _interpret_failure(self, error: NodeError) -> Row:

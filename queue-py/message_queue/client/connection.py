@@ -33,6 +33,7 @@ from message_queue.client.items import PendingRequest, Reply
 from message_queue.client.link import Link, fork_count
 from message_queue.vendor.nodekit.client.arguments import Settings
 from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.nodes import Health
 from message_queue.vendor.nodekit.formats.json_codec import encode
@@ -178,6 +179,8 @@ class StreamConnection:
         """
         route = self._routes.get(partition) or self._add_route(partition)
         deadline_s = self._loop.time() + timeout_s
+        # A timeout of 0 allows no retries, but the first attempt still needs time.
+        response_deadline_s = deadline_s if timeout_s else deadline_s + SINGLE_ROUND_TIMEOUT_S
         in_doubt = False
         last_reply: Reply | None = None
         pause_s = MIN_RETRY_DELAY_S
@@ -185,7 +188,7 @@ class StreamConnection:
             self._cid = item["cid"] = self._cid + 1
             future = self._loop.create_future()
             request = PendingRequest(
-                self._cid, item, encode(item), partition, repeatable, deadline_s, future
+                self._cid, item, encode(item), partition, repeatable, response_deadline_s, future
             )
             self._submit(route, request)
             try:

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
 
-from message_queue.client.connection import TICK_S
 from message_queue.client.delivery import check
 from message_queue.client.errors import QueueError, Refused, from_node_error
 from message_queue.client.items import Reply
@@ -16,6 +15,7 @@ from message_queue.client.requests import (
     check_name,
     encode_mapping,
     encode_value,
+    hash_batch_key,
     message_options,
     quote_name,
 )
@@ -30,7 +30,7 @@ from message_queue.vendor.nodekit.client.arguments import (
     read_timeout,
 )
 from message_queue.vendor.nodekit.client.errors import NodeError
-from message_queue.vendor.nodekit.client.failover import Limits
+from message_queue.vendor.nodekit.client.failover import limits_for
 from message_queue.vendor.nodekit.client.messages import Request, Safety
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
@@ -251,6 +251,7 @@ class QueueClient:
         priority: int = 0,
         ttl: Duration | None = None,
         ttl_ms: int | None = None,
+        idempotency_key: str | None = None,
         group_id: str | None = None,
         once: bool = True,
     ) -> list[str]:
@@ -267,15 +268,19 @@ class QueueClient:
             priority: A number from 0 to 9. Messages with a higher priority are delivered first.
             ttl: How long the messages are kept before they expire.
             ttl_ms: The same as `ttl`, in milliseconds.
+            idempotency_key: A key for the whole batch. If the batch is sent again with the same key
+                within five minutes, its messages are not stored again.
             group_id: Messages with the same group ID are delivered one at a time, in order.
-            once: Whether to generate idempotency keys, so that the client can retry safely.
+            once: Whether to generate idempotency keys if none is given, so that the client can
+                retry safely.
 
         Returns:
             The IDs of the messages, in the order of `bodies`.
         """
         options = message_options(headers, delay, delay_ms, priority, ttl, ttl_ms, group_id)
         item = {"op": "produce", "queue": check_name(queue, "queue")}
-        ids: list[str] = check(await self._send_many(queue, item, bodies, options, once))["ids"]
+        reply = await self._send_many(queue, item, bodies, options, idempotency_key, once)
+        ids: list[str] = check(reply)["ids"]
         return ids
 
     async def _send_one(
@@ -296,6 +301,7 @@ class QueueClient:
         item: dict[str, Any],
         bodies: Iterable[Any],
         options: dict[str, Any],
+        key: str | None,
         once: bool,
     ) -> Reply:
         """Do the same as `_send_one` for a batch of messages with the same options."""
@@ -303,11 +309,15 @@ class QueueClient:
             raise TypeError(f"bodies must be a list of bodies, got one {type(bodies).__name__}")
         messages = [{"body": encode_value(body, "body"), **options} for body in bodies]
         session = self._current_session()
-        if once:
+        if key is not None:
+            prefix = hash_batch_key(key)
+            for position, message in enumerate(messages):
+                message["dedupe_id"] = f"{prefix}-{position}"
+        elif once:
             for message in messages:
                 message["dedupe_id"] = session.next_idempotency_key()
         item["messages"] = messages
-        return await session.request(partition_of(name), item, repeatable=once)
+        return await session.request(partition_of(name), item, repeatable=once or key is not None)
 
     # --- Consuming --------------------------------------------------------------------------------
 
@@ -413,6 +423,7 @@ class QueueClient:
         priority: int = 0,
         ttl: Duration | None = None,
         ttl_ms: int | None = None,
+        idempotency_key: str | None = None,
         group_id: str | None = None,
         once: bool = True,
     ) -> Published:
@@ -429,15 +440,18 @@ class QueueClient:
             priority: A number from 0 to 9. Messages with a higher priority are delivered first.
             ttl: How long the copies are kept before they expire.
             ttl_ms: The same as `ttl`, in milliseconds.
+            idempotency_key: A key for the whole batch. If the batch is sent again with the same key
+                within five minutes, its messages are not stored again.
             group_id: Messages with the same group ID are delivered one at a time, in order.
-            once: Whether to generate idempotency keys, so that the client can retry safely.
+            once: Whether to generate idempotency keys if none is given, so that the client can
+                retry safely.
 
         Returns:
             The total number of copies.
         """
         options = message_options(headers, delay, delay_ms, priority, ttl, ttl_ms, group_id)
         item = {"op": "publish", "topic": check_name(topic, "topic")}
-        reply = await self._send_many(topic, item, bodies, options, once)
+        reply = await self._send_many(topic, item, bodies, options, idempotency_key, once)
         return Published(check(reply)["copies"], _is_duplicate(reply))
 
     async def create_topic(self, topic: str) -> None:
@@ -519,7 +533,7 @@ class QueueClient:
         request = Request(
             method, target, Safety.READ if method == "GET" else Safety.IDEMPOTENT, body
         )
-        limits = Limits(max(self._timeout_s, TICK_S))  # The same minimum as on a link.
+        limits = limits_for(self._timeout_s)
         try:
             response = await session.connection.group.send(request, limits)
         except NodeError as error:

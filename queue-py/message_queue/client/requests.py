@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
@@ -13,7 +14,7 @@ from message_queue.vendor.nodekit.formats.json_codec import to_json
 
 
 def check_name(name: str, argument: str) -> str:
-    """Return the name of a queue or topic, or raise `TypeError` or `ValueError`."""
+    """Return a name if it is a valid string, or raise `TypeError` or `ValueError`."""
     if not isinstance(name, str):
         raise TypeError(f"{argument} must be a string, got {type(name).__name__}")
     if not name.isascii():
@@ -26,6 +27,17 @@ def quote_name(name: str, argument: str) -> str:
     if not check_name(name, argument):
         raise ValueError(f"{argument} must not be empty")
     return quote(name, safe="")
+
+
+def hash_batch_key(key: str) -> str:
+    """Return the common prefix of the idempotency keys of a batch's messages.
+
+    A hash leaves room for each message's position, however long the key is. It also keeps the batch
+    "a" from colliding with a single message whose key is "a-0".
+    """
+    if not check_name(key, "idempotency_key"):
+        raise ValueError("idempotency_key must not be empty")
+    return hashlib.sha256(key.encode()).hexdigest()[:32]
 
 
 def encode_value(value: Any, argument: str) -> Any:

@@ -18,7 +18,7 @@ from secure_store.client.errors import SecureError, Unavailable, Untrusted, Wron
 from secure_store.client.response import NodeResponse, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.arguments import Settings, check_token
-from secure_store.vendor.nodekit.client.failover import Limits
+from secure_store.vendor.nodekit.client.failover import Limits, limits_for
 from secure_store.vendor.nodekit.client.group import NodeGroup
 from secure_store.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
 from secure_store.vendor.nodekit.client.review import Verdict
@@ -32,7 +32,6 @@ SERVICE = "secure_store"
 # How long the primary must be unavailable before reads fall back to the replica. A handover or an
 # automatic failover takes less than this, so neither causes a stale read.
 PRIMARY_WAIT_S = 2.0
-SINGLE_ROUND_TIMEOUT_S = 2.0  # How long to wait for a response if the timeout allows no retries.
 READ_RETRY_PAUSE_S = 0.1
 WATCH_RETRY_PAUSE_S = 0.3
 MAX_SINGLE_NODES = 16  # Limit on the cached connection pools for `ask`.
@@ -84,7 +83,7 @@ class Session:
         self.is_closed = False
         self._group = _Pair(Settings(SERVICE, urls, tls=tls_context), transport)
         self._single_nodes: dict[str, NodeGroup] = {}
-        self._limits = Limits(timeout_s) if timeout_s else Limits(SINGLE_ROUND_TIMEOUT_S, retry_s=0)
+        self._limits = limits_for(timeout_s)
         self._read_from = read_from
         self._headers = b""
         # When the primary last reported that its replica is behind, or None if it has caught up.

@@ -14,7 +14,7 @@ import msgspec
 from lock_manager.client.errors import Misconfigured, Unavailable, Untrusted, WrongService
 from lock_manager.vendor.nodekit.client import errors, review
 from lock_manager.vendor.nodekit.client.arguments import Settings
-from lock_manager.vendor.nodekit.client.failover import Limits
+from lock_manager.vendor.nodekit.client.failover import Limits, limits_for
 from lock_manager.vendor.nodekit.client.group import NodeGroup
 from lock_manager.vendor.nodekit.client.messages import Request, Response, Safety, build_target
 from lock_manager.vendor.nodekit.client.transport import Transport
@@ -96,7 +96,7 @@ class Cluster(NodeGroup):
         request = Request(
             "POST", path, Safety.IDEMPOTENT, _encode(body), wait_s=wait_s, on_send=on_send
         )
-        return await self._request(request, Limits(timeout_s, check_canceled=check_canceled))
+        return await self._request(request, limits_for(timeout_s, check_canceled))
 
     async def get(
         self,
@@ -109,7 +109,7 @@ class Cluster(NodeGroup):
     ) -> Reply:
         """Send a read. The arguments and errors are those of `post`."""
         request = Request("GET", build_target(path, query), Safety.READ, wait_s=wait_s)
-        return await self._request(request, Limits(timeout_s, check_canceled=check_canceled))
+        return await self._request(request, limits_for(timeout_s, check_canceled))
 
     def start_at(self, url: str) -> None:
         """Send the first request to `url`, which another connection has found to be the leader."""

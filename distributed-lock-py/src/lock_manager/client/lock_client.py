@@ -51,9 +51,20 @@ class LockClient(BaseClient[Lock]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        await self._close(is_forced=False)
+
+    async def close(self) -> None:
+        """Release all locks and disconnect, even if other tasks are still using the client.
+
+        The handles of these locks report them as lost. `async with` opens the client again.
+        """
+        await self._close(is_forced=True)
+
+    async def _close(self, *, is_forced: bool) -> None:
+        """Leave one `async with` block or all of them, and close the session after the last."""
         with self._open_lock:
             # A forked child may exit a block that its parent entered.
-            self._open_count = max(0, self._open_count - 1)
+            self._open_count = 0 if is_forced else max(0, self._open_count - 1)
             self._reopen_on_use = False
             session = None if self._open_count else self._session
             if session is not None:
