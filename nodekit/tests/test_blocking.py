@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -23,6 +24,7 @@ from nodekit.client.blocking import (
     identity,
     run,
     signature_of,
+    submit,
     wrap_context_manager,
     wrap_coroutine,
     wrap_iterator,
@@ -112,6 +114,20 @@ def test_method_returns_result_or_raises(client: BlockingClient) -> None:
     assert client.greet("you") == "Ann greets you"
     with pytest.raises(ValueError, match="the recipient is empty"):
         client.greet("")
+
+
+def test_finished_task_is_freed_on_the_background_thread() -> None:
+    """In the caller's thread, the task's weak reference callbacks could swallow a Ctrl-C."""
+    freed_on: list[int] = []
+
+    async def watch_own_task() -> int:
+        weakref.finalize(asyncio.current_task(), lambda: freed_on.append(threading.get_ident()))
+        return threading.get_ident()
+
+    pending = submit(watch_own_task())
+    background_thread = pending.result()
+    run(asyncio.sleep(0))  # The loop has now left the callback that reported the result.
+    assert freed_on == [background_thread]
 
 
 def test_threads_share_one_client(client: BlockingClient) -> None:
