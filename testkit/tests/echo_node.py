@@ -17,7 +17,7 @@ async def main() -> None:
     args = parser.parse_args()
     args.data_dir.mkdir(parents=True, exist_ok=True)
     counter_file = args.data_dir / "counter"
-    session = ClientSession(timeout=ClientTimeout(total=0.5))
+    session = ClientSession()
 
     async def ready(_: web.Request) -> web.Response:
         return web.json_response({"ready": True})
@@ -28,8 +28,10 @@ async def main() -> None:
         return web.json_response({"value": value})
 
     async def probe_peer(request: web.Request) -> web.Response:
+        url = f"http://{request.query['peer']}/readyz"
+        timeout = ClientTimeout(total=float(request.query.get("timeout_ms", "8000")) / 1000)
         try:
-            async with session.get(f"http://{request.query['peer']}/readyz") as response:
+            async with session.get(url, timeout=timeout) as response:
                 return web.json_response({"reached": response.status == 200})
         except (OSError, TimeoutError) as error:
             return web.json_response({"reached": False, "reason": type(error).__name__})
@@ -64,7 +66,10 @@ async def main() -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signal_number, lambda *_: loop.call_soon_threadsafe(stop.set))
+        if sys.platform == "win32":
+            signal.signal(signal_number, lambda *_: loop.call_soon_threadsafe(stop.set))
+        else:  # A plain handler does not run if the signal arrives just before the loop blocks.
+            loop.add_signal_handler(signal_number, stop.set)
     await stop.wait()
     await session.close()
     await runner.cleanup()

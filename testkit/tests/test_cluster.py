@@ -53,9 +53,10 @@ def node_argv(view: NodeView) -> list[str]:
     ]
 
 
-async def can_reach(cluster: Cluster, source: int, target: int) -> bool:
+async def can_reach(cluster: Cluster, source: int, target: int, timeout_ms: int = 8000) -> bool:
     async with cluster.client(source) as client:
-        reply = await client.get("/probe", peer=cluster.views[source].dial(target))
+        peer = cluster.views[source].dial(target)
+        reply = await client.get("/probe", peer=peer, timeout_ms=timeout_ms)
         assert isinstance(reply, Reply), reply
         return bool(reply.json["reached"])
 
@@ -82,6 +83,8 @@ async def test_data_survives_kill_and_power_cut(tmp_path: Path) -> None:
 
 async def test_paused_node_responds_only_after_resume(tmp_path: Path) -> None:
     async with Cluster(node_argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
+        # Connect first, so that the short timeout cannot expire before the request is sent.
+        assert isinstance(await client.get("/readyz"), Reply)
         cluster.pause(0)
         outcome = await client.get("/readyz", timeout_s=0.3)
         assert isinstance(outcome, NoReply)
@@ -101,8 +104,8 @@ async def test_link_faults_affect_only_the_given_direction(tmp_path: Path) -> No
         cluster.heal()
         assert await can_reach(cluster, 0, 1)
         cluster.partition({0}, {1, 2}, silent=True)
-        assert not await can_reach(cluster, 1, 0)
-        assert not await can_reach(cluster, 0, 2)
+        assert not await can_reach(cluster, 1, 0, timeout_ms=500)
+        assert not await can_reach(cluster, 0, 2, timeout_ms=500)
         assert await can_reach(cluster, 1, 2)
         cluster.heal()
         assert await can_reach(cluster, 1, 0)
@@ -377,7 +380,7 @@ def _is_running(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         return "Z" not in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # The process may be reaped during the read.
         return False
 
 

@@ -62,7 +62,7 @@ def test_hang_is_reported_and_counted_separately(
     with (service / "tests" / "test_sums.py").open("a") as tests:
         tests.write(
             "import pytest, time\n"
-            "@pytest.mark.timeout(0.3)\n"
+            "@pytest.mark.timeout(0.3, func_only=True)\n"
             "def test_slow():\n"
             "    while add(1, 2) != 3: time.sleep(0.01)\n"
         )

@@ -1,6 +1,5 @@
 """Tests for clusters in which each node has its own network namespace."""
 
-import asyncio
 import os
 import socket
 import sys
@@ -28,40 +27,49 @@ def make_cluster(root: Path, size: int, *, namespaces: bool = True) -> Cluster:
     return Cluster(argv, size, root=root, namespaces=namespaces)
 
 
-async def probe(cluster: Cluster, source: int, target: int) -> str:
+async def probe(cluster: Cluster, source: int, target: int, timeout_ms: int = 8000) -> str:
     """Return "ok", "silent" or "reset" for a request from one node, or the clients, to a node."""
     if source == CLIENTS:
         async with cluster.client(target) as client:
-            outcome = await client.get("/readyz", timeout_s=0.5)
+            outcome = await client.get("/readyz", timeout_s=timeout_ms / 1000)
         if isinstance(outcome, NoReply):
             return "reset" if outcome.kind == "reset" else "silent"
         return "ok"
     async with cluster.client(source) as client:
-        reply = await client.get("/probe", peer=cluster.views[source].dial(target))
+        peer = cluster.views[source].dial(target)
+        reply = await client.get("/probe", peer=peer, timeout_ms=timeout_ms)
     assert isinstance(reply, Reply), reply
     if reply.json["reached"]:
         return "ok"
     return "silent" if "Timeout" in reply.json["reason"] else "reset"
 
 
+async def is_silent(cluster: Cluster, source: int, target: int) -> bool:
+    """Return whether a request gets neither a response nor a reset within a short time."""
+    return await probe(cluster, source, target, timeout_ms=500) == "silent"
+
+
 async def test_faults_affect_only_the_given_links(tmp_path: Path) -> None:
     async with make_cluster(tmp_path, 3) as cluster:
         cluster.blackhole(0, 1, one_way=True)
         cluster.cut(1, 2)
-        pairs = [(0, 1), (1, 0), (0, 2), (1, 2), (2, 1)]
-        outcomes = [await probe(cluster, *pair) for pair in pairs]
-        assert outcomes == ["silent", "ok", "ok", "reset", "reset"]
+        assert await is_silent(cluster, 0, 1)
+        outcomes = [await probe(cluster, *pair) for pair in [(1, 0), (0, 2), (1, 2), (2, 1)]]
+        assert outcomes == ["ok", "ok", "reset", "reset"]
         cluster.heal()
         cluster.blackhole(CLIENTS, 0)
-        assert (await probe(cluster, CLIENTS, 0), await probe(cluster, 1, 0)) == ("silent", "ok")
+        assert await is_silent(cluster, CLIENTS, 0)
+        assert await probe(cluster, 1, 0) == "ok"
         cluster.heal()
         cluster.blackhole(2)
-        outcomes = [await probe(cluster, *pair) for pair in [(CLIENTS, 2), (0, 2), (0, 1)]]
-        assert outcomes == ["silent", "silent", "ok"]
+        assert await is_silent(cluster, CLIENTS, 2)
+        assert await is_silent(cluster, 0, 2)
+        assert await probe(cluster, 0, 1) == "ok"
         cluster.heal()
         cluster.partition({0}, {1, 2}, silent=True)
-        outcomes = [await probe(cluster, *pair) for pair in [(CLIENTS, 0), (1, 0), (1, 2)]]
-        assert outcomes == ["ok", "silent", "ok"]
+        assert await probe(cluster, CLIENTS, 0) == "ok"
+        assert await is_silent(cluster, 1, 0)
+        assert await probe(cluster, 1, 2) == "ok"
 
 
 async def test_delay_applies_in_both_directions_and_keeps_data_intact(tmp_path: Path) -> None:
@@ -106,8 +114,8 @@ async def test_clusters_are_independent_and_leave_the_host_unchanged(tmp_path: P
     async with make_cluster(tmp_path / "a", 1) as first:
         async with make_cluster(tmp_path / "b", 1) as second:
             first.blackhole(0)
-            outcomes = await asyncio.gather(probe(first, CLIENTS, 0), probe(second, CLIENTS, 0))
-            assert list(outcomes) == ["silent", "ok"]
+            assert await is_silent(first, CLIENTS, 0)
+            assert await probe(second, CLIENTS, 0) == "ok"
         first.heal()
         await first.nodes[0].restart(first.url(0, "/readyz"))
     assert host_state() == before
