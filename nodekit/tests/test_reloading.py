@@ -133,6 +133,8 @@ async def test_invalid_certificate_is_logged_and_ignored(tmp_path: Path, caplog,
     ca = save_pem(tmp_path, "ca", authority)
     certificate, key = make_certificate("node", authority)
     pem = save_pem(tmp_path, "node", (certificate, key))
+    # Coarse timestamps could otherwise hide the change, because another key has the same size.
+    os.utime(pem, (0, 0))
     contexts = TlsContexts(TlsFiles(pem, pem, ca))
     async with serving(FakeNode().api(), contexts.server) as (_, port):
         if problem == "garbage":

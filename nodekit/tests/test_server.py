@@ -399,11 +399,13 @@ def test_pipelined_requests_can_be_split_anywhere(names: list[str], offsets: lis
 
 async def test_bytearray_input_from_windows_loop_is_accepted() -> None:
     async with serving(FakeNode().api()) as (server, port):
-        await asyncio.open_connection("127.0.0.1", port)
+        # Keep the writer, because its finalizer closes the connection.
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
         await wait_until(lambda: server.connections)
         (connection,) = server.connections
         connection.data_received(bytearray(get(b"/read?key=a")))  # type: ignore[arg-type]
         connection.data_received(bytearray(get(b"/aiohttp")))  # type: ignore[arg-type]
+        writer.close()
 
 
 # An unknown header forces the aiohttp path.

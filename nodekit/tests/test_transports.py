@@ -117,6 +117,12 @@ def connect(request):
         run(transport.close())
 
 
+def tolerate_stalls(monkeypatch):
+    """Keep the client from treating a response as late, which would open a probe connection."""
+    for limit in ("MIN_LATE_S", "INITIAL_LATE_S"):
+        monkeypatch.setattr(nodes, limit, 30.0)
+
+
 @pytest.fixture(scope="module")
 def certificate(tmp_path_factory):
     cert = save_pem(tmp_path_factory.mktemp("tls"), "node", make_certificate("node"))
@@ -135,7 +141,8 @@ def certificate(tmp_path_factory):
     ],
     ids=["content-length", "100-continue", "chunked"],
 )
-def test_connection_is_reused_after_complete_response(connect, response):
+def test_connection_is_reused_after_complete_response(connect, response, monkeypatch):
+    tolerate_stalls(monkeypatch)
     with scripted(response, response) as server:
         send = connect(server.address)
         assert [send().body, send().body] == [BODY, BODY]
@@ -158,7 +165,8 @@ def test_incomplete_response_has_unknown_outcome(connect, response):
         assert send().body == BODY
 
 
-def test_connection_is_discarded_after_unsolicited_response(connect):
+def test_connection_is_discarded_after_unsolicited_response(connect, monkeypatch):
+    tolerate_stalls(monkeypatch)
     unsolicited = b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 2\r\n\r\n{}"
     with scripted(RESPONSE + unsolicited, RESPONSE) as server:
         send = connect(server.address)
@@ -278,7 +286,8 @@ def test_web_server_is_not_mistaken_for_a_node(connect):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
-def test_forked_child_uses_its_own_connection():
+def test_forked_child_uses_its_own_connection(monkeypatch):
+    tolerate_stalls(monkeypatch)
     with scripted(RESPONSE, RESPONSE, RESPONSE) as server:
         group = NodeGroup(
             read_settings("lock_manager", server.address, None, None), SocketTransport()

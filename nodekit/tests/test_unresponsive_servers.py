@@ -18,7 +18,7 @@ from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.socket_transport import SocketTransport, run_inline
 from nodekit.tests.test_tls import make_certificate, save_pem
-from nodekit.tests.test_transports import RESPONSE, WRITE, scripted
+from nodekit.tests.test_transports import RESPONSE, WRITE, scripted, tolerate_stalls
 
 pytestmark = pytest.mark.full
 
@@ -70,7 +70,8 @@ def test_request_moves_on_from_failed_and_hung_lookups(send):
         assert send(urls, 30).url == f"http://node.test:{port}"
 
 
-def test_plain_request_to_tls_server_is_named(send, tmp_path):
+def test_plain_request_to_tls_server_is_named(send, tmp_path, monkeypatch):
+    tolerate_stalls(monkeypatch)  # The same limit applies to the handshake that detects TLS.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(save_pem(tmp_path, "node", make_certificate("node")))
     with (
