@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 from mesi_cache import CacheNode
 from testkit.cluster import free_port
@@ -18,7 +19,7 @@ def free_ports(count: int) -> list[int]:
 
 @asynccontextmanager
 async def nodes(count: int, root: Path, **flags: object) -> AsyncIterator[list[CacheNode]]:
-    """Start a cluster of `count` nodes and wait until they are all connected."""
+    """Start a cluster of `count` nodes and wait until they are all ready."""
     addrs = [f"127.0.0.1:{port}" for port in free_ports(count)]
     peers = [f"http://{addr}" for addr in addrs]
     async with AsyncExitStack() as stack:
@@ -28,16 +29,18 @@ async def nodes(count: int, root: Path, **flags: object) -> AsyncIterator[list[C
             )
             for index, addr in enumerate(addrs)
         ]
-        await until(
-            lambda: all(_is_connected(node, count - 1) for node in started),
-            "all nodes are connected",
-        )
+        await wait_ready(*started)
         yield started
 
 
-def _is_connected(node: CacheNode, peer_count: int) -> bool:
-    connected = node.status()["peers_connected"]
-    return isinstance(connected, list) and len(connected) == peer_count
+async def wait_ready(*members: CacheNode) -> None:
+    """Wait until all members of a cluster are ready and connected to each other."""
+
+    def is_ready(node: CacheNode) -> bool:
+        status: dict[str, Any] = node.status()
+        return status["ready"] and len(status["peers_connected"]) == len(members) - 1
+
+    await until(lambda: all(map(is_ready, members)), "all nodes are ready and connected")
 
 
 async def until(condition: Callable[[], bool], description: str, timeout_s: float = 20.0) -> None:

@@ -16,6 +16,9 @@ from testkit.history import History, Operation
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
 LEASE_MS = 500
+# For tests in which no lease may expire. With `LEASE_MS`, a node that stalls for half a second
+# caches no copy, and its peers can reject requests for lack of a majority.
+LONG_LEASE = "--lease_ms=5000"
 
 
 def argv(*extra: str) -> Callable[[NodeView], list[str]]:
@@ -152,16 +155,32 @@ async def get_json(cluster: Cluster, index: int, path: str) -> Any:
 async def wait_for_backups(
     cluster: Cluster, state: str = "in_sync", nodes: Iterable[int] | None = None
 ) -> None:
-    """Wait until `nodes` (by default all) report `state` for backups, and only they are homes."""
+    """Wait until `nodes` (by default all) report `state` for backups, and only they are homes.
+
+    The nodes must report the same view, because a node that has not yet noticed a peer's restart
+    still describes the earlier one.
+    """
     indexes = list(range(cluster.size) if nodes is None else nodes)
 
-    async def has_state(index: int) -> bool:
-        body = await get_json(cluster, index, "/members")
+    def has_state(body: Any) -> bool:
         return (
             body is not None
             and body["backups"]["state"] == state
             and sum(member["serving"] for member in body["members"]) == len(indexes)
         )
 
-    for index in indexes:
-        await until(lambda i=index: has_state(i), f"node {index} reports that backups are {state}")
+    async def all_agree() -> bool:
+        bodies = [await get_json(cluster, index, "/members") for index in indexes]
+        return all(map(has_state, bodies)) and len({b["backups"]["view"] for b in bodies}) == 1
+
+    await until(all_agree, f"the nodes {indexes} report that backups are {state}")
+
+
+async def wait_in_sync(cluster: Cluster) -> None:
+    """Wait until all nodes are connected and serve the same view, in which backups are in sync.
+
+    Readiness is not enough. A node that became ready first can still be switching to the view that
+    includes the last node, and `/directory` fails for its keys in the meantime.
+    """
+    await wait_connected(cluster)
+    await wait_for_backups(cluster)

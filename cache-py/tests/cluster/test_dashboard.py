@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from cache_support.processes import argv, until, wait_connected, wait_for_backups
+from cache_support.processes import argv, until, wait_connected, wait_for_backups, wait_in_sync
 from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
@@ -31,7 +31,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
     # Use a long lease, so that copies do not expire on a busy machine.
     flags = argv("--capacity=20000", "--lease_ms=3000")
     async with Cluster(flags, 3, root=tmp_path_factory.mktemp("dashboard")) as nodes:
-        await wait_connected(nodes)
+        await wait_in_sync(nodes)
         yield nodes
 
 
@@ -85,12 +85,17 @@ async def test_key_details_work_with_keyboard_on_phone(visitor: Visitor, cluster
 
 async def test_shows_hit_ratio_and_latency(visitor: Visitor, cluster: Cluster) -> None:
     page = await visitor.open(cluster.url(0))
-    sparkline = page.get_by_role("img", name="Hit ratio at nodeB: now")
-    for _ in range(3):
+    hit_ratio = page.get_by_role("img", name="Hit ratio at nodeB: now")
+    write_latency = page.get_by_role("img", name="Write latency at nodeB: now")
+
+    async def shows_traffic() -> bool:
+        # Keep sending requests, because each latency sample appears in only one report, and the
+        # page may not be receiving reports yet.
         await write(cluster, 1, "read")
         await request_json(cluster, 1, "/read?key=read")
-    await expect(sparkline).to_be_visible()
-    await expect(page.get_by_role("img", name="Write latency at nodeB: now")).to_be_visible()
+        return await hit_ratio.is_visible() and await write_latency.is_visible()
+
+    await until(shows_traffic, "the page shows the hit ratio and the write latency")
 
 
 async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster: Cluster) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -85,7 +86,9 @@ async def test_all_keys_are_served_while_one_node_is_killed_frozen_or_cut_off(
                 await assert_all_read(cluster, others(victim), f"before {victim}")
                 await write_all(cluster, others(victim)[0], f"during {victim}")
                 await wait_for_backups(cluster, nodes=others(victim))
-                ready = await get_json(cluster, others(victim)[0], "/readyz")
+                ready = await until(
+                    partial(get_json, cluster, others(victim)[0], "/readyz"), "the node is ready"
+                )
                 assert f"node{'ABC'[victim]}" in " ".join(ready["warnings"])
                 if fault is isolated:
                     async with cluster.client(victim) as client:
@@ -143,7 +146,7 @@ async def test_rolling_restart_fails_no_call_and_loses_no_value(tmp_path: Path, 
                     counts[key] += 1
                     assert (reply.status, reply.json.get("value")) == (200, counts[key]), reply
 
-    async with Cluster(argv(f"--store={store}"), 3, root=tmp_path) as cluster:
+    async with Cluster(argv(f"--store={store}", "--lease_ms=2000"), 3, root=tmp_path) as cluster:
         await wait_for_backups(cluster)
         async with asyncio.TaskGroup() as group:
             group.create_task(increment_forever())

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from cache_support.load import START_TIMEOUT_S, running_load
-from cache_support.processes import LEASE_MS, MAIN, argv, until
+from cache_support.processes import LEASE_MS, MAIN, argv, until, wait_in_sync
 from testkit.cluster import Cluster, NodeView, Reply
 
 pytestmark = pytest.mark.cluster
@@ -87,15 +87,20 @@ async def test_join_and_leave_under_load_with_kills(tmp_path: Path) -> None:
             cluster.start(1)
             await wait_settled(cluster, 3, 4)
             await load.wait_for_requests(100)
+            await wait_in_sync(cluster)  # A change is rejected while a member is catching up.
             assert (await leave(cluster, 0, 2)).status == 202
             cluster.kill(0)
             cluster.start(0)
             await wait_settled(cluster, 2, 3)
             await load.wait_for_requests(100)
-        async with cluster.client(0) as departed:
-            reply = await departed.get("/readyz")
-            assert isinstance(reply, Reply)
-            assert "has left the cluster" in reply.text
+
+        async def has_left() -> bool:
+            async with cluster.client(0) as departed:
+                reply = await departed.get("/readyz")
+            return isinstance(reply, Reply) and "has left the cluster" in reply.text
+
+        # Node 0 can still be starting if it had handed over its keys before it was killed.
+        await until(has_left, "node 0 reports that it has left")
     finally:
         cluster.close()
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cache_support.processes import argv, get_json, until, wait_for_backups
+from cache_support.processes import LONG_LEASE, argv, get_json, until, wait_for_backups
 from mesi_cache import CacheClient
 from testkit.cluster import Cluster
 
@@ -34,7 +34,7 @@ async def present_keys(cluster: Cluster, index: int, keys: list[str]) -> list[st
 async def test_least_recently_used_values_are_evicted_on_all_nodes(
     tmp_path: Path, size: int, store: str
 ) -> None:
-    flags = argv(f"--store_bytes={LIMIT_BYTES}", f"--store={store}")
+    flags = argv(f"--store_bytes={LIMIT_BYTES}", f"--store={store}", LONG_LEASE)
     keys = [f"key{number}" for number in range(400)]
     async with Cluster(flags, size, root=tmp_path) as cluster, cluster.client(0) as client:
         await wait_for_backups(cluster, "in_sync" if size == 3 else "off")
@@ -89,7 +89,7 @@ async def test_popular_value_survives_while_all_values_are_cached(tmp_path: Path
 
 async def test_lowering_the_limit_does_not_empty_a_cluster_with_backups(tmp_path: Path) -> None:
     keys = [f"key{number}" for number in range(500)]
-    async with Cluster(argv(), 3, root=tmp_path) as cluster:
+    async with Cluster(argv(LONG_LEASE), 3, root=tmp_path) as cluster:
         await wait_for_backups(cluster, "in_sync")
         async with cluster.client(0) as client:
             await client.post("/mwrite", {"items": [{"key": key, "value": VALUE} for key in keys]})

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cache_support.origin_servers import http_origin
-from cache_support.processes import MAIN, argv, until, wait_connected
+from cache_support.processes import LONG_LEASE, MAIN, argv, until, wait_connected
 from testkit.cluster import Cluster, NoReply, Reply
 
 pytestmark = pytest.mark.cluster
@@ -27,7 +27,7 @@ async def json_of(reply: Any, status: int = 200) -> Any:
 async def test_cache_misses_fail_but_writes_survive_during_outage(tmp_path: Path) -> None:
     async with (
         http_origin() as origin,
-        Cluster(argv(f"--store={origin.url}"), 2, root=tmp_path) as cluster,
+        Cluster(argv(f"--store={origin.url}", LONG_LEASE), 2, root=tmp_path) as cluster,
         cluster.client(0) as a,
         cluster.client(1) as b,
     ):
@@ -44,6 +44,7 @@ async def test_cache_misses_fail_but_writes_survive_during_outage(tmp_path: Path
         cluster.power_cut()
         for index in range(2):
             cluster.start(index)
+        await wait_connected(cluster)
 
         async def reports_outage() -> bool:
             replies = [await client.get("/readyz") for client in (a, b)]
@@ -55,8 +56,7 @@ async def test_cache_misses_fail_but_writes_survive_during_outage(tmp_path: Path
 
         async def serves_newest() -> bool:
             reply = await b.get("/read?key=old", timeout_s=10)
-            if isinstance(reply, NoReply):  # The node is still starting.
-                return False
+            assert isinstance(reply, Reply), reply
             assert reply.status == 503 or reply.json["value"] == 2
             return reply.status == 200
 

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from cache_support.embedded_nodes import key_at, nodes, until, until_async
+from cache_support.embedded_nodes import key_at, nodes, until, until_async, wait_ready
 from cache_support.origin_servers import (
     HttpOriginServer,
     http_origin,
@@ -21,18 +20,9 @@ from cache_support.origin_servers import (
     redis_server,
 )
 from mesi_cache import CacheNode, CacheUnavailable, UnreadableValue
-from mesi_cache.core.settings import Settings
 from mesi_cache.storage.store import StoreUnavailableError
 
 pytestmark = pytest.mark.full
-
-
-@pytest.fixture
-def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make calls time out after one second instead of four."""
-    monkeypatch.setattr(
-        "mesi_cache.node.settings.Settings", partial(Settings, call_timeout_ms=1_000)
-    )
 
 
 @pytest.fixture
@@ -46,6 +36,7 @@ async def restart(*targets: CacheNode) -> None:
         await node.stop()
     for node in targets:
         await node.start()
+    await wait_ready(*targets)
 
 
 async def test_http_origin_read_through_and_write_back(
@@ -113,7 +104,7 @@ async def test_unreadable_value_fails_only_its_key(
 
 
 async def test_write_through_stores_before_responding(
-    tmp_path: Path, origin: HttpOriginServer, short_timeout: None
+    tmp_path: Path, origin: HttpOriginServer
 ) -> None:
     async with nodes(2, tmp_path, store=origin.url, write_policy="through") as (a, b):
         key = key_at([a, b], 0)
@@ -208,9 +199,7 @@ async def test_redis_read_through_and_write_back(tmp_path: Path) -> None:
 
 @pytest.mark.full
 @needs_redis
-async def test_redis_outage_causes_no_stale_read_or_lost_write(
-    tmp_path: Path, short_timeout: None
-) -> None:
+async def test_redis_outage_causes_no_stale_read_or_lost_write(tmp_path: Path) -> None:
     async with redis_server(tmp_path) as port:
         store = f"redis://127.0.0.1:{port}"
         async with nodes(2, tmp_path / "nodes", store=store) as (a, b):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
+from random import Random
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from mesi_cache import CacheClient, CacheUnavailable, WrongService, blocking
+from testkit.sim.streams import StreamLoop, run_streaming
 
 pytestmark = pytest.mark.full
 
@@ -53,6 +55,11 @@ class ScriptedCluster:
         status = 503 if "definite" in body else 409 if body is NO_BACKUPS else 200
         return web.json_response(body, status=status, headers=headers)
 
+    def create_app(self) -> web.Application:
+        app = web.Application()
+        app.router.add_route("*", "/{path}", self.handle)
+        return app
+
 
 @pytest.fixture
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScriptedCluster]:
@@ -62,11 +69,29 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScriptedClus
     scripted = ScriptedCluster()
     async with AsyncExitStack() as stack:
         for _ in range(2):
-            app = web.Application()
-            app.router.add_route("*", "/{path}", scripted.handle)
-            server = await stack.enter_async_context(TestServer(app))
+            server = await stack.enter_async_context(TestServer(scripted.create_app()))
             scripted.urls.append(f"http://127.0.0.1:{server.port}")
         yield scripted
+
+
+def run_on_virtual_time(test: Callable[[ScriptedCluster], Awaitable[None]]) -> None:
+    """Run a test in which calls time out.
+
+    In real time, the last attempt of such a call can reach its node after the call has failed. It
+    then consumes a response that was scripted for the next call.
+    """
+
+    async def main(loop: StreamLoop) -> None:
+        scripted = ScriptedCluster()
+        runner = web.AppRunner(scripted.create_app())
+        await runner.setup()
+        for port in (1, 2):
+            await web.TCPSite(runner, "127.0.0.1", port).start()
+            scripted.urls.append(f"http://127.0.0.1:{port}")
+        await test(scripted)
+        await runner.cleanup()
+
+    run_streaming(main, Random(1))
 
 
 @pytest.mark.parametrize(
@@ -110,28 +135,34 @@ async def test_write_with_unknown_outcome_is_not_retried_without_backups(
     assert (caught.value.definite, cluster.paths) == (False, ["/write", "/cancel"])
 
 
-async def test_outage_is_waited_for_only_once(cluster: ScriptedCluster) -> None:
-    cluster.responses = [REFUSED]
-    async with CacheClient(cluster.urls, timeout=2) as cache:
-        with pytest.raises(CacheUnavailable, match="refused"):
-            await cache.get("k")
-        assert len(cluster.contacted) > 2
-        cluster.contacted = ""
-        with pytest.raises(CacheUnavailable, match="refused"):
-            await cache.get("k")
-        assert sorted(cluster.contacted) == ["a", "b"]
-        cluster.responses = [FOUND, REFUSED, REFUSED, FOUND]
-        assert [await cache.get("k"), await cache.get("k")] == [1, 1]  # Retries are back.
+def test_outage_is_waited_for_only_once() -> None:
+    async def main(cluster: ScriptedCluster) -> None:
+        cluster.responses = [REFUSED]
+        async with CacheClient(cluster.urls, timeout=2) as cache:
+            with pytest.raises(CacheUnavailable, match="refused"):
+                await cache.get("k")
+            assert len(cluster.contacted) > 2
+            cluster.contacted = ""
+            with pytest.raises(CacheUnavailable, match="refused"):
+                await cache.get("k")
+            assert sorted(cluster.contacted) == ["a", "b"]
+            cluster.responses = [FOUND, REFUSED, REFUSED, FOUND]
+            assert [await cache.get("k"), await cache.get("k")] == [1, 1]  # Retries are back.
+
+    run_on_virtual_time(main)
 
 
-async def test_outage_is_a_miss_for_reads_but_not_for_writes(cluster: ScriptedCluster) -> None:
-    cluster.responses = [REFUSED]
-    async with CacheClient(cluster.urls, timeout=0.5, miss_on_outage=True) as cache:
-        assert [await cache.get("k", 5), await cache.entry("k")] == [5, None]
-        with pytest.raises(CacheUnavailable):
-            await cache.delete("k")
-        cluster.responses = [{"results": [FOUND, {"key": "j", **REFUSED}]}, REFUSED]
-        assert await cache.get_many(["k", "j"]) == {"k": 1}
+def test_outage_is_a_miss_for_reads_but_not_for_writes() -> None:
+    async def main(cluster: ScriptedCluster) -> None:
+        cluster.responses = [REFUSED]
+        async with CacheClient(cluster.urls, timeout=0.5, miss_on_outage=True) as cache:
+            assert [await cache.get("k", 5), await cache.entry("k")] == [5, None]
+            with pytest.raises(CacheUnavailable):
+                await cache.delete("k")
+            cluster.responses = [{"results": [FOUND, {"key": "j", **REFUSED}]}, REFUSED]
+            assert await cache.get_many(["k", "j"]) == {"k": 1}
+
+    run_on_virtual_time(main)
 
 
 async def test_batch_retries_only_definite_failures(cluster: ScriptedCluster) -> None:

@@ -16,7 +16,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from cache_support.embedded_nodes import free_ports, nodes, until
+from cache_support.embedded_nodes import free_ports, nodes, wait_ready
 
 pytestmark = pytest.mark.full
 
@@ -34,8 +34,11 @@ def load_example(name: str, ports: list[int]) -> ModuleType:
     return module
 
 
-async def wait_connected(cache: Any) -> None:
-    await until(lambda: len(cache.status()["peers_connected"]) == 1, "the nodes are connected")
+@pytest.fixture(autouse=True)
+def _wait_for_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a slow machine, the first node stands in at the second address. The second node must wait
+    # for that address instead of starting without one.
+    monkeypatch.setattr("mesi_cache.embedded.lifecycle.SLOT_TIMEOUT_S", 20.0)
 
 
 @asynccontextmanager
@@ -59,8 +62,7 @@ async def test_aiohttp_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     one, two = load_example("aiohttp", ports), load_example("aiohttp", ports[::-1])
     two.names = one.names  # Make both instances of the example share one database.
     async with serving(one.app) as first_url, serving(two.app) as second_url:
-        await wait_connected(one.cache)
-        await wait_connected(two.cache)
+        await wait_ready(one.cache, two.cache)
         async with aiohttp.ClientSession() as http:
 
             async def show(url: str) -> Any:
@@ -107,8 +109,7 @@ async def test_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         assert {worker.cache.url for worker in workers} == {
             f"http://127.0.0.1:{port}" for port in ports
         }
-        for worker in workers:
-            await wait_connected(worker.cache)
+        await wait_ready(*(worker.cache for worker in workers))
         for number in range(1, 5):
             body = await visit(workers[number % 2].app)
             assert body == {"visits": number, "last": {"number": number}}

@@ -15,7 +15,6 @@ import random
 import sys
 from collections.abc import AsyncIterator
 from decimal import Decimal
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -26,7 +25,6 @@ import pytest
 
 from cache_support.embedded_nodes import key_at, nodes, until, until_async
 from mesi_cache import CacheNode
-from mesi_cache.core.settings import Settings
 
 pytestmark = pytest.mark.full
 
@@ -152,12 +150,7 @@ async def test_claim_is_renewed_during_long_computation(
     assert source.calls == 1
 
 
-async def test_function_is_called_directly_while_home_is_down(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(
-        "mesi_cache.node.settings.Settings", partial(Settings, call_timeout_ms=1_000)
-    )
+async def test_function_is_called_directly_while_home_is_down(tmp_path: Path) -> None:
     async with nodes(2, tmp_path, lease_ms=300) as (a, b):
         source = Source()
         text = key_at([a, b], 1, prefix="down:").removeprefix("down:")

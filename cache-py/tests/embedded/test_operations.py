@@ -214,7 +214,6 @@ async def test_node_turns_an_outage_into_a_miss(tmp_path: Path) -> None:
 async def test_clear_finds_saved_and_uncached_keys(tmp_path: Path, store: str) -> None:
     values = {f"{prefix}{n}": n for prefix in ("a", "b%", "b_") for n in range(900)}
     async with nodes(3, tmp_path, capacity=10, store=store) as (a, b, c):
-        await until(lambda: all(node.status()["ready"] for node in (a, b, c)), "all are ready")
         await a.set_many(values)
         for node in (a, b, c):
             await node._member.require_node()._memory._save()

@@ -106,8 +106,10 @@ async def test_read_and_write_permissions_are_enough(tmp_path: Path) -> None:
     [(["--sentinel"], "Redis Sentinel"), (["--cluster-enabled", "yes"], "Redis Cluster")],
 )
 async def test_cluster_and_sentinel_are_refused_by_name(
-    tmp_path: Path, flags: list[str], name: str, database: str
+    tmp_path: Path, flags: list[str], name: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A node starts anyway if the server does not respond to the check in time.
+    monkeypatch.setattr("mesi_cache.storage.redis_origin.STARTUP_TIMEOUT_S", 20.0)
     assert REDIS is not None
     port = free_port()
     url = f"redis://127.0.0.1:{port}{database}"

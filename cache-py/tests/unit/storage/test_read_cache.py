@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesi_cache.core.records import Record
@@ -17,6 +17,7 @@ MAX_BYTES = 40 * OVERHEAD_BYTES
         max_size=60,
     )
 )
+@settings(deadline=None)
 def test_returns_latest_record_within_size_limit(puts: list[tuple[str, int | None]]) -> None:
     """Each put is a key and the size of its value, or None for a delete."""
     cache, newest = ReadCache(MAX_BYTES), dict[str, Record]()
