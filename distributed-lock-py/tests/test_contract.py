@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from lock_support.cluster import ELECTION_TIMEOUT_MS
 from testkit import contract
 from testkit.cluster import NodeView
 
@@ -22,6 +23,7 @@ def flags(view: NodeView) -> list[str]:
         f"--peers={','.join(view.real_addresses('raft'))}",
         f"--peer_http_addrs={','.join(view.real_addresses('http'))}",
         f"--data_dir={view.data_dir}",
+        f"--election_timeout_ms={ELECTION_TIMEOUT_MS}",
     ]
 
 

@@ -94,7 +94,7 @@ async def test_transfer_and_removal_that_would_lose_majority(tmp_path: Path) -> 
         result = await lock_manager(cluster.urls, "members", "list", "--json")
         return {row["id"]: row["role"] for row in map(json.loads, result.stdout.splitlines())}
 
-    async with make_cluster(tmp_path, extra_flags=("--election_timeout_ms=1000",)) as cluster:
+    async with make_cluster(tmp_path) as cluster:
         for _ in range(2):  # The second transfer has nothing to do.
             assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
         result = await lock_manager(cluster.urls, "transfer", "node9")

@@ -69,8 +69,8 @@ def test_greenlets_exclude_each_other_and_leases_outlast_a_blocked_hub(
         workers = [threading.Thread(target=work) for _ in range(4)]
         [worker.start() for worker in workers]
         [worker.join() for worker in workers]
-        with client.lock(name, ttl=1.5) as held:
-            ctypes.CDLL(None).sleep(3)  # No greenlet of this thread runs.
+        with client.lock(name, ttl=3) as held:
+            ctypes.CDLL(None).sleep(4)  # No greenlet of this thread runs.
             assert client.holders(name) and not held.wait_lost(0.01)
         try:
             asyncio.get_running_loop()

@@ -35,6 +35,12 @@ pytestmark = [
 ]
 ALL_NODES = frozenset(range(3))
 PROGRESS_TIMEOUT_S = 60.0
+# The kinds of operations that every run must include. "exclusive and exclusive" counts multi-lock
+# acquires, and "blocks" counts the `async with` blocks of `LockClient`.
+REQUIRED_LABELS = (
+    *("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads"),
+    *("renewals", "blocks", "jobs", "watches"),
+)
 
 
 class FaultInjector:
@@ -176,13 +182,21 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
     counts: Counter[str] = Counter()
     flags = ("--snapshot_entries=150",)
     async with make_cluster(
-        tmp_path, proxied=True, extra_flags=flags, namespaces=namespaces
+        tmp_path,
+        proxied=True,
+        election_timeout_ms=300,  # The faults must last long enough to cause elections.
+        extra_flags=flags,
+        namespaces=namespaces,
     ) as cluster:
         stop = asyncio.Event()
         clients = [ChaosClient(cluster, f"c{i}", history, seed, forward=i < 2) for i in range(5)]
         reader = ChaosClient(cluster, "watcher", history, seed)
         observer = ChaosClient(cluster, "observer", history, seed)
         injector = FaultInjector(cluster, seed, history)
+
+        def total_counts() -> Counter[str]:
+            return sum((Counter(each.counts) for each in (*clients, reader, observer)), counts)
+
         try:
             async with asyncio.TaskGroup() as tasks:
                 for client in clients:
@@ -195,27 +209,19 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
                 await injector.run_for(SOAK_S)
                 history_size = len(history)
                 await until(lambda: len(history) > history_size + 100, PROGRESS_TIMEOUT_S)
+                # The clients choose their actions at random, so a slow run may lack one so far.
+                await until(lambda: total_counts() >= Counter(REQUIRED_LABELS), PROGRESS_TIMEOUT_S)
                 stop.set()
-            for client in (*clients, reader, observer):
-                counts.update(client.counts)
             await wait_until_nodes_agree(cluster)
         finally:
             history.save(tmp_path / "chaos.jsonl")
-            print(
-                f"seed {seed}: {len(history)} operations, {dict(injector.counts)}, {dict(counts)}"
-            )
+            print(f"seed {seed}: {len(history)} operations, {injector.counts}, {total_counts()}")
     locks.check(history, slack_ms=2).require()
     elections.check(history, slack_ms=2).require()
     operations = [
         operation for operation in history if operation.key in (*UNLEASED_LOCKS, SEMAPHORE)
     ]
     linearizable.check(operations, linearizable.Lock()).require()
-    # Every kind of operation must have occurred. "exclusive and exclusive" counts multi-lock
-    # acquires, and "blocks" counts the `async with` blocks of `LockClient`.
-    required = ("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads")
-    assert all(counts[label] for label in (*required, "renewals", "blocks", "jobs", "watches")), (
-        counts
-    )
 
 
 async def wait_until_nodes_agree(cluster: LockCluster) -> None:

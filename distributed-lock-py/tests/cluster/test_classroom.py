@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from lock_support.cluster import make_cluster, until
+from lock_support.cluster import CLASSROOM_DEADLINE_S, make_cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def test_classroom_mode_logs_election_steps(tmp_path: Path) -> None:
-    flags = ("--classroom", "--heartbeat_ms=200", "--election_timeout_ms=1500")
-    async with make_cluster(tmp_path, extra_flags=flags) as cluster:
+    flags = ("--classroom", "--heartbeat_ms=200")
+    async with make_cluster(tmp_path, election_timeout_ms=2_000, extra_flags=flags) as cluster:
         old_leader = await cluster.leader()
         reply = await cluster.request(
             old_leader, "/acquire", {"lock_name": "a", "client_id": "klien-A"}
@@ -21,7 +21,7 @@ async def test_classroom_mode_logs_election_steps(tmp_path: Path) -> None:
         assert reply.status == 200
         cluster.kill(old_leader)
         others = tuple(index for index in range(3) if index != old_leader)
-        new_leader = await cluster.leader(others)
+        new_leader = await cluster.leader(others, CLASSROOM_DEADLINE_S)
 
         def commit_is_logged() -> bool:
             return (

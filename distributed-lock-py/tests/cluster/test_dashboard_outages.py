@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lock_support.cluster import make_cluster
+from lock_support.cluster import CLASSROOM_DEADLINE_S, make_cluster
 from testkit.browser import Visitor
 
 pytest_plugins = ("testkit.browser",)
@@ -47,8 +47,8 @@ async def test_banner_follows_partition_and_loss_of_nodes(visitor: Visitor, tmp_
 async def test_classroom_draws_timers_messages_and_logs(visitor: Visitor, tmp_path: Path) -> None:
     from playwright.async_api import expect
 
-    flags = ("--classroom", "--heartbeat_ms=300", "--election_timeout_ms=1500")
-    async with make_cluster(tmp_path, extra_flags=flags) as cluster:
+    flags = ("--classroom", "--heartbeat_ms=300")
+    async with make_cluster(tmp_path, election_timeout_ms=2_000, extra_flags=flags) as cluster:
         leader = await cluster.leader()
         visitor.expect_error("503")  # The page keeps polling the killed node.
         page = await visitor.open(cluster.url((leader + 1) % 3, "/"))
@@ -61,5 +61,6 @@ async def test_classroom_draws_timers_messages_and_logs(visitor: Visitor, tmp_pa
 
         cluster.kill(leader)
         await expect(raft.get_by_role("img", name=f"node{leader + 1}: unreachable")).to_be_visible()
+        await cluster.leader(timeout_s=CLASSROOM_DEADLINE_S)
         await expect(raft.get_by_role("img", name=": leader")).to_have_count(1)
         await page.close()

@@ -48,7 +48,8 @@ async def test_wiped_node_does_not_count_until_added_again(tmp_path: Path) -> No
         )
         cluster.start(other_node)
         leader = await cluster.leader((leader, other_node))
-        assert await try_acquire(cluster, {"lock_name": "x", "client_id": "c"}, (leader,))
+        granted = await cluster.request(leader, "/acquire", {"lock_name": "x", "client_id": "c"})
+        assert granted.status == 200, granted
         # After it is removed and added again, the node catches up and becomes a voter.
         name, node_view = f"node{wiped_node + 1}", cluster.views[wiped_node]
         members_path = "/admin/members"
@@ -83,6 +84,8 @@ async def test_corrupt_store_prevents_startup_with_one_line_error(tmp_path: Path
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         await cluster.request(leader, "/acquire", ACQUIRE_BODY)
+        # A node may lose a write that it has not acknowledged, so none must be in progress.
+        await until(lambda: is_fully_replicated(cluster, leader))
         victim = (leader + 1) % 3
         store = cluster.views[victim].data_dir / "raft.sqlite3"
         wal = store.with_name(store.name + "-wal")
@@ -149,8 +152,11 @@ async def is_voter(cluster: LockCluster, leader: int, index: int) -> bool:
 
 
 async def is_fully_replicated(cluster: LockCluster, leader: int) -> bool:
-    """Return whether all nodes are connected and have committed the leader's whole log."""
+    """Return whether all nodes are connected and have stored and committed the leader's log."""
     statuses = [await cluster.status(index) for index in range(cluster.size)]
-    return all(
-        status.get("commit_index", 0) == statuses[leader].get("last_index") for status in statuses
-    ) and all(peer["connected"] for peer in statuses[leader].get("peers", [])[:3])
+    last_index = statuses[leader].get("last_index")
+    return all(status.get("commit_index", 0) == last_index for status in statuses) and all(
+        peer["connected"] and peer.get("match_index") == last_index
+        for peer in statuses[leader]["peers"]
+        if peer["position"] != leader + 1
+    )

@@ -63,7 +63,6 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         leader = await cluster.leader()
         token = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
         leased_grant = await cluster.request(leader, "/acquire", _body("b", "bob", ttl_ms=60_000))
-        leased_at = asyncio.get_running_loop().time()
         released_grant = await cluster.request(leader, "/acquire", _body("c", "cyd"))
         await cluster.request(leader, "/release", {"lock_name": "c", "client_id": "cyd"})
         dan_acquire = asyncio.create_task(
@@ -75,8 +74,8 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         )
         await until(lambda: _has_waiters(cluster, leader, 2))
         # Wait until the idle leader has written the cluster time (the clock for leases) to the log.
-        await until(lambda: asyncio.get_running_loop().time() > leased_at + 1.6)
-        before_ms = (await cluster.request(leader, "/locks/b")).json["holders"][0]["expires_in_ms"]
+        last_index = (await cluster.request(leader, "/status")).json["last_index"]
+        await until(lambda: _has_committed(cluster, leader, last_index + 1))
         cluster.power_cut()
         assert all(isinstance(reply, NoReply) for reply in (await dan_acquire, await eve_acquire))
         await cluster.start_all()
@@ -86,9 +85,9 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         assert [waiter["client_id"] for waiter in lock_view["waiters"]] == ["dan", "eve"]
         lease = (await cluster.request(leader, "/locks/b")).json["holders"][0]
         assert lease["fencing_token"] == leased_grant.json["fencing_token"]
-        # The lease's remaining time is preserved to within a second, because cluster time is stored
-        # in the log and does not advance without a leader.
-        assert 40_000 < lease["expires_in_ms"] <= before_ms + 1_000
+        # The lease continues from the cluster time in the log, which the leader wrote at least one
+        # second after the grant.
+        assert 40_000 < lease["expires_in_ms"] <= 59_000
         # A waiter that retries keeps its position, even if the waiter behind it retries first.
         eve_acquire = asyncio.create_task(
             _post_acquire(cluster, leader, _body("a", "eve", request_id="r1"))
@@ -186,6 +185,10 @@ async def _post_acquire(
 async def _has_waiters(cluster: LockCluster, index: int, count: int) -> bool:
     """Return whether exactly `count` clients are waiting for lock `a`."""
     return len((await cluster.request(index, "/locks/a")).json["waiters"]) == count
+
+
+async def _has_committed(cluster: LockCluster, index: int, log_index: int) -> bool:
+    return (await cluster.status(index)).get("commit_index", 0) >= log_index
 
 
 async def _state_is(cluster: LockCluster, index: int, states: set[str]) -> bool:

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_sc
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LockCluster]:
     directory = tmp_path_factory.mktemp("forwarding")
-    flags = (tokens_file(directory, operator="admin"), "--election_timeout_ms=1000")
+    flags = (tokens_file(directory, operator="admin"),)
     async with make_cluster(directory, extra_flags=flags, token="operator") as cluster:
         yield cluster
 

@@ -32,7 +32,10 @@ NEXT_JOB = ("sh", "-c", 'for i in 1 2 3 4 5; do echo NEW >>"$0"; sleep 0.05; don
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LockCluster]:
-    async with make_cluster(tmp_path_factory.mktemp("jobs"), size=1) as cluster:
+    # A job is killed only 0.1 s before its lease expires. The lock delay covers a stall of the
+    # process that kills it.
+    flags = ("--lock_delay_ms=400",)
+    async with make_cluster(tmp_path_factory.mktemp("jobs"), size=1, extra_flags=flags) as cluster:
         yield cluster
 
 
@@ -98,7 +101,8 @@ async def test_nested_run_on_same_lock_fails_immediately(cluster: LockCluster) -
 
 
 async def test_observer_follows_election_across_failover(tmp_path: Path) -> None:
-    async with make_cluster(tmp_path) as cluster:
+    # The failover must end before the first candidate gives up on releasing its lock.
+    async with make_cluster(tmp_path, election_timeout_ms=300) as cluster:
         urls = cluster.urls
         assert (await lock_manager(urls, "leader", "boss")).code == 1
         async with (

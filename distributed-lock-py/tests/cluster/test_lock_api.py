@@ -330,13 +330,14 @@ async def _check_admin_operations(api: LockApi) -> None:
 
 
 async def test_event_stream_and_lock_delay(tmp_path) -> None:
-    async with running_cluster(tmp_path, "--lock_delay_ms=700") as api:
+    async with running_cluster(tmp_path, "--lock_delay_ms=2000") as api:
         events: list[tuple[str, dict[str, Any]]] = []
         listener = asyncio.create_task(_collect_events(api.cluster.url(api.leader), events))
         try:
             await until(lambda: _stream_is_open(api, events))
-            await api.acquire_token("ann", "e", ttl_ms=150)
+            await api.acquire_token("ann", "e", ttl_ms=600_000)
             queued = await api.start_waiting("bob", "e")
+            await api.post("/keepalive", client_id="ann", ttl_ms=1)  # Let the lease expire now.
             await until(lambda: any(kind == "expired" for kind, _ in events))
             # The lock delay keeps an expired lock unavailable for a while, so neither the waiter
             # nor a new request gets it.
@@ -348,7 +349,7 @@ async def test_event_stream_and_lock_delay(tmp_path) -> None:
             await api.expect_error(409, "Deadlock detected", await api.acquire("ann", "e"))
             await api.post("/release", lock_name="g", client_id="ann")
             assert (await blocked).status == 200
-            await until(lambda: events and events[-1][0] == "granted")
+            await until(lambda: [kind for kind, _ in events[-2:]] == ["released", "granted"])
         finally:
             listener.cancel()
         kinds = [kind for kind, data in events if kind != "granted" or data["lock_name"] in "eg"]

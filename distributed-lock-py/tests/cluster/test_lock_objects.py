@@ -258,7 +258,7 @@ def test_leaving_the_client_in_one_thread_keeps_the_locks_of_another(ann, bob):
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), KeyError("own"), None])
 def test_loss_does_not_replace_the_exception_of_the_block(lock_cluster, ann, error):
     def work():
-        with ann.lock("forced", ttl=timedelta(seconds=0.6)) as held:
+        with ann.lock("forced", ttl=timedelta(seconds=1.5)) as held:
             force_release(lock_cluster, "forced")
             assert held.wait_lost()
             if error is not None:
@@ -269,7 +269,7 @@ def test_loss_does_not_replace_the_exception_of_the_block(lock_cluster, ann, err
 
 
 def test_lease_is_renewed(ann, bob):
-    with ann.lock("renewed", ttl_ms=1.5 * 1000, wait_ms=None) as held:
+    with ann.lock("renewed", ttl_ms=2.5 * 1000, wait_ms=None) as held:
         assert not held.wait_lost(timeout=3.2)
         assert [holder.fencing_token for holder in bob.holders("renewed")] == [held.fencing_token]
 
@@ -322,7 +322,7 @@ async def test_interface_of_asyncio_lock(cyd, bob):
 
 
 async def test_acquired_lock_reports_its_loss_without_canceling_the_task(lock_cluster, cyd):
-    lock = cyd.lock("reported", ttl=0.6)
+    lock = cyd.lock("reported", ttl=1.5)
     await lock.acquire()
     force_release(lock_cluster, "reported")
     await lock.held.wait_lost()

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from lock_support.cluster import MAIN, until
+from lock_support.cluster import ELECTION_TIMEOUT_MS, MAIN, until
 from lock_support.command_line import lock_manager
 from testkit.cluster import HttpClient, NodeProcess, NoReply, Reply
 from testkit.cluster.ports import Reservation
@@ -64,7 +64,7 @@ class DocsCluster:
         _, _, *flags = shlex.split(self.rewrite(command))
         name = next(flag.partition("=")[2] for flag in flags if flag.startswith("--id="))
         log = self.root / f"{name}.log"
-        argv = [sys.executable, str(MAIN), *flags]
+        argv = [sys.executable, str(MAIN), *flags, f"--election_timeout_ms={ELECTION_TIMEOUT_MS}"]
         node = NodeProcess(name, argv, log=log, cwd=self.root, fork=True)
         self.nodes[name] = node
         node.start()
@@ -146,7 +146,9 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
         return {peer["id"]: peer for peer in leader_status.get("peers", [])}
 
     async def is_caught_up_voter(name: str, http_addr: str = "") -> bool:
-        peer = (await members()).get(name, {})
+        peer = (await members()).get(name)
+        if peer is None:
+            return False
         address_matches = cluster.rewrite(http_addr) in ("", peer.get("http_addr"))
         return bool(
             address_matches and peer["voter"] and peer["connected"] and peer.get("match_index", 1)
@@ -161,7 +163,8 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
 
     for command in start_commands.values():
         cluster.start(command)
-    await cluster.nodes["node1"].wait_url(cluster.rewrite(f"{node1_url}/readyz"))
+    for port, node in enumerate(cluster.nodes.values(), 8000):
+        await node.wait_url(cluster.rewrite(f"http://127.0.0.1:{port}/readyz"))
     original_tokens = await until(tokens)
     assert original_tokens["exclusive"] == [1]
     assert original_tokens["leased-after"] == [22]

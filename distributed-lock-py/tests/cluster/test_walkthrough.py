@@ -148,12 +148,14 @@ async def _check_disconnect_cancels_wait(cluster: LockCluster, leader: int) -> N
 
 
 async def _check_leases(cluster: LockCluster, leader: int) -> None:
-    body = {"lock_name": "l", "client_id": "ann", "ttl_ms": 400, "request_id": "r1"}
+    body = {"lock_name": "l", "client_id": "ann", "ttl_ms": 600_000, "request_id": "r1"}
     token = (await cluster.request(leader, "/acquire", body)).json["fencing_token"]
     renewed = await cluster.request(leader, "/keepalive", {"client_id": "ann"})
     assert renewed.json == {"status": "renewed", "locks": 1}
     validate_path = f"/validate?lock_name=l&fencing_token={token}"
     assert (await cluster.request(leader, validate_path)).json == {"valid": True}
+    # Shorten the lease, so that it expires while the next request waits.
+    await cluster.request(leader, "/keepalive", {"client_id": "ann", "ttl_ms": 200})
     next_request = {"lock_name": "l", "client_id": "bob"}
     assert (await cluster.request(leader, "/acquire", next_request)).json["fencing_token"] > token
     assert (await cluster.request(leader, validate_path)).json == {"valid": False}

@@ -15,6 +15,12 @@ from testkit.history import History
 
 MAIN = Path(__file__).resolve().parents[2] / "src" / "main.py"
 DEADLINE_S = 20.0 * TIMEOUT_SCALE
+# Most tests assume that the leader changes only after a fault. With the default timeout of 300 ms,
+# a short stall of the leader or of a proxy would cause an election too.
+ELECTION_TIMEOUT_MS = 1_000
+# In classroom mode, delayed messages split the vote in about four of ten elections, and each
+# attempt takes several seconds.
+CLASSROOM_DEADLINE_S = 4 * DEADLINE_S
 
 
 def make_cluster(
@@ -22,6 +28,7 @@ def make_cluster(
     *,
     size: int = 3,
     proxied: bool = False,
+    election_timeout_ms: int = ELECTION_TIMEOUT_MS,
     extra_flags: tuple[str, ...] = (),
     token: str = "",
     open_files: int = 0,
@@ -47,6 +54,7 @@ def make_cluster(
             f"--peers={','.join(view.dial_addresses('raft'))}",
             f"--peer_http_addrs={','.join(view.real_addresses('http'))}",
             f"--data_dir={view.data_dir}",
+            f"--election_timeout_ms={election_timeout_ms}",
             *extra_flags,
         ]
 
@@ -72,7 +80,9 @@ class LockCluster(Cluster):
                     return reply.json
         return {}
 
-    async def leader(self, among: tuple[int, ...] | None = None) -> int:
+    async def leader(
+        self, among: tuple[int, ...] | None = None, timeout_s: float = DEADLINE_S
+    ) -> int:
         """Wait for a leader, and return the index of the one with the highest term.
 
         `among` restricts the search to the given nodes.
@@ -86,12 +96,17 @@ class LockCluster(Cluster):
             ]
             return max(leaders)[1] if leaders else None
 
-        return await until(find_leader)
+        return await until(find_leader, timeout_s)
 
     async def request(self, index: int, path: str, body: dict[str, Any] | None = None) -> Reply:
         """Send one request to one node, and assert that it responds."""
         async with self.client(index) as client:
-            reply = await (client.get(path) if body is None else client.post(path, body))
+            if body is None:
+                reply = await client.get(path, timeout_s=DEADLINE_S)
+            else:
+                # A waiting acquire would leave its queue if this client timed out first.
+                wait_s = max(0, body.get("wait_ms", 0)) / 1000
+                reply = await client.post(path, body, timeout_s=DEADLINE_S + wait_s)
         assert isinstance(reply, Reply), reply
         return reply
 

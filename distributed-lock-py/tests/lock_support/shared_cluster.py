@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from lock_manager.vendor.nodekit.client import admin_client, blocking
+from lock_support.cluster import ELECTION_TIMEOUT_MS
 from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS
 
 
+def _node_flags(name, view):
+    return [*LAYOUTS["lock"].flags(name, view), f"--election_timeout_ms={ELECTION_TIMEOUT_MS}"]
+
+
 @pytest.fixture(scope="module")
 def module_cluster(tmp_path_factory):
-    cluster = LiveCluster(LAYOUTS["lock"], tmp_path_factory.mktemp("cluster"))
+    layout = replace(LAYOUTS["lock"], flags=_node_flags)
+    cluster = LiveCluster(layout, tmp_path_factory.mktemp("cluster"))
     try:
         cluster.begin()
         yield cluster

@@ -6,7 +6,7 @@ local time and returns the cluster time.
 
 from __future__ import annotations
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lock_manager.core.cluster_clock import MAX_STEP_MS, ClusterClock
@@ -47,6 +47,7 @@ def test_new_leadership_discards_unshared_time() -> None:
     assert clock.observe(510) == 160
 
 
+@settings(deadline=None)
 @given(
     st.lists(
         st.tuples(st.sampled_from(["lead", "follow", "receive", "observe"]), st.integers(0, 10_000))

@@ -103,5 +103,5 @@ async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
     node1 = Endpoint(1)
     async with node1.serving():
         node1.peers.connect({2: ("127.0.0.1:1",)})
-        await until(lambda: node1.unreachable_reports)
-        assert node1.unreachable_reports[0] == {2: "127.0.0.1:1 (connection refused)"}
+        # A report may precede the result of the first connection attempt.
+        await until(lambda: {2: "127.0.0.1:1 (connection refused)"} in node1.unreachable_reports)
