@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+from functools import partial
 from typing import Any, Final
 
-from testkit.cluster import Reply
+from testkit.cluster import Reply, until
 from testkit.contract.service import Target
 
 _PROMETHEUS_SAMPLE: Final = re.compile(
@@ -23,13 +24,22 @@ async def _get_json(target: Target, path: str) -> Any:
     return reply.json
 
 
+async def _get_if_available(target: Target, index: int, path: str) -> Reply | None:
+    """Send a GET request to one node. Return None if the status is 503."""
+    async with target.cluster.client(index) as client:
+        reply = await client.get(path)
+    assert isinstance(reply, Reply), reply
+    return None if reply.status == 503 else reply
+
+
 async def nodes_are_healthy_and_ready(target: Target) -> None:
     """Check that /healthz and /readyz return a JSON object on every node."""
     for index in range(target.service.size):
         for path in ("/healthz", "/readyz"):
-            async with target.cluster.client(index) as client:
-                reply = await client.get(path)
-            assert isinstance(reply, Reply), reply
+            # On a busy machine, an election or a reconnect can make a node unready at any time.
+            reply = await until(
+                partial(_get_if_available, target, index, path), f"{path} on node {index}"
+            )
             assert reply.status == 200, f"node {index} {path}: {reply}"
             assert isinstance(reply.json, dict), reply
             for method in ("HEAD", "OPTIONS"):  # Load balancers use these methods too.
