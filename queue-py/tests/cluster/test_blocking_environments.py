@@ -57,6 +57,15 @@ def raise_alarm(*_):
     if is_armed:
         raise Alarm
 
+def repeat_ignored_alarm(unraisable):
+    # Python ignores an exception in a finalizer or a weak reference callback, which the garbage
+    # collector can run at any time. Without another alarm, a blocked call would never end.
+    if unraisable.exc_type is Alarm:
+        signal.setitimer(signal.ITIMER_REAL, 0.2)
+    else:
+        sys.__unraisablehook__(unraisable)
+
+sys.unraisablehook = repeat_ignored_alarm
 # A signal can arrive between the creation of a call's coroutine and its start.
 warnings.filterwarnings("ignore", "coroutine .* was never awaited")
 signal.signal(signal.SIGALRM, raise_alarm)
@@ -76,6 +85,7 @@ try:
     next(client.consume(queue + ".empty"))
 except Alarm:
     is_armed = False
+signal.setitimer(signal.ITIMER_REAL, 0)  # A signal during shutdown would kill the process.
 with next(client.consume(queue)) as message:
     assert message.attempt == 1
 """
