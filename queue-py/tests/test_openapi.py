@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from queue_support.contract_service import SERVICE
+from queue_support.nodes import wait_until_balanced
 from testkit import contract
 
 schemathesis = pytest.importorskip("schemathesis")
@@ -111,6 +112,7 @@ def check_conformance(url: str, document: Any) -> ConformanceResult:
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):
     with contract.running(SERVICE, tmp_path_factory.mktemp("contract")) as target:
+        asyncio.run(wait_until_balanced(target.cluster))
         yield target
 
 

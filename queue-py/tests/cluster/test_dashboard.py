@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from queue_support.nodes import MAIN
+from queue_support.nodes import MAIN, wait_until_balanced
 from queue_support.ring_cluster import INITIAL_NODES, bootstrapped, get_ring, post_with_retry
 from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file, wait_until_idle
 from testkit.cluster import Cluster, NodeView, Reply
@@ -28,6 +28,7 @@ EXACT_NUMBERS_BODY = '{"body":[12345678901234567.89,18446744073709551616,1.10]}'
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with bootstrapped(tmp_path_factory.mktemp("queues")) as started:
+        await wait_until_balanced(started)
         yield started
 
 

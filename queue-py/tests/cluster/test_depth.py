@@ -148,11 +148,18 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
                 assert reply.status == 200, f"{len(received_numbers)} of {count}"
                 received_numbers += [message_number(message) for message in reply.json["messages"]]
             assert sorted(received_numbers) == list(range(count))
-            # The redrive has ended, so a new one is accepted and finds nothing.
-            second_redrive = await request_with_retry(
-                survivor_client, "POST", "/queues/failing/redrive", {}
-            )
-            assert (second_redrive.status, second_redrive.json["messages"]) == (200, 0)
+
+            async def accepts_new_redrive() -> bool:
+                """The first redrive ends one commit after it has moved its last message."""
+                reply = await request_with_retry(
+                    survivor_client, "POST", "/queues/failing/redrive", {}
+                )
+                if reply.status == 409:
+                    return False
+                assert (reply.status, reply.json["messages"]) == (200, 0)
+                return True
+
+            await until("a new redrive is accepted and finds nothing", accepts_new_redrive)
 
 
 async def _redrive_has_finished(client: HttpClient, count: int) -> bool:

@@ -1,4 +1,7 @@
-"""Fault tests with real processes: kills, pauses, partitions, lost disks and corruption."""
+"""Fault tests with real processes: kills, pauses, partitions, lost disks and corruption.
+
+`sim/test_silent_loss.py` checks the time limits of failovers, on a virtual clock.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ import asyncio
 import itertools
 import json
 import shutil
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -176,7 +178,6 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
 
         await until("the long poll has reached the owner", poll_is_waiting)
         cluster.kill(owner)
-        killed_at_s = time.monotonic()
         probe = Recorder(cluster, history, "probe", non_owners[0])
         probes = itertools.count()
 
@@ -184,14 +185,12 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
             return is_stored(await probe.produce("load", f"probe/{next(probes)}"))
 
         await until("a new owner has taken over", has_new_owner)
-        outage_s = time.monotonic() - killed_at_s
         success_count = sum(operation.status == "ok" for operation in history)
         await until("the load has resumed", lambda: has_succeeded(history, success_count + 100))
         assert await poll_task == delayed.json["id"]
         stop.set()
         await asyncio.gather(*clients)
         probe.close()
-        assert outage_s < 10, "the guarantee is 2 s on an idle machine"
         await cluster.start_all()
         await check_no_loss(cluster, history, "load")
 
@@ -212,14 +211,12 @@ async def test_isolated_owner_rejects_requests_and_is_replaced(
             assert isinstance(first_reply, Reply)
             assert first_reply.status == 201
             cluster.partition({owner}, set(non_owners), silent=True)
-            started_s = time.monotonic()
             rejected = await isolated_client.post(
                 "/produce", {"queue": "split", "body": "lost side"}
             )
             assert isinstance(rejected, Reply)
             assert rejected.status == 503
             assert "definite" in rejected.json
-            assert time.monotonic() - started_s < 5, "the guarantee is 2 s on an idle machine"
 
             async def majority_serves() -> bool:
                 reply = await majority_client.post("/produce", {"queue": "split", "body": "after"})
@@ -335,6 +332,16 @@ async def test_flipped_bit_is_reported_quarantined_and_repaired(
                 assert isinstance(reply, Reply)
                 assert reply.status == 201
                 ids.add(reply.json["id"])
+
+        async def has_all_records() -> bool:
+            async with cluster.client(1) as client:
+                reply = await client.get("/status")
+            assert isinstance(reply, Reply)
+            return reply.json["storage"]["stored_records"] == 40
+
+        # A commit does not wait for this node. If its log ended in the first segment, the damage
+        # could hit the last frame, which counts as a torn write.
+        await until("the node has all records", has_all_records)
         cluster.power_cut()
         log_dir = cluster.views[1].data_dir / "log"
         first_segment = min(log_dir.glob("segment-*.log"))
@@ -346,13 +353,6 @@ async def test_flipped_bit_is_reported_quarantined_and_repaired(
             return any((log_dir / "quarantine").glob("segment-*.log"))
 
         await until("the damaged segment is in quarantine", is_quarantined)
-
-        async def has_all_records() -> bool:
-            async with cluster.client(1) as client:
-                reply = await client.get("/status")
-            assert isinstance(reply, Reply)
-            return reply.json["storage"]["stored_records"] == 40
-
         await until("the node has all records again", has_all_records)
         # Wipe a peer, so that the cluster depends on the repaired copy.
         cluster.kill(0)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from message_queue.core.delivery.queue_table import ENTRY_BYTES
+from queue_support.http_calls import get
 from queue_support.nodes import MAIN, owner_of, queue_cluster, until
 from testkit.cluster import HttpClient, Reply
 
@@ -24,12 +24,18 @@ memory_budget.MIN_METADATA_BYTES = 1 << 20  # Filling the default 256 MiB would 
 sys.exit(server.main(sys.argv[1:]))
 """
 BATCH_SIZE = 500
+LIMIT_BYTES = 500_000 + (1 << 20)  # --memory_bytes plus MIN_METADATA_BYTES.
 
 
 async def post(client: HttpClient, path: str, body: object) -> Reply:
     reply = await client.post(path, body)
     assert isinstance(reply, Reply), reply
     return reply
+
+
+async def measured_bytes(client: HttpClient) -> int:
+    """Return the node's latest measurement of its memory, which it repeats on every tick."""
+    return (await get(client, "/status")).json["message_memory_bytes"]
 
 
 async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: Path) -> None:
@@ -47,11 +53,13 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             rejection = None
             for n in range(100):
                 batch = [{"body": n, **options[n % len(options)]} for _ in range(BATCH_SIZE)]
+                bytes_before = await measured_bytes(client)
                 reply = await post(client, "/produce", {"queue": "full", "messages": batch})
                 if reply.status == 429:
                     rejection = reply
                     break
                 assert reply.status == 201, reply
+                assert bytes_before <= LIMIT_BYTES, "a full node accepted messages"
                 stored_ids += reply.json["ids"]
                 consumed = await client.get("/consume?queue=full&max=100")
                 assert isinstance(consumed, Reply)
@@ -61,10 +69,7 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             )
             assert int(rejection.headers["retry-after"]) > 0
             assert rejection.json["error"] == "Node's memory is full of messages"
-            status = (await client.get("/status")).json  # type: ignore[union-attr]
-            # The node measures its memory only ten times per second, so it can exceed the limit by
-            # a few batches.
-            assert status["message_memory_bytes"] < 1_500_000 + 16 * BATCH_SIZE * ENTRY_BYTES
+            assert await measured_bytes(client) > LIMIT_BYTES
             forwarded = await post(
                 non_owner_client, "/produce", {"queue": "full", "body": "through another node"}
             )

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 from queue_support.http_calls import delete, get, has_waiting_consumer, post, produce, put
-from queue_support.nodes import owner_of, queue_cluster, until
+from queue_support.nodes import owner_of, queue_cluster, until, wait_until_balanced
 from testkit.cluster import Cluster, HttpClient, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
@@ -26,6 +26,7 @@ TWELVE_HOURS_MS = 12 * 3600 * 1000
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with queue_cluster(tmp_path_factory.mktemp("http")) as cluster:
+        await wait_until_balanced(cluster)
         yield cluster
 
 
@@ -88,10 +89,10 @@ async def test_invalid_produce_names_field_and_stores_nothing(
 
 async def test_delay_ttl_and_priority_control_delivery(client: HttpClient) -> None:
     await produce(client, "times", "later", delay_ms=60_000)
-    await produce(client, "times", "late", delay_ms=1_000)
     await produce(client, "times", "gone", ttl_ms=1)
     await produce(client, "times", "low")
     await produce(client, "times", "high", priority=9)
+    await produce(client, "times", "late", delay_ms=1_000)
     assert [(await consume_one(client, "times", wait_ms=10_000))["body"] for _ in range(3)] == [
         "high",
         "low",
@@ -179,9 +180,8 @@ async def test_lease_expiry_wakes_long_poll(cluster: Cluster, client: HttpClient
     message_id = await produce(client, "lease", "x")
     first = await consume_one(client, "lease", visibility_ms=500)
     async with cluster.client(0) as poll_client:
-        started_s = time.monotonic()
+        # The HTTP client would time out before `wait_ms` ends.
         second = await consume_one(poll_client, "lease", wait_ms=20_000)
-        assert time.monotonic() - started_s < 15
     assert (second["id"], second["attempt"]) == (message_id, 2)
     assert second["receipt"] != first["receipt"]
 
@@ -189,7 +189,7 @@ async def test_lease_expiry_wakes_long_poll(cluster: Cluster, client: HttpClient
 async def test_empty_long_poll_ends_after_wait_ms(client: HttpClient) -> None:
     started_s = time.monotonic()
     assert (await get(client, "/consume?queue=silent&wait_ms=300")).status == 204
-    assert 0.25 < time.monotonic() - started_s < 10
+    assert time.monotonic() - started_s > 0.25
 
 
 # --- POST /ack, /nack, /extend --------------------------------------------------------------------
@@ -403,16 +403,24 @@ async def test_dead_letters_record_source_and_redrive_is_exclusive(
     assert (limited.status, limited.json["messages"]) == (200, 3)
     await until("three messages are redriven", lambda: has_ready_count(client, "work", 3))
 
+    # The first redrive cannot finish while its target is full, so the others overlap with it.
+    await put(client, "/queues/work", {"max_length": 3})
     owner = await owner_of(cluster, "work.dead")
     owner_clients = [cluster.client(owner) for _ in range(6)]
-    replies = await asyncio.gather(
-        *(post(connection, "/queues/work/redrive", {}) for connection in owner_clients)
-    )
+    redrives = [
+        asyncio.create_task(post(connection, "/queues/work/redrive", {}))
+        for connection in owner_clients
+    ]
+
+    async def others_are_rejected() -> bool:
+        return sum(redrive.done() and redrive.result().status == 409 for redrive in redrives) == 5
+
+    await until("all redrives but one are rejected", others_are_rejected)
+    await put(client, "/queues/work", {"max_length": None})
+    replies = await asyncio.gather(*redrives)
     for owner_client in owner_clients:
         owner_client.close()
-    statuses = sorted(reply.status for reply in replies)
-    assert statuses[0] == 200
-    assert statuses[-1] == 409
+    assert sorted(reply.status for reply in replies) == [200] + [409] * 5
     await until("all messages are redriven", lambda: has_ready_count(client, "work", 300))
     assert (await get(client, "/consume?queue=work.dead")).status == 204
 

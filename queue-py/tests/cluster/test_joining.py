@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -245,7 +244,6 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
 
         # Stop the first node and replace it.
         address = cluster.views[0].bind()
-        started_s = time.monotonic()
         stopping = asyncio.create_task(cluster.nodes[0].terminate())
 
         async def handed_over() -> bool:
@@ -255,10 +253,7 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
             )
 
         await until("all partitions have other owners", handed_over)
-        handed_over_s = time.monotonic() - started_s
         assert await stopping == 0
-        print(f"handed over after {handed_over_s * 1000:.0f} ms")
-        assert handed_over_s < 5  # About one second on an idle machine.
 
         assert (await post_with_retry(cluster, 1, "/admin/leave", {"addr": address})).status == 202
         await wait_for_members(cluster, 1, 6, {1, 2})

@@ -26,10 +26,18 @@ from message_queue.client import (
     QueueClient,
     Refused,
     Unavailable,
+    connection,
     link,
 )
-from queue_support.nodes import MAIN, lease_ready_ids, owner_of, queue_cluster, until
-from testkit.cluster import Cluster, Reply
+from queue_support.nodes import (
+    MAIN,
+    lease_ready_ids,
+    owner_of,
+    queue_cluster,
+    until,
+    wait_until_balanced,
+)
+from testkit.cluster import Cluster, Reply, free_port
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pytest.mark.full]
 
@@ -37,6 +45,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pyt
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with queue_cluster(tmp_path_factory.mktemp("client")) as cluster:
+        await wait_until_balanced(cluster)
         yield cluster
 
 
@@ -138,7 +147,9 @@ async def test_concurrent_requests_share_frames(q: QueueClient) -> None:
     assert q.frames - frames_before <= 10
 
 
-async def test_combined_produces_have_their_own_results(cluster: Cluster, q: QueueClient) -> None:
+async def test_combined_produces_have_their_own_results(
+    cluster: Cluster, q: QueueClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with cluster.client(0) as admin:
         await admin.request("PUT", "/queues/combined", body=b'{"max_length":4}')
     first = await q.produce("combined", 0, idempotency_key="a")
@@ -146,6 +157,8 @@ async def test_combined_produces_have_their_own_results(cluster: Cluster, q: Que
         q.produce("combined", 1), q.produce("combined", 0, idempotency_key="a")
     )
     assert (new.duplicate, repeated.duplicate, repeated) == (False, True, first)
+    # A retry that is in flight at the deadline would turn the 429 into an unknown outcome.
+    monkeypatch.setattr(connection, "MIN_RETRY_DELAY_S", 600.0)
     q.timeout_s = 2
     outcomes = await asyncio.gather(
         q.produce("combined", 2),
@@ -207,7 +220,7 @@ async def test_rejected_request_raises_with_status(q: QueueClient) -> None:
 
 
 async def test_unreachable_cluster_raises_unavailable() -> None:
-    async with QueueClient("127.0.0.1:1", timeout_s=0.3) as q:
+    async with QueueClient(f"127.0.0.1:{free_port()}", timeout_s=0.3) as q:
         with pytest.raises(Unavailable):
             await q.produce("nowhere", 1)
 
@@ -366,14 +379,15 @@ async def test_produce_without_dedupe_id_raises_outcome_unknown(tmp_path: Path) 
         await q.produce("once", 0)
         for index in range(3):
             cluster.pause(index)
+        frames_before = q.frames
         producing = asyncio.create_task(q.produce("once", 1, once=False))
-        await until("the produce is sent", lambda: second_frame_sent(q))
+
+        async def is_sent() -> bool:
+            return q.frames > frames_before
+
+        await until("the produce is sent", is_sent)
         cluster.kill(0)
         with pytest.raises(OutcomeUnknown):
             await producing
         for index in (1, 2):
             cluster.resume(index)
-
-
-async def second_frame_sent(q: QueueClient) -> bool:
-    return q.frames >= 2

@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from queue_support.http_calls import get, has_waiting_consumer, post, produce, put
-from queue_support.nodes import owner_of, queue_cluster, until
+from queue_support.nodes import owner_of, queue_cluster, until, wait_until_balanced
 from queue_support.pipelining import Pipeline, get_request, post_request
 from testkit.cluster import Cluster, Reply
 
@@ -32,6 +32,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
             lambda: _is_waiting_for_third_node(cluster),
         )
         await cluster.start_all()
+        await wait_until_balanced(cluster)
         yield cluster
     finally:
         cluster.close()
@@ -170,7 +171,7 @@ async def test_disconnected_consumer_leases_nothing(cluster: Cluster) -> None:
             )
             await until("the poll is waiting", lambda: has_waiting_consumer(client, "disconnect"))
             disconnecting_client.close()
-            poll.cancel()
+            await poll  # The socket is closed only in the next event loop iteration.
             message_id = await produce(client, "disconnect", "x")
             received = (await get(client, "/consume?queue=disconnect&wait_ms=10000")).json
             assert received["id"] == message_id

@@ -13,6 +13,7 @@ from typing import TypeGuard
 import msgspec
 
 import testkit.cluster
+from queue_support.http_calls import get
 from testkit.checkers import total_queue
 from testkit.cluster import Cluster, HttpClient, NodeView, Outcome, Reply
 from testkit.cluster.waiting import TIMEOUT_SCALE
@@ -101,21 +102,43 @@ def check_history(history: History, stored: Set[str], save_as: Path, label: str)
     assert succeeded > 50
 
 
+async def wait_until_balanced(cluster: Cluster, token: str | None = None) -> None:
+    """Wait until all running nodes agree that every partition has its preferred owner.
+
+    A cluster is ready as soon as every partition has any owner. For several seconds after a start
+    or a restart, partitions then move to their preferred owners. An owner that a test has looked up
+    can change during that time, and a listing can miss the queues of a moving partition.
+    """
+    headers = {"Authorization": f"Bearer {token}"} if token else None
+
+    async def is_balanced() -> bool:
+        for index in (n for n, node in enumerate(cluster.nodes) if node.running):
+            async with cluster.client(index, headers) as client:
+                partitions = (await get(client, "/ring")).json["partitions"]
+            if any(partition["owner"] != partition["replicas"][0] for partition in partitions):
+                return False
+        return True
+
+    await until("every partition has its preferred owner", is_balanced)
+
+
 async def owner_of(cluster: Cluster, queue: str, via: int = 0) -> int:
-    """Return the index of the queue's owner, according to node `via`."""
+    """Wait until node `via` reports that a queue has its preferred owner, and return its index.
+
+    Any other owner would soon hand the queue over.
+    """
     found: list[int] = []
 
     async def has_owner() -> bool:
         async with cluster.client(via) as client:
             reply = await client.get(f"/ring?queue={queue}")
         assert isinstance(reply, Reply), reply
-        owner = reply.json["partitions"][0]["owner"]
-        addresses = [view.bind() for view in cluster.views]
-        if owner in addresses:
-            found.append(addresses.index(owner))
+        [partition] = reply.json["partitions"]
+        if partition["owner"] == partition["replicas"][0]:
+            found.append([view.bind() for view in cluster.views].index(partition["owner"]))
         return bool(found)
 
-    await until(f"{queue} has an owner", has_owner)
+    await until(f"{queue} has its preferred owner", has_owner)
     return found[-1]
 
 
@@ -202,15 +225,20 @@ class Recorder:
 
 async def lease_ready_ids(cluster: Cluster, queue: str, via: int = 0) -> set[str]:
     """Lease all ready messages in a queue, and return their IDs."""
-    async with cluster.client(via) as client:
-        ids: set[str] = set()
-        while True:
-            reply = await client.get(f"/consume?queue={queue}&max=1000")
-            assert isinstance(reply, Reply), reply
-            if reply.status == 204:
-                return ids
-            assert reply.status == 200, reply
-            ids |= {message["id"] for message in reply.json["messages"]}
+    ids: set[str] = set()
+
+    async def lease_more() -> bool:
+        """Lease the next messages, and return whether the queue has none left."""
+        async with cluster.client(via) as client:
+            reply = await get(client, f"/consume?queue={queue}&max=1000")
+        # After a fault, a node can be ready while a partition is still electing its owner.
+        assert reply.status in (200, 204, 503), reply
+        if reply.status == 200:
+            ids.update(message["id"] for message in reply.json["messages"])
+        return reply.status == 204
+
+    await until(f"{queue} has no ready messages", lease_more)
+    return ids
 
 
 async def configure(cluster: Cluster, queue: str) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import boto3
 import pytest
 
+from queue_support.nodes import wait_until_balanced
 from testkit.cluster import Cluster, NodeView
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
@@ -31,8 +32,11 @@ ENVIRONMENT = {
 
 
 @contextmanager
-def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
-    """Run a cluster, with an environment that directs all AWS requests to it."""
+def sqs_cluster(root: Path, size: int, *flags: str, token: str | None = None) -> Iterator[Cluster]:
+    """Run a cluster, with an environment that directs all AWS requests to it.
+
+    If the nodes require tokens, `token` must be one that may read `/ring`.
+    """
 
     def argv(view: NodeView) -> list[str]:
         return [
@@ -54,6 +58,7 @@ def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
         patch.setenv("AWS_ENDPOINT_URL", cluster.urls[0])
         try:
             asyncio.run(cluster.start_all())
+            asyncio.run(wait_until_balanced(cluster, token))
             yield cluster
         finally:
             cluster.close()

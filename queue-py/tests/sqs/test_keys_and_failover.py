@@ -29,7 +29,7 @@ TOKENS = [
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     root = tmp_path_factory.mktemp("sqs-keys")
     (root / "tokens.json").write_text(json.dumps(TOKENS), "utf-8")
-    with sqs_cluster(root, 3, f"--tokens_file={root / 'tokens.json'}") as cluster:
+    with sqs_cluster(root, 3, f"--tokens_file={root / 'tokens.json'}", token="ops") as cluster:
         yield cluster
 
 

@@ -17,6 +17,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
+from queue_support.nodes import wait_until_balanced
 from queue_support.sqs_clients import native_request, queue_arn, sqs_client, sqs_cluster
 from testkit.cluster import Cluster, until
 
@@ -239,6 +240,7 @@ def test_restart_ends_long_polls_cleanly_and_keeps_a_created_queue(cluster: Clus
             assert (sqs_poll.result(), native_poll.result()) == ([], None)
         cluster.start(index)
         asyncio.run(cluster.ready(index))
+        asyncio.run(wait_until_balanced(cluster))
     assert sqs.list_queue_tags(QueueUrl=url)["Tags"] == {"team": "a"}
 
 

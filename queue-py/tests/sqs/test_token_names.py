@@ -55,7 +55,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def cluster(root: Path) -> Iterator[Cluster]:
     write_tokens(root, ["temp"])
-    with sqs_cluster(root, 3, f"--tokens_file={root / 'tokens.json'}") as cluster:
+    with sqs_cluster(root, 3, f"--tokens_file={root / 'tokens.json'}", token="ops") as cluster:
         for queue in ("bank", "shop-a", "shop-b"):
             call(cluster, "ops", "PUT", f"/queues/{queue}", {"dead_letter": "shop-dead"})
             for topic in ("bank", "shop-events"):
@@ -234,7 +234,7 @@ def test_sqs_and_sns_reject_other_names(cluster: Cluster) -> None:
 def test_events_do_not_name_other_queues(tmp_path: Path) -> None:
     write_tokens(tmp_path, ["temp"])
     flags = f"--tokens_file={tmp_path / 'tokens.json'}", "--log_level=lecture"
-    with sqs_cluster(tmp_path, 1, *flags) as cluster:
+    with sqs_cluster(tmp_path, 1, *flags, token="ops") as cluster:
         streams = [
             urlopen(  # noqa: S310
                 Request(cluster.url(0, "/events"), None, {"Authorization": f"Bearer {token}"}),  # noqa: S310

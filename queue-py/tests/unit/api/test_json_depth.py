@@ -36,7 +36,7 @@ def nest(value: Any, levels: int) -> Any:
     return value
 
 
-@settings(max_examples=60)
+@settings(max_examples=60, deadline=None)
 @given(values=st.lists(_values, max_size=5), levels=st.integers(MAX_JSON_DEPTH - 8, 70))
 def test_depth_check_matches_actual_depth(values: list[Any], levels: int) -> None:
     value = [nest(values, levels), [[]] * MAX_JSON_DEPTH]

@@ -35,6 +35,7 @@ from message_queue.vendor.nodekit.http.application import Api, run_handler
 from message_queue.vendor.nodekit.http.errors import Headers
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.server import HttpServer
+from testkit.cluster import free_port
 
 # 128 virtual nodes per member, and 3 replicas.
 THREE_NODES = initial_ring(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
@@ -151,7 +152,7 @@ async def test_join_is_retried_until_admitted(tmp_path: Path) -> None:
 async def test_stop_aborts_join(tmp_path: Path) -> None:
     stop = asyncio.Event()
     stop.set()
-    joiner = config(tmp_path, "--join=127.0.0.1:9", node_id="d", port=4)
+    joiner = config(tmp_path, f"--join=127.0.0.1:{free_port()}", node_id="d", port=4)
     assert await wait_for_admission(joiner, None, stop) is None
 
 
