@@ -24,9 +24,10 @@ import pytest
 from mesi_cache import CacheNode, clock
 from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
+from mesi_cache.memoize import computations
 from mesi_cache.node import executor, member, membership
 from mesi_cache.node.member import MemberResources, PortInUseError
-from mesi_cache.storage import main_memory
+from mesi_cache.storage import main_memory, members_file
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
@@ -85,6 +86,7 @@ class Workers:
         self._ports: dict[tuple[str, int], FakeListener] = {}
         self._opened: list[tuple[Process | None, MemberResources]] = []
         self._loop: StreamLoop | None = None
+        self._secrets_rng = random.Random()
         self.clock_behind_s = 0.0  # Tests set this to turn back the wall clock.
         open_member = address_slots.open_member
         monkeypatch.setattr(member, "bind", self._bind)
@@ -95,8 +97,15 @@ class Workers:
         monkeypatch.setattr(lifecycle, "running_members", PerProcessSet())
         monkeypatch.setattr(clock, "seconds", self.now_s)
         monkeypatch.setattr(cache_node, "seconds", self.now_s)
-        for module in (executor, membership, main_memory):
+        # The name of a joining member contains the time, and determines which keys it stores.
+        for module in (executor, membership, main_memory, members_file):
             monkeypatch.setattr(module, "time", SimpleNamespace(time=self._wall_s))
+        # The length of a generation affects message sizes, and thus the network's random choices.
+        seeded_secrets = SimpleNamespace(
+            randbits=self._secrets_rng.getrandbits,
+            token_hex=lambda size: self._secrets_rng.randbytes(size).hex(),
+        )
+        monkeypatch.setattr(computations, "secrets", seeded_secrets)
 
     def _wall_s(self) -> float:
         return WALL_CLOCK_START_S + self.now_s() - self.clock_behind_s
@@ -112,6 +121,7 @@ class Workers:
             self._loop = loop
             return await main(loop)
 
+        self._secrets_rng.seed(f"{seed}/secrets")
         try:
             return run_streaming(run_main, random.Random(seed))
         finally:
