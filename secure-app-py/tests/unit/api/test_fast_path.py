@@ -81,7 +81,7 @@ class StubService:
         self.is_primary = True
         self.degraded = self.has_undecided_writes = False
         self.uses = 0
-        self.writes_decided = asyncio.Event()
+        self.read_blocked, self.writes_decided = asyncio.Event(), asyncio.Event()
 
     def audit_key(self, key: str) -> str:
         return key
@@ -111,6 +111,7 @@ class StubService:
         return self.has_undecided_writes
 
     async def wait_until_decided(self, key: str) -> None:
+        self.read_blocked.set()
         await self.writes_decided.wait()
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
@@ -299,7 +300,7 @@ async def test_pipelined_responses_keep_request_order() -> None:
         reader, writer = await server.open()
         server.service.has_undecided_writes = True  # The first request blocks in its handler.
         writer.write((GET + "\r\n").encode())
-        await asyncio.sleep(0.05)
+        await asyncio.wait_for(server.service.read_blocked.wait(), 20)
         server.service.has_undecided_writes = False
         missing_key_request = GET.replace("key=a", "key=gone") + "\r\n"
         writer.write((missing_key_request + GET + "\r\n" + missing_key_request).encode())
@@ -316,9 +317,10 @@ async def test_client_disconnect_is_audited() -> None:
         for extra_header in ("", AIOHTTP_ONLY_HEADER):
             server.service.audit.lines.clear()
             server.service.audit.appended.clear()
+            server.service.read_blocked.clear()
             _, writer = await server.open()
             writer.write((GET + extra_header + "\r\n").encode())
-            await asyncio.sleep(0.05)
+            await asyncio.wait_for(server.service.read_blocked.wait(), 20)
             writer.close()
             async with asyncio.timeout(20):
                 await server.service.audit.appended.wait()

@@ -21,12 +21,13 @@ import pytest
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder, VerifyCode, verify
-from secure_store.storage import audit_files
+from secure_store.storage import audit_files, audit_worker
 from secure_store.storage.anchors import AnchorError, AnchorFile, read_anchors
 from secure_store.storage.audit_archive import archive, read_start_marker
 from secure_store.storage.audit_files import Sink, raw_lines, read_entries, segments
 from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.keyring import Keyring
+from testkit.cluster import until
 
 
 @pytest.fixture
@@ -271,7 +272,17 @@ def append_write_entry(log: AuditLog, number: int) -> int:
     return log.last_seq
 
 
-async def test_flush_writes_entries_synchronously(keyring, tmp_path) -> None:
+async def test_ordinary_entry_becomes_durable_without_flush(keyring, tmp_path) -> None:
+    log = open_log(keyring, tmp_path / "a.log")
+    append_entry(log, "get", urgent=False)
+    await until(lambda: log.seq == 1, "the batch to be fsynced")
+    log.stop()
+
+
+async def test_flush_writes_entries_synchronously(keyring, tmp_path, monkeypatch) -> None:
+    # The thread would take over after a slow write, and while it writes a batch that is due.
+    monkeypatch.setattr(audit_worker, "SLOW_WRITE_S", 60.0)
+    monkeypatch.setattr(audit_worker, "BATCH_INTERVAL_S", 60.0)
     path = tmp_path / "a.log"
     log = open_log(keyring, path)
     for round_number in range(5):
@@ -283,15 +294,17 @@ async def test_flush_writes_entries_synchronously(keyring, tmp_path) -> None:
         )
         assert len(list(raw_lines(path))) == lines[-1], "earlier reads must be written first"
         await asyncio.sleep(0.03)
-    async with asyncio.timeout(20):
-        while log.seq != log.last_seq:  # noqa: ASYNC110 - nothing to await
-            await asyncio.sleep(0.01)
-    assert log.fsyncs < 5, "fsyncs must be batched"
+    assert log.fsyncs == 0, "the fsync must wait for the batch"
     log.stop()
+    assert log.fsyncs == 1
     assert verify_file(keyring, path) is VerifyCode.OK
 
 
-async def test_thread_takes_over_from_direct_writes_in_order(keyring, tmp_path) -> None:
+async def test_thread_takes_over_from_direct_writes_in_order(
+    keyring, tmp_path, monkeypatch
+) -> None:
+    # After a single slow write, the thread would handle the next hundred.
+    monkeypatch.setattr(audit_worker, "SLOW_WRITE_S", 60.0)
     path = tmp_path / "a.log"
     log = open_log(keyring, path)
     sink = log._workers[0].sink
