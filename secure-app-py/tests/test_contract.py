@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 
 from testkit import contract
-from testkit.cluster import NodeView
+from testkit.cluster import NodeView, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -43,9 +44,19 @@ SERVICE = contract.Service(
 )
 
 
+async def wait_for_replica(target: contract.Target) -> None:
+    """Wait until the replica is in step. A replica that joins late is not ready while it copies."""
+
+    async def is_in_step() -> bool:
+        return (await target.request("GET", "/status")).json["link"] == "live"
+
+    await until(is_in_step, "the replica to catch up")
+
+
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[contract.Target]:
     with contract.running(SERVICE, tmp_path_factory.mktemp("contract")) as running:
+        asyncio.run(wait_for_replica(running))
         yield running
 
 

@@ -20,7 +20,7 @@ from secure_store.client import Conflict, NotFound, SecureClient, Unauthenticate
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.cli import subprocesses
 from secure_store.vendor.nodekit.system import process
-from store_support.cluster import USER, eventually, http_get, make_pair, run_command
+from store_support.cluster import USER, eventually, http_get, make_pair, run_command, set_value
 from testkit.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -220,6 +220,17 @@ async def _write_forever(store: SecureClient) -> None:
         await store.set("busy", n)
 
 
+async def _wait_until_link_is_reported(cluster: Cluster) -> None:
+    """Wait until the primary's status and audit log no longer show a failed first connection."""
+    async with cluster.client(0) as admin:
+
+        async def is_reported() -> bool:
+            return (await http_get(admin, "/status")).json["apart"] is None
+
+        await eventually(is_reported)
+        assert (await set_value(admin, "k", 1)).status == 200  # A write flushes the audit log.
+
+
 async def test_doctor_production_checklist(tmp_path: Path) -> None:
     bootstrap = await run(tmp_path, "token", "bootstrap", "tokens.json", "--name", "ops")
     for args in (["cert"], ["cert", "--cert", "b.crt", "--key", "b.pem"]):
@@ -256,6 +267,7 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         tmp_path, "--tokens_file=tokens.json", headers={"Authorization": f"Bearer {token}"}
     )
     async with hardened_cluster:
+        await _wait_until_link_is_reported(hardened_cluster)
         result = await run(tmp_path, "backup", "--id", "nodeA", "--out", "backups.1")
         assert result.returncode == 0, result.stderr
         (tmp_path / "kept").mkdir()

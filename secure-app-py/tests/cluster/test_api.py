@@ -233,8 +233,9 @@ async def test_conditional_requests(admin: HttpClient) -> None:
 
 
 async def test_expired_value_is_unreadable_on_both_nodes(cluster: Cluster, admin) -> None:
-    await set_value(admin, "brief", 1, ttl_ms=300)
+    await set_value(admin, "brief", 1, ttl_ms=600_000)
     assert (await http_get(admin, "/get?key=brief")).status == 200
+    await set_value(admin, "brief", 2, ttl_ms=50)
 
     async def is_gone_on_replica() -> bool:
         async with cluster.client(1) as replica:

@@ -222,6 +222,8 @@ async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair)
     entry_row = log.get_by_role("row").filter(has_text="nobody/has/it")
     for text in ("failed (404)", "nodeB"):
         await expect(entry_row).to_contain_text(text)
+    # The dashboard searches only the nodes from which it has already received entries.
+    await expect(log.get_by_role("cell", name="nodeA", exact=True).first).to_be_visible()
     search = page.get_by_role("searchbox", name="Search the audit log")
     await search.fill("pair.started")
     await page.get_by_role("button", name="Search the whole log").click()

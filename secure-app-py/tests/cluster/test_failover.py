@@ -65,7 +65,9 @@ async def test_replica_that_missed_writes_never_takes_over(tmp_path: Path) -> No
         await pair.wait_write(0, "k", "only on the primary")
         pair.kill(0)
         pair.start(1)
-        await pair.ready(1)
+        # The replica may have been killed before it applied any record. It is then not ready until
+        # it reaches a primary.
+        await pair.nodes[1].wait_url(pair.url(1, "/healthz"), tls=pair.tls)
         promotion = await http_request(replica, "POST", "/admin/promote", {})
         assert promotion.status == 409
         assert (await pair.status(1))["role"] == "replica"

@@ -23,6 +23,7 @@ from secure_store.storage.keyring import open_keyring
 from store_support.cluster import (
     ADMIN,
     MAIN,
+    USER,
     eventually,
     http_get,
     json_body,
@@ -369,6 +370,9 @@ async def test_requests_are_rejected_while_audit_log_is_unwritable(tmp_path: Pat
         filler = "x" * 250
         for _ in range(1_500):
             await http_get(admin, f"/get?key={filler}")
+        # A denial is durable before its response, and so are all earlier entries.
+        async with cluster.client(0, headers=USER) as user:
+            assert (await http_get(user, "/audit")).status == 403
         size = audit.stat().st_size
         assert size > 500_000, "the audit log must be the longest file"
         limit_file_size(cluster.nodes[0].pid, size + 2_000)

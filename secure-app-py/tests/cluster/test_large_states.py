@@ -6,7 +6,6 @@ import asyncio
 import base64
 import json
 import random
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -21,7 +20,7 @@ from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.storage.database import Database
 from secure_store.vault.terraform import MAX_STATE_BYTES
 from store_support.cluster import DEADLINE_S, eventually, make_pair, run_command
-from store_support.hashicorp import TERRAFORM, isolated_environment, needs_terraform
+from store_support.hashicorp import http_backend_variables, needs_terraform, run_terraform
 from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
 from testkit.cluster import Reply
 
@@ -66,6 +65,8 @@ def count_internal_keys(store: Store, node_id: str) -> int:
 def test_largest_state_survives_the_loss_of_the_primary(store: Store) -> None:
     state = make_state(MAX_STATE_BYTES)
     assert store.send("POST", "/terraform/big", state, node=1).status == 200
+    # If the replica's disk was slow, the primary has acknowledged the end of the state alone.
+    asyncio.run(store.cluster.wait_linked())
     store.cluster.kill(0)
     assert store.send("POST", "/admin/promote", {"force": True}, node=1).status == 200
     is_intact = store.send("GET", "/terraform/big", node=1) == (200, state)
@@ -114,34 +115,17 @@ def test_large_versions_behave_like_others_and_free_their_space(store: Store) ->
 @needs_terraform
 def test_terraform_keeps_working_after_a_promotion(store: Store, tmp_path: Path) -> None:
     address = f"{store.cluster.url(0)}/terraform/real"
-    environment = isolated_environment(
-        tmp_path,
-        **dict.fromkeys(
-            ("TF_HTTP_ADDRESS", "TF_HTTP_LOCK_ADDRESS", "TF_HTTP_UNLOCK_ADDRESS"), address
-        ),
-        TF_HTTP_USERNAME="terraform",
-        TF_HTTP_PASSWORD=ADMIN_TOKEN,
-        TF_HTTP_CLIENT_CA_CERTIFICATE_PEM=store.certificate.read_text(),
-    )
+    variables = http_backend_variables(address, ADMIN_TOKEN, store.certificate)
 
     def terraform(*args: str) -> None:
-        result = subprocess.run(
-            [str(TERRAFORM), *args],
-            cwd=tmp_path,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=6 * DEADLINE_S,
-            check=False,
-        )
-        assert result.returncode == 0, result.stderr
+        run_terraform(tmp_path, *args, **variables)
 
     (tmp_path / "main.tf").write_text(TERRAFORM_CONFIG)
     (tmp_path / "data").write_text(random_text(3 * MIB))
     terraform("init")
     terraform("apply", "-auto-approve")
     assert store.send("POST", "/admin/promote", node=1).status == 200
-    asyncio.run(store.cluster.wait_linked())
+    asyncio.run(store.cluster.wait_linked(1))
     terraform("plan", "-detailed-exitcode")  # It exits with 2 if the state is lost.
     (tmp_path / "data").write_text(text := random_text(4 * MIB))
     terraform("apply", "-auto-approve")

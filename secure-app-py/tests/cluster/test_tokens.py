@@ -109,7 +109,8 @@ async def test_child_token_never_exceeds_parent(cluster, admin) -> None:
 
 
 async def test_children_expire_with_parent_on_both_nodes(cluster, admin) -> None:
-    parent = await create_token(admin, roles=["admin"], ttl_ms=700)
+    # The parent must stay valid until it has created the child.
+    parent = await create_token(admin, roles=["admin"], ttl_ms=3_000)
     async with cluster.client(0, headers=bearer(parent["token"])) as client:
         child = await create_token(client, roles=["user"])
     for index in (0, 1):
