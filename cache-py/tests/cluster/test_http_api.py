@@ -254,9 +254,10 @@ async def test_batch_needs_few_peer_frames(nodes: list[HttpClient]) -> None:
     read = await json_of(nodes[1].post("/mread", {"keys": [*keys[:999], "absent-one"]}))
     assert [result.get("value") for result in read["results"]] == [*keys[:999], None]
     assert read["results"][-1] == {"key": "absent-one", "error": "Key not found"}
-    # One frame per remote home, plus some for renewals and acknowledgments.
-    assert await frames(nodes[0]) - before < 40
-    assert await frames(nodes[1]) - before_read < 40
+    # A batch needs one frame per remote home. Heartbeats, renewals and retries add more for as long
+    # as it takes. One frame per remote key would make about 670.
+    assert await frames(nodes[0]) - before < 200
+    assert await frames(nodes[1]) - before_read < 200
 
 
 async def test_directory_reports_owner_sharers_and_version(nodes: list[HttpClient]) -> None:

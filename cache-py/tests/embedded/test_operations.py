@@ -212,13 +212,16 @@ async def test_node_turns_an_outage_into_a_miss(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("store", ["", "memory"])
 async def test_clear_finds_saved_and_uncached_keys(tmp_path: Path, store: str) -> None:
-    values = {f"{prefix}{n}": n for prefix in ("a", "b%", "b_") for n in range(900)}
-    async with nodes(3, tmp_path, capacity=10, store=store) as (a, b, c):
-        await a.set_many(values)
+    keys = [f"{prefix}{n}" for prefix in ("a", "b%", "b_") for n in range(900)]
+    # All nodes share one event loop, so a single batch could exceed the timeout of a call.
+    batches = [keys[start : start + 100] for start in range(0, len(keys), 100)]
+    async with nodes(3, tmp_path, capacity=10, store=store, lease_ms=5000) as (a, b, c):
+        for batch in batches:
+            await a.set_many(dict.fromkeys(batch, 1))
         for node in (a, b, c):
             await node._member.require_node()._memory._save()
         assert await b.clear("b%") == 900
-        assert len(await c.get_many(values)) == 1800
+        assert sum([len(await c.get_many(batch)) for batch in batches]) == 1800
 
 
 @needs_redis
