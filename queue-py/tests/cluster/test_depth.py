@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
 
-from queue_support.nodes import owner_of, queue_cluster, until
+from queue_support.nodes import is_stored, owner_of, queue_cluster, until
 from testkit.cluster import HttpClient, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -28,14 +29,24 @@ async def request_with_retry(
         await asyncio.sleep(0.05)
 
 
+async def produce_once(client: HttpClient, queue: str, messages: list[dict[str, Any]]) -> list[str]:
+    """Produce messages whose bodies start with unique numbers, and return their IDs.
+
+    The deduplication IDs keep a retry after an unknown outcome from storing a second copy.
+    """
+    batch = [{**message, "dedupe_id": str(message_number(message))} for message in messages]
+    reply = await request_with_retry(
+        client, "POST", "/produce", {"queue": queue, "messages": batch}
+    )
+    assert is_stored(reply), reply
+    return reply.json["ids"]
+
+
 async def produce_numbered(client: HttpClient, queue: str, count: int, size: int = 10) -> None:
     """Produce `count` messages whose bodies start with their number."""
     for start in range(0, count, 500):
         bodies = [{"body": f"{n}/" + "x" * size} for n in range(start, min(start + 500, count))]
-        reply = await request_with_retry(
-            client, "POST", "/produce", {"queue": queue, "messages": bodies}
-        )
-        assert reply.status == 201, reply
+        await produce_once(client, queue, bodies)
 
 
 def message_number(message: dict[str, str]) -> int:
@@ -49,21 +60,14 @@ async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
     flags = ("--memory_bytes=1000000", "--segment_bytes=1000000")
     async with queue_cluster(tmp_path, flags=flags) as cluster:
         async with cluster.client(0) as client:
-            first_message = {"queue": "deep", "body": "0/", "headers": {"k": "v"}}
-            assert (
-                await request_with_retry(client, "POST", "/produce", first_message)
-            ).status == 201
+            await produce_once(client, "deep", [{"body": "0/", "headers": {"k": "v"}}])
             for start in range(1, 2501, 500):
                 messages = [
                     {"body": f"{n}/" + "x" * 2000, "headers": {"n": n}}
                     for n in range(start, start + 500)
                 ]
-                produced = await request_with_retry(
-                    client, "POST", "/produce", {"queue": "deep", "messages": messages}
-                )
-                assert produced.status == 201, produced
+                ids = await produce_once(client, "deep", messages)
             # Ack message 2001 and delay message 2002, although neither was delivered.
-            ids = produced.json["ids"]
             assert (
                 await request_with_retry(client, "POST", "/ack", {"message_id": ids[0]})
             ).status == 200

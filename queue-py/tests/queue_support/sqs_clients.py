@@ -21,6 +21,8 @@ from testkit.cluster import Cluster, NodeView
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
 KEY, SECRET = "AKIDEXAMPLE", "any secret"
+CELERY_TIMEOUT_S = 60.0
+"""How long to wait for a worker's results. Starting Celery alone takes several seconds of CPU."""
 ENVIRONMENT = {
     "AWS_ACCESS_KEY_ID": KEY,
     "AWS_SECRET_ACCESS_KEY": SECRET,

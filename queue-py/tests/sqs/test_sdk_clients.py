@@ -18,6 +18,7 @@ from botocore.exceptions import ClientError
 
 from queue_support.balancer import load_balancer
 from queue_support.sqs_clients import (
+    CELERY_TIMEOUT_S,
     KEY,
     celery_worker,
     native_request,
@@ -366,7 +367,7 @@ def test_celery_uses_queue_as_broker(cluster: Cluster, tmp_path: Path) -> None:
         )
 
     with celery_worker(program, tmp_path):
-        asyncio.run(until(is_done))
+        asyncio.run(until(is_done, timeout_s=CELERY_TIMEOUT_S))
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
@@ -374,9 +375,10 @@ def test_celery_worker_survives_a_rolling_restart(cluster: Cluster, tmp_path: Pa
     results_file = tmp_path / "done"
 
     def wait_for(line: str) -> None:
-        asyncio.run(
-            until(lambda: results_file.exists() and line in results_file.read_text("utf-8"))
-        )
+        def is_written() -> bool:
+            return results_file.exists() and line in results_file.read_text("utf-8")
+
+        asyncio.run(until(is_written, line, timeout_s=CELERY_TIMEOUT_S))
 
     with load_balancer([view.bind() for view in cluster.views]) as address:
         program = CELERY_WORKER.format(key=KEY, address=address, queue="rolling", wait_s=20)

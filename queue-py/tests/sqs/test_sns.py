@@ -18,6 +18,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from queue_support.sqs_clients import (
+    CELERY_TIMEOUT_S,
     KEY,
     celery_worker,
     native_request,
@@ -232,4 +233,8 @@ def test_celery_broadcast_reaches_every_worker(cluster: Cluster, tmp_path: Path)
     with ExitStack() as stack:
         workers = [stack.enter_context(celery_worker(program, tmp_path)) for _ in range(2)]
         results = [tmp_path / f"done-{worker.pid}" for worker in workers]
-        asyncio.run(until(lambda: all(f.exists() and f.read_text("utf-8") == "é" for f in results)))
+
+        def all_are_done() -> bool:
+            return all(file.exists() and file.read_text("utf-8") == "é" for file in results)
+
+        asyncio.run(until(all_are_done, timeout_s=CELERY_TIMEOUT_S))
