@@ -1,6 +1,11 @@
 """Tests that large JSON documents are parsed in a worker process, with the same result."""
 
+import os
+import pickle
+import signal
+import sys
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -33,6 +38,20 @@ async def test_worker_returns_results_and_errors_and_exits_with_parent(worker) -
     assert (rejected.value.status, rejected.value.details["field"]) == (400, "data")
     worker.process.stdin.close()
     assert worker.process.wait() == 0
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="pauses the worker with SIGSTOP")
+def test_paused_worker_sends_its_whole_result(worker, monkeypatch) -> None:
+    monkeypatch.setenv("PYTHONUNBUFFERED", "1")
+    worker.run(bytes)  # Start the process.
+    process, size = worker.process, 4 << 20  # More than a pipe holds.
+    with process.stdin:
+        process.stdin.write(pickle.dumps(partial(bytes, size)))
+    process.stdout.peek(1)  # The worker is now inside write().
+    process.send_signal(signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
+    process.send_signal(signal.SIGCONT)
+    assert len(pickle.load(process.stdout)) == size  # noqa: S301 - written by the worker
 
 
 async def test_dead_worker_is_replaced_without_failing_requests(worker) -> None:
