@@ -2,7 +2,7 @@
 
 The nodes start from data directories in the first storage format (see
 `unit/storage/test_formats.py`). Those directories were written by nodes at other addresses, so the
-test also covers changing the addresses of all nodes at once.
+test also covers changing the addresses of all nodes simultaneously.
 """
 
 from __future__ import annotations
