@@ -41,10 +41,7 @@ async def queue_stats(cluster: Cluster, queue: str) -> dict[str, Any]:
 async def test_stream_operations_match_http_on_any_node(
     cluster: Cluster, owner_offset: int
 ) -> None:
-    """With `owner_offset` 0, the stream connects to the queue's owner.
-
-    With 1, the node forwards.
-    """
+    """The stream connects to the queue's owner, or to the next node, which forwards."""
     queue = f"items-{owner_offset}"
     index = (await owner_of(cluster, queue) + owner_offset) % 3
     async with StreamClient(cluster, index) as stream:
