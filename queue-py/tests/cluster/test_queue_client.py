@@ -29,6 +29,7 @@ from message_queue.client import (
     connection,
     link,
 )
+from queue_support.http_calls import get
 from queue_support.nodes import (
     MAIN,
     lease_ready_ids,
@@ -346,13 +347,27 @@ async def test_client_stores_and_processes_everything_across_node_failures(tmp_p
 
             await until(description, has_grown)
 
+        async def count_forwarded() -> int:
+            total = 0
+            for index in range(cluster.size):
+                async with cluster.client(index) as client:
+                    total += (await get(client, "/metrics")).json["operations_forwarded"]
+            return total
+
+        async def produces_directly() -> bool:
+            """Return whether the client has followed the queue to its current owner."""
+            before = await count_forwarded()
+            await wait_for_fifty_more("producing continues")
+            return await count_forwarded() == before
+
         producers = [asyncio.create_task(producer()) for _ in range(6)]
         consuming = asyncio.create_task(consumer())
         await wait_for_fifty_more("producing has started")
         for round_number in range(2):
             victim = await owner_of(cluster, "jobs", via=0)
             if round_number == 0:
-                cluster.kill(victim)  # The client is connected to this node.
+                await until("the client is connected to the owner", produces_directly)
+                cluster.kill(victim)
             else:
                 assert await cluster.nodes[victim].terminate() == 0
             await wait_for_fifty_more("producing continues without the node")
