@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
+from cache_support.processes import wait_in_sync
 from mesi_cache import __version__
+from queue_support.nodes import wait_until_balanced
 from scripts.tests.released_requests import (
     RESPONSES_FILE,
     load_requests,
@@ -73,31 +75,34 @@ def describe_incompatibility(old: Any, new: Any, field: str = "") -> str:
     return "; ".join(filter(None, problems))
 
 
-async def is_settled(service: str, cluster: Cluster) -> bool:
-    """Return whether a new cluster has reached the state in which the responses were recorded."""
-    status = await send(cluster, 0, "/status")
-    match service:
-        case "lock":  # The leader lists the replication progress of the other nodes only.
-            if status["state"] != "LEADER":
-                await send(cluster, 0, "/admin/transfer", {"target": "node1"})
-            return [peer.get("replication") for peer in status["peers"]].count("replicate") == 2
-        case "queue":
-            partitions = (await send(cluster, 0, "/ring"))["partitions"]
-            return status["peers_connected"] == 2 and all(
-                partition["owner"] == partition["replicas"][0] for partition in partitions
-            )
-        case "cache":
-            members = await send(cluster, 0, "/members")
-            return len(status["peers_connected"]) == 2 and members["backups"]["state"] == "in_sync"
-        case _:
-            return status["in_step"] and status["audit"]["peer_anchor_seq"] is not None
+async def wait_until_settled(service: str, cluster: Cluster) -> None:
+    """Wait until a new cluster has reached the state in which the responses were recorded."""
+    if service == "queue":
+        await wait_until_balanced(cluster)
+    elif service == "cache":
+        await wait_in_sync(cluster)
+
+    async def has_recorded_status() -> bool:
+        status = await send(cluster, 0, "/status")
+        match service:
+            case "lock":  # The leader lists the replication progress of the other nodes only.
+                if status["state"] != "LEADER":
+                    await send(cluster, 0, "/admin/transfer", {"target": "node1"})
+                return [peer.get("replication") for peer in status["peers"]].count("replicate") == 2
+            case "queue":
+                return status["peers_connected"] == 2
+            case "secure":
+                return status["in_step"] and status["audit"]["peer_anchor_seq"] is not None
+        return True
+
+    await until(has_recorded_status, "the cluster to settle")
 
 
 @pytest.mark.parametrize("service", MAIN_FILES)
 async def test_responses_are_compatible_with_first_release(service: str, tmp_path: Path) -> None:
     recorded = json.loads(RESPONSES_FILE.read_text(encoding="utf-8"))[service]
     async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
-        await until(lambda: is_settled(service, cluster), "the cluster to settle")
+        await wait_until_settled(service, cluster)
         current = await send_requests(service, cluster)
     problems = {}
     for request, old, new in zip(load_requests(service), recorded, current, strict=True):
