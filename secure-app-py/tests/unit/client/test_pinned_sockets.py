@@ -49,7 +49,9 @@ def write_without_handshake(context: ssl.SSLContext, connection: socket.socket) 
                 with suppress(ssl.SSLWantReadError):
                     operation()
                     break
-                connection.sendall(outgoing.read())
+                # Once the server has replied and closed, even an empty send raises an error.
+                if outgoing.pending:
+                    connection.sendall(outgoing.read())
                 incoming.write(connection.recv(65_536))
 
 
