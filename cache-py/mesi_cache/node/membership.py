@@ -513,7 +513,10 @@ class MembershipChanges:
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             replication.successor = None
-        return replication.view.successor == successor
+        # A peer can send the new list before this member has stored the view that names it.
+        # Compare the names, because the version increases again when the handover is complete.
+        latest = self._adopting or self._machine.membership.members
+        return replication.view.successor == successor or latest.names == successor.names
 
     async def _fetch_name(self, url: str) -> str:
         """Request the member name of the node at `url`."""

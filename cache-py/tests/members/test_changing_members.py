@@ -24,6 +24,7 @@ import pytest
 
 from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
+from mesi_cache.node.failover import Failover
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full
@@ -171,6 +172,33 @@ def test_lost_member_is_removed_and_replaced(workers: Workers, tmp_path: Path) -
         assert await a.call(a.cache.set(min(lost_keys), 1)) > 1_000_000  # No version is reused.
 
     workers.run(main, seed=3)
+
+
+@pytest.mark.parametrize("slow_member", range(4))
+def test_leave_is_reported_as_accepted_if_a_member_stores_the_view_late(
+    slow_member: int, workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A slow coordinator receives the new member list before it has installed the last view."""
+    save_view = Failover._save_view
+
+    async def main(loop: StreamLoop) -> None:
+        members = await start_cluster(workers, tmp_path, 4)
+        await asyncio.sleep(10)  # Virtual time in which the backups get in sync.
+        slow_node = members[slow_member].cache._member.require_node()
+
+        async def save_view_slowly(failover, replication, state):
+            is_last_view = state.view is not None and state.view.successor is not None
+            if is_last_view and replication is slow_node.machine.replication:
+                await asyncio.sleep(1)
+            await save_view(failover, replication, state)
+
+        monkeypatch.setattr(Failover, "_save_view", save_view_slowly)
+        status, body = await post_admin(members[0], 1, "/admin/leave", addr="d")
+        assert (status, body.get("status")) == (202, "leaving")
+        await wait_settled(*members[:3])
+        await assert_all_keys_present(members[0])
+
+    workers.run(main, seed=17)
 
 
 def test_versions_are_not_reused_after_disk_loss(workers: Workers, tmp_path: Path) -> None:
