@@ -230,6 +230,7 @@ class Store:
         """Return whether the event loop may commit this write without reordering writes."""
         return (
             self._thread is not None
+            and not self._stopping  # The thread may be closing the connection.
             and not (self._in_flight or self._thread_is_saving or self._thread_commits_left)
             and write.snapshot is None
             and write.compact_to is None
@@ -303,13 +304,14 @@ class Store:
     async def close(self) -> None:
         """Complete the submitted writes and close the store.
 
-        After a failure, the database is left open, because closing it would make SQLite write
-        again.
+        Writes that are submitted afterward may be dropped without being reported as durable. After
+        a failure, the database is left open, because closing it would make SQLite write again.
         """
         thread = self._thread
         if thread is not None:
             self._space_timer.cancel()
-            self._commit_inline()
+            # An inline commit here could submit further inline writes through `on_durable`.
+            self._send_to_thread(_Checkpoint())
             with self._condition:
                 self._stopping = True
                 self._condition.notify()

@@ -106,6 +106,25 @@ async def test_queued_writes_share_one_transaction(tmp_path: Path) -> None:
     assert commit_count <= 3
 
 
+async def test_event_loop_does_not_use_the_database_during_close(tmp_path: Path) -> None:
+    """Using a SQLite connection while another thread closes it can crash the process."""
+    store = Store.open(tmp_path, OWNER)
+    first, late = (Persist(seq=seq, entries=(entry(seq, 1),)) for seq in (1, 2))
+    durable, failures = [], []
+    store.start(durable.append, failures.append)
+    store.submit(first)
+    closing = asyncio.create_task(store.close())
+    await asyncio.sleep(0)
+    store._thread.join()  # The connection is closed before the event loop continues.
+    store.submit(late)
+    store.commit_now()
+    await closing
+    assert (durable, failures) == ([first.seq], [])
+    reopened = Store.open(tmp_path, OWNER)
+    assert list(reopened.restored.entries) == list(first.entries)
+    await reopened.close()
+
+
 async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None:
     store = Store.open(tmp_path / "live", OWNER)
     entries = tuple(entry(i, 1) for i in range(1, 21))
