@@ -266,6 +266,8 @@ async def test_full_disk_releases_reserve_and_recovers(
         original(descriptor, data)
 
     monkeypatch.setattr(segments, "write_all", write_all)
+    # Without this, the periodic space check could restore the reserve while the disk is full.
+    monkeypatch.setattr(segments, "free_bytes", lambda _: 0 if full else 1 << 30)
     harness.log.append(b"an ack", 1)
     await harness.wait_written(2)
     assert harness.block_reasons == [WriteBlockReason.FULL]
