@@ -47,6 +47,15 @@ async def write(cluster: Cluster, node: int, key: str, value: object = 1) -> Non
     await request_json(cluster, node, "/write", {"key": key, "value": value})
 
 
+async def key_with_home(cluster: Cluster, prefix: str, home: str) -> str:
+    """Return a key that starts with `prefix` and whose home is the node named `home`."""
+    for number in range(100):
+        key = f"{prefix}{number}"
+        if (await request_json(cluster, 0, f"/directory?key={key}"))["home"] == home:
+            return key
+    pytest.fail(f"{home} is not the home of any key")
+
+
 def cells(page: Page, key: str) -> Locator:
     """Return the cells in the row of `key`. Each shows the key's MESI state on one node."""
     row = page.get_by_role("row").filter(has=page.get_by_role("rowheader", name=key, exact=True))
@@ -54,17 +63,20 @@ def cells(page: Page, key: str) -> Locator:
 
 
 async def test_shows_state_changes_and_invalidations(visitor: Visitor, cluster: Cluster) -> None:
-    await write(cluster, 1, "city")
+    # If the home is another node, a lease renewal that overlaps with the downgrade makes the owner
+    # drop its copy instead of keeping it shared.
+    key = await key_with_home(cluster, "city", "nodeB")
+    await write(cluster, 1, key)
     page = await visitor.open(cluster.url(0), dark=True)
-    await expect(cells(page, "city")).to_have_text(["I", "M", "I"])
-    await request_json(cluster, 2, "/read?key=city")
-    await expect(cells(page, "city")).to_have_text(["I", "S", "S"])
+    await expect(cells(page, key)).to_have_text(["I", "M", "I"])
+    await request_json(cluster, 2, f"/read?key={key}")
+    await expect(cells(page, key)).to_have_text(["I", "S", "S"])
     # The arrow disappears quickly, so record it with a MutationObserver.
-    await cells(page, "city").nth(1).evaluate(RECORD_ARROW)
-    await write(cluster, 2, "city")
-    await expect(cells(page, "city").nth(1)).to_have_attribute("data-arrow", "arrow right")
-    await expect(cells(page, "city")).to_have_text(["I", "I", "M"])
-    await expect(page.get_by_text("city: a write on nodeC invalidated nodeB")).to_be_visible()
+    await cells(page, key).nth(1).evaluate(RECORD_ARROW)
+    await write(cluster, 2, key)
+    await expect(cells(page, key).nth(1)).to_have_attribute("data-arrow", "arrow right")
+    await expect(cells(page, key)).to_have_text(["I", "I", "M"])
+    await expect(page.get_by_text(f"{key}: a write on nodeC invalidated nodeB")).to_be_visible()
     await write(cluster, 1, "new-city")
     await expect(cells(page, "new-city")).to_have_text(["I", "M", "I"])
 
@@ -196,8 +208,7 @@ async def test_marks_copies_whose_home_is_down(
     visitor: Visitor, cluster_without_backups: Cluster
 ) -> None:
     cluster = cluster_without_backups
-    homes = {f"b{n}": await request_json(cluster, 0, f"/directory?key=b{n}") for n in range(40)}
-    key = next(key for key, entry in homes.items() if entry["home"] == "nodeB")
+    key = await key_with_home(cluster, "b", "nodeB")
     await write(cluster, 0, key)
     page = await visitor.open(cluster.url(0))
     await expect(cells(page, key)).to_have_text(["M", "I", "I"])
