@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from message_queue.core.placement.ring import partition_of
-from queue_support.nodes import MAIN, owner_of, queue_cluster, until, wait_until_balanced
+from queue_support.nodes import MAIN, owner_of, queue_cluster, until
 from testkit.cluster import Cluster, HttpClient, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -97,7 +97,6 @@ async def test_backup_is_restored_into_a_cluster_of_another_size(tmp_path: Path)
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     async with queue_cluster(tmp_path / "old") as cluster, cluster.client(0) as client:
-        await wait_until_balanced(cluster)
         await fill(client)
         for queue in "abcdef":  # These would be cycles if the first queue had default settings.
             await call(client, "PUT", f"/queues/{queue}", {"dead_letter": None})

@@ -25,7 +25,7 @@ import msgspec
 import pytest
 
 from message_queue.storage.recovery import recover
-from queue_support.nodes import queue_cluster, wait_until_balanced
+from queue_support.nodes import queue_cluster
 from testkit.cluster import HttpClient, Reply
 
 pytestmark = pytest.mark.cluster
@@ -43,7 +43,6 @@ async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str
     assert bool(clock.wall_ms) == (commit != "fe99f0f")
     expected_queues = msgspec.json.decode((tmp_path / "stored.json").read_bytes())
     async with queue_cluster(tmp_path) as cluster, cluster.client(1) as client:
-        await wait_until_balanced(cluster)
         listing = await request_json(client, "GET", "/queues")
         assert {queue["queue"] for queue in listing["queues"]} == expected_queues.keys()
         for queue, expected in expected_queues.items():

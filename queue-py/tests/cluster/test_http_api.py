@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 from queue_support.http_calls import delete, get, has_waiting_consumer, post, produce, put
-from queue_support.nodes import owner_of, queue_cluster, until, wait_until_balanced
+from queue_support.nodes import owner_of, queue_cluster, until
 from testkit.cluster import Cluster, HttpClient, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
@@ -26,7 +26,6 @@ TWELVE_HOURS_MS = 12 * 3600 * 1000
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with queue_cluster(tmp_path_factory.mktemp("http")) as cluster:
-        await wait_until_balanced(cluster)
         yield cluster
 
 

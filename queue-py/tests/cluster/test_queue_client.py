@@ -36,7 +36,6 @@ from queue_support.nodes import (
     owner_of,
     queue_cluster,
     until,
-    wait_until_balanced,
 )
 from testkit.cluster import Cluster, Reply, free_port
 
@@ -46,7 +45,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pyt
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with queue_cluster(tmp_path_factory.mktemp("client")) as cluster:
-        await wait_until_balanced(cluster)
         yield cluster
 
 

@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from queue_support.nodes import owner_of, queue_cluster, until, wait_until_balanced
+from queue_support.nodes import owner_of, queue_cluster, until
 from queue_support.stream_client import StreamClient
 from testkit.cluster import Cluster, Reply
 
@@ -25,7 +25,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pyt
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with queue_cluster(tmp_path_factory.mktemp("stream")) as cluster:
-        await wait_until_balanced(cluster)
         yield cluster
 
 

@@ -6,9 +6,9 @@ import asyncio
 import random
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from pathlib import Path
-from typing import TypeGuard
+from typing import Any, TypeGuard
 
 import msgspec
 
@@ -26,6 +26,19 @@ DEADLINE_S = 20.0 * TIMEOUT_SCALE
 VISIBILITY_MS = 1_000
 CLOCK_SLACK_MS = 50
 """Leases use cluster time, which may jump ahead by this much without a notification."""
+
+
+class BalancedCluster(Cluster):
+    """A cluster whose partitions have their preferred owners when `async with` is entered."""
+
+    async def __aenter__(self) -> Cluster:
+        await super().__aenter__()
+        try:
+            await wait_until_balanced(self)
+        except BaseException:
+            self.close()
+            raise
+        return self
 
 
 def queue_cluster(
@@ -61,7 +74,8 @@ def queue_cluster(
         ]
 
     channels = ("http",) if proxied else ()
-    return Cluster(argv, size, root=root, cwd=root, proxied=channels, env={"CLUSTER_SECRET": ""})
+    environment = {"CLUSTER_SECRET": ""}
+    return BalancedCluster(argv, size, root=root, cwd=root, proxied=channels, env=environment)
 
 
 def proxy_launcher_args(view: NodeView) -> list[str]:
@@ -102,6 +116,11 @@ def check_history(history: History, stored: Set[str], save_as: Path, label: str)
     assert succeeded > 50
 
 
+def has_preferred_owners(partitions: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether each partition in a `/ring` response is led by its first replica."""
+    return all(partition["owner"] == partition["replicas"][0] for partition in partitions)
+
+
 async def wait_until_balanced(cluster: Cluster, token: str | None = None) -> None:
     """Wait until all running nodes agree that every partition has its preferred owner.
 
@@ -115,7 +134,7 @@ async def wait_until_balanced(cluster: Cluster, token: str | None = None) -> Non
         for index in (n for n, node in enumerate(cluster.nodes) if node.running):
             async with cluster.client(index, headers) as client:
                 partitions = (await get(client, "/ring")).json["partitions"]
-            if any(partition["owner"] != partition["replicas"][0] for partition in partitions):
+            if not has_preferred_owners(partitions):
                 return False
         return True
 

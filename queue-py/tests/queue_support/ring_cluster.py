@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from queue_support.nodes import MAIN, proxy_launcher_args, until
+from queue_support.nodes import MAIN, has_preferred_owners, proxy_launcher_args, until
 from testkit.cluster import Cluster, NodeView, Reply
 
 INITIAL_NODES = 3
@@ -109,10 +109,10 @@ async def wait_for_preferred_owners(cluster: Cluster, index: int) -> dict[int, s
     """Wait until each partition is led by its first replica, and return the owners."""
     owners: dict[int, str] = {}
 
-    async def has_preferred_owners() -> bool:
+    async def is_balanced() -> bool:
         partitions = (await get_ring(cluster, index))["partitions"]
         owners.update({p["partition"]: p["owner"] for p in partitions})
-        return all(p["owner"] == p["replicas"][0] for p in partitions)
+        return has_preferred_owners(partitions)
 
-    await until("every partition has its preferred owner", has_preferred_owners)
+    await until("every partition has its preferred owner", is_balanced)
     return owners
