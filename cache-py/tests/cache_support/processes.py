@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sys
 import time
 from collections import Counter
@@ -19,6 +20,7 @@ LEASE_MS = 500
 # For tests in which no lease may expire. With `LEASE_MS`, a node that stalls for half a second
 # caches no copy, and its peers can reject requests for lack of a majority.
 LONG_LEASE = "--lease_ms=5000"
+_key_numbers = itertools.count()
 
 
 def argv(*extra: str) -> Callable[[NodeView], list[str]]:
@@ -150,6 +152,21 @@ async def get_json(cluster: Cluster, index: int, path: str) -> Any:
     async with cluster.client(index) as client:
         reply = await client.get(path)
     return reply.json if isinstance(reply, Reply) and reply.status == 200 else None
+
+
+async def home_of(cluster: Cluster, key: str) -> int:
+    """Return the index of the node that is the home of `key`."""
+    entry = await get_json(cluster, 0, f"/directory?key={key}")
+    assert entry is not None, f"node 0 did not report the home of {key}"
+    return "ABC".index(entry["home"][-1])
+
+
+async def key_at(cluster: Cluster, home: int) -> str:
+    """Return an unused key whose home is node `home`."""
+    while True:
+        key = f"key{next(_key_numbers)}"
+        if await home_of(cluster, key) == home:
+            return key
 
 
 async def wait_for_backups(

@@ -15,7 +15,14 @@ from pathlib import Path
 
 import pytest
 
-from cache_support.processes import LONG_LEASE, argv, until, wait_connected, wait_in_sync
+from cache_support.processes import (
+    LONG_LEASE,
+    argv,
+    key_at,
+    until,
+    wait_connected,
+    wait_in_sync,
+)
 from testkit.cluster import Cluster, NodeView, Reply
 
 pytestmark = pytest.mark.cluster
@@ -47,24 +54,6 @@ async def expect_ok(reply: object) -> Reply:
     assert isinstance(reply, Reply), reply
     assert reply.status == 200, reply
     return reply
-
-
-async def home_of(cluster: Cluster, key: str) -> int:
-    """Return the index of the node that is the home of `key`."""
-    async with cluster.client(0) as client:
-        name = (await expect_ok(await client.get(f"/directory?key={key}"))).json["home"]
-    return "ABC".index(name[-1])
-
-
-_key_numbers = itertools.count()
-
-
-async def key_at(cluster: Cluster, home: int) -> str:
-    """Return an unused key whose home is node `home`."""
-    while True:
-        key = f"key{next(_key_numbers)}"
-        if await home_of(cluster, key) == home:
-            return key
 
 
 async def test_walkthrough(tmp_path: Path) -> None:

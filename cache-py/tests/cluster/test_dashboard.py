@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from cache_support.processes import argv, until, wait_connected, wait_for_backups, wait_in_sync
+from cache_support.processes import (
+    argv,
+    key_at,
+    until,
+    wait_connected,
+    wait_for_backups,
+    wait_in_sync,
+)
 from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
@@ -47,15 +54,6 @@ async def write(cluster: Cluster, node: int, key: str, value: object = 1) -> Non
     await request_json(cluster, node, "/write", {"key": key, "value": value})
 
 
-async def key_with_home(cluster: Cluster, prefix: str, home: str) -> str:
-    """Return a key that starts with `prefix` and whose home is the node named `home`."""
-    for number in range(100):
-        key = f"{prefix}{number}"
-        if (await request_json(cluster, 0, f"/directory?key={key}"))["home"] == home:
-            return key
-    pytest.fail(f"{home} is not the home of any key")
-
-
 def cells(page: Page, key: str) -> Locator:
     """Return the cells in the row of `key`. Each shows the key's MESI state on one node."""
     row = page.get_by_role("row").filter(has=page.get_by_role("rowheader", name=key, exact=True))
@@ -65,7 +63,7 @@ def cells(page: Page, key: str) -> Locator:
 async def test_shows_state_changes_and_invalidations(visitor: Visitor, cluster: Cluster) -> None:
     # If the home is another node, a lease renewal that overlaps with the downgrade makes the owner
     # drop its copy instead of keeping it shared.
-    key = await key_with_home(cluster, "city", "nodeB")
+    key = await key_at(cluster, home=1)
     await write(cluster, 1, key)
     page = await visitor.open(cluster.url(0), dark=True)
     await expect(cells(page, key)).to_have_text(["I", "M", "I"])
@@ -208,7 +206,7 @@ async def test_marks_copies_whose_home_is_down(
     visitor: Visitor, cluster_without_backups: Cluster
 ) -> None:
     cluster = cluster_without_backups
-    key = await key_with_home(cluster, "b", "nodeB")
+    key = await key_at(cluster, home=1)
     await write(cluster, 0, key)
     page = await visitor.open(cluster.url(0))
     await expect(cells(page, key)).to_have_text(["M", "I", "I"])

@@ -183,7 +183,10 @@ def test_leave_is_reported_as_accepted_if_a_member_stores_the_view_late(
 
     async def main(loop: StreamLoop) -> None:
         members = await start_cluster(workers, tmp_path, 4)
-        await asyncio.sleep(10)  # Virtual time in which the backups get in sync.
+        await until(
+            lambda: all(_status(member)["backups"]["state"] == "in_sync" for member in members),
+            "the backups are in sync",
+        )
         slow_node = members[slow_member].cache._member.require_node()
 
         async def save_view_slowly(failover, replication, state):
