@@ -128,12 +128,14 @@ class Config:
     )
     tokens_file: Path | None = setting(
         existing_file,
-        "JSON file with a list of static tokens. It disables the demo tokens.",
+        "JSON file with a list of static tokens, reloaded when it changes. It disables the demo "
+        "tokens.",
         default=None,
     )
     policies_file: Path | None = setting(
         existing_file,
-        "JSON file that maps roles to rules. A policy set through the API takes precedence.",
+        "JSON file that maps roles to rules, reloaded when it changes. A policy set through the "
+        "API takes precedence.",
         default=None,
     )
     master_key_file: Path | None = setting(

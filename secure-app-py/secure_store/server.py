@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import secrets
-import signal
 import socket
 import sqlite3
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from secure_store.api import access
@@ -28,11 +26,10 @@ from secure_store.core.cluster_clock import ConservativeClock
 from secure_store.core.effects import Effects
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.pair import PairState
-from secure_store.core.policy import Rule
 from secure_store.core.records import Record
-from secure_store.core.tokens import Principal
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
+from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
@@ -45,7 +42,7 @@ from secure_store.storage.keyring import (
     read_master_key,
 )
 from secure_store.storage.rollback import detect_rollback
-from secure_store.storage.static_access import DEMO_TOKENS, load_policies, load_tokens
+from secure_store.storage.static_access import DEMO_TOKENS, AccessFiles
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import PEER_PATH, ReplicationLinks
 from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener
@@ -56,6 +53,7 @@ from secure_store.transport.tls import (
     reload_certificates,
 )
 from secure_store.vault import routes as vault
+from secure_store.vendor.nodekit.config.reloading import POLL_INTERVAL_S
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.system import process
@@ -86,8 +84,7 @@ def run(config: Config) -> int:
     # start leaves nothing behind.
     listening_socket = process.bind(config.addr, "--addr")
     with listening_socket:
-        static_tokens = load_tokens(config)
-        base_roles = load_policies(config)
+        access_files = AccessFiles(config)
         if config.master_key_file is not None:
             read_master_key(config.master_key_file)
         if config.cert.exists() and config.key.exists():
@@ -103,8 +100,7 @@ def run(config: Config) -> int:
                         config,
                         listening_socket,
                         keyring,
-                        static_tokens,
-                        base_roles,
+                        access_files,
                         generated_cert=generated_cert,
                     )
                 )
@@ -196,8 +192,7 @@ async def serve(
     config: Config,
     listening_socket: socket.socket,
     keyring: Keyring,
-    static_tokens: dict[bytes, Principal],
-    base_roles: dict[str, tuple[Rule, ...]] | None,
+    access_files: AccessFiles,
     *,
     generated_cert: bool,
 ) -> int:
@@ -219,8 +214,7 @@ async def serve(
         database,
         tls,
         witness_tls=witness_tls,
-        static_tokens=static_tokens,
-        base_roles=base_roles,
+        access_files=access_files,
         on_fatal=on_fatal,
     )
     audit, engine = node.audit, node.engine
@@ -261,7 +255,8 @@ async def serve(
     )
 
     def reload_files() -> None:
-        log.info("SIGHUP: checking the audit files and certificates")
+        log.info("SIGHUP: checking the audit files, certificates, tokens and policies")
+        node.reload_access_files(settle=False)
         audit.check_files()
 
     install_sighup_handler(stop, reload_files)
@@ -270,6 +265,7 @@ async def serve(
         for contexts in (tls, witness_tls)
         if contexts is not None
     ]
+    reload_tasks.append(asyncio.create_task(poll_access_files(node), name="access files"))
     try:
         audit.start()
         recovered_entries = recover_audit_entries(node, database, state.visible_seq)
@@ -300,6 +296,13 @@ async def serve(
         log.critical("halted: %s", fault)
     log.info("stopped")
     return 1 if faults else 0
+
+
+async def poll_access_files(node: StoreNode) -> None:
+    """Reload the tokens file and the policies file whenever they change."""
+    while True:
+        await asyncio.sleep(POLL_INTERVAL_S)
+        node.reload_access_files(settle=True)
 
 
 def recover_audit_entries(node: StoreNode, database: Database, visible_seq: int) -> int:
@@ -354,23 +357,3 @@ def report_startup(
     if audit.torn_bytes:  # "Torn audit tail" is released audit text for an incomplete last line.
         details += f"; torn audit tail {audit.torn_bytes}"
     node.report_event("started", details)
-
-
-def install_sighup_handler(stop: asyncio.Event, reload: Callable[[], None]) -> None:
-    """Handle SIGHUP, which is sent both by log rotation and by a closing terminal.
-
-    If the node's terminal is gone and the node was not started with `nohup`, it stops cleanly.
-    Otherwise it calls `reload`.
-    """
-    if sys.platform == "win32":
-        return
-    is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    terminals = [fd for fd in (0, 1, 2) if os.isatty(fd)]
-
-    def on_sighup() -> None:
-        if terminals and not is_nohup and not any(map(os.isatty, terminals)):
-            stop.set()
-        else:
-            reload()
-
-    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_sighup)

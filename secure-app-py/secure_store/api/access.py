@@ -105,6 +105,7 @@ async def consume_token_use(context: RequestContext) -> None:
     except OperationFailedError:
         raise _count_invalid_token(context) from None
     context.principal = principal
+    reauthorize(context)
 
 
 def require(context: RequestContext, verb: Verb, key: str) -> None:
@@ -112,6 +113,21 @@ def require(context: RequestContext, verb: Verb, key: str) -> None:
     if not context.service.allows(context.principal, verb, key):
         context.service.log_denied(context.principal, verb, key)
         raise forbidden_error()
+    context.permissions.append((verb, key))
+
+
+def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:
+    """Raise a 401 or 403 if the request has lost its token or a permission while it was waiting.
+
+    If `at_head` is true, undecided records count too.
+    """
+    service, principal = context.service, context.principal
+    if not service.is_still_valid(principal, at_head=at_head):
+        raise invalid_token_error()
+    for verb, key in context.permissions:
+        if not service.allows(principal, verb, key, at_head=at_head):
+            service.log_denied(principal, verb, key)
+            raise forbidden_error()
 
 
 def forbidden_error(reason: str = "") -> ApiError:

@@ -7,7 +7,8 @@ The data is stored under internal keys, so it is replicated, encrypted and backe
 Role IDs and secret IDs appear in key names only as keyed hashes.
 
 Both the creator of an AppRole and the issuer of a secret ID leave their roles behind as *ceilings*.
-A token from a login is limited by all of them, even if policies change later.
+A token from a login is limited by all of them, even if policies change later. It is also limited
+by the current roles of the static tokens that the creator and the issuer descend from.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from secure_store.api.operations import submit_write
 from secure_store.api.request import RequestContext
 from secure_store.api.schemas import validate
 from secure_store.api.service import Service
-from secure_store.api.token_lifecycle import Ceilings, delegated_ceilings, now_ms
+from secure_store.api.token_lifecycle import Ceilings, approle_ceilings, now_ms
 from secure_store.core.internal_keys import APPROLES_PREFIX, ROLE_IDS_PREFIX, SECRET_IDS_PREFIX
 from secure_store.core.plan import (
     CheckOp,
@@ -260,7 +261,7 @@ async def put(
             old.uid if old else secrets.token_hex(8),
             role_id or (old.role_id if old else str(uuid.uuid4())),
             settings,
-            delegated_ceilings(context, settings.roles),
+            approle_ceilings(context, settings.roles),
         )
         ops = (SetOp(approle.key, _encode(approle), version), *_index_ops(service, old, approle))
         context.detail = f"roles={','.join(settings.roles)}"
@@ -334,7 +335,7 @@ async def create_secret_id(
             created_ms=created_ms,
             expires_ms=created_ms + ttl_ms if ttl_ms else 0,
             max_uses=_within_limit(spec.uses, settings.secret_id_uses, "uses"),
-            ceilings=delegated_ceilings(context, settings.roles),
+            ceilings=approle_ceilings(context, settings.roles),
             metadata=spec.metadata,
         )
         if find_secret_id(service, approle, secret) is not None:

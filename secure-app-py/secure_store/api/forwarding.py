@@ -102,6 +102,7 @@ async def forward_stream(context: RequestContext, request: web.BaseRequest) -> w
             access.audit_request(context, 200)
             await stream.prepare(request)
             async for chunk in response.content.iter_any():
+                access.reauthorize(context)  # The nodes' tokens files may differ.
                 await stream.write(chunk)
     except ApiError:
         if not stream.prepared:

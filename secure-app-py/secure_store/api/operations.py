@@ -84,8 +84,7 @@ def get(context: RequestContext) -> Response | Awaitable[Response]:
         key, version = validate_key(query.key), query.version
     context.key = key
     service = context.service
-    if not service.allows(context.principal, "read", key):
-        access.require(context, "read", key)
+    access.require(context, "read", key)
     access.check_read_from(context)
     if service.has_unconfirmed_writes():
         return _get_when_decided(context, key, version)
@@ -250,6 +249,7 @@ async def submit_write(
                 access.build_audit_info(context),
                 conditions,
                 ignore_missing,
+                authorize=lambda: access.reauthorize(context, at_head=True),
             )
         )
     except OperationFailedError as e:

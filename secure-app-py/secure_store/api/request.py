@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 
 from secure_store.api.service import Service
+from secure_store.core.policy import Verb
 from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.errors import JSON, ApiError, Headers
 from secure_store.vendor.nodekit.http.request import parse_query
@@ -44,6 +45,7 @@ class RequestContext:
         "is_audited",
         "key",
         "path_params",
+        "permissions",
         "principal",
         "remote",
         "request_id",
@@ -71,6 +73,8 @@ class RequestContext:
         self.path_params: Mapping[str, str] = {}
         self.body = b""
         self.principal = ANONYMOUS
+        # The (verb, key) pairs that the request was granted, to be checked again after a wait.
+        self.permissions: list[tuple[Verb, str]] = []
         self.key = ""  # The subject of the request, for the audit log.
         self.detail = ""  # Further facts for the audit log, such as the roles of a new token.
         self.is_audited = False  # The audit entry exists, or is part of the write's record.

@@ -32,6 +32,7 @@ from secure_store.api.schemas import (
     WatchQuery,
     read_query,
 )
+from secure_store.api.waiting_reads import reauthorize_reads
 from secure_store.vendor.nodekit.http import health
 from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, DOCS_HEADERS, StaticFiles
 
@@ -119,7 +120,7 @@ _WRITE_ERRORS = (409, 422)
 _READ_HEADERS = ("ETag", "X-Replication")
 _WRITE_HEADERS = ("ETag", "X-Replication", "Idempotent-Replay")
 
-ROUTES = (
+ROUTES = reauthorize_reads(
     Route(
         "GET",
         "/get",

@@ -30,7 +30,7 @@ from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.plan import Write, WriteResult
 from secure_store.core.policy import Rule, Verb
 from secure_store.core.records import Position
-from secure_store.core.tokens import Principal
+from secure_store.core.tokens import Principal, RoleSets
 from secure_store.metrics import Metrics
 
 
@@ -184,11 +184,17 @@ class Service(Protocol):
     def authenticate(self, token: str) -> Principal | None:
         """Return the principal for a token, or None if the token is not valid."""
 
-    def is_still_valid(self, principal: Principal) -> bool:
-        """Return whether the principal's token is still valid."""
+    def reload_access_files(self, *, settle: bool) -> None:
+        """Apply any changes to the tokens file and the policies file."""
 
-    def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
-        """Return whether the principal may perform `verb` on `key`."""
+    def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
+        """Return whether the principal's token is still valid. `at_head` adds undecided records."""
+
+    def role_sets(self, principal: Principal) -> RoleSets:
+        """Return the sets of roles that must each allow a request of the principal."""
+
+    def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
+        """Return whether the principal may perform `verb` on `key`, optionally also at the head."""
 
     def log_unauthenticated(self, action: str) -> None:
         """Log a request without a valid token."""

@@ -18,7 +18,7 @@ from secure_store.api.schemas import validate
 from secure_store.core.changes import PutToken
 from secure_store.core.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
 from secure_store.core.policy import Effect, check_role_name, find_deciding_rule
-from secure_store.core.tokens import TOKEN_PREFIX
+from secure_store.core.tokens import TOKEN_PREFIX, with_static_names
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 Ceilings = tuple[tuple[str, ...], ...]
@@ -83,12 +83,17 @@ def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceili
     return ceilings
 
 
+def approle_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceilings:
+    """Return the ceilings of an AppRole or a secret ID that the caller creates, or raise a 403."""
+    return with_static_names(delegated_ceilings(context, roles), context.principal.static_names)
+
+
 def may_create_children(context: RequestContext) -> bool:
     """Return whether the caller may create child tokens, which only a `deny` rule prevents."""
     principal, policies = context.principal, context.service.view.policies
     rules = (
         find_deciding_rule(policies.rules(roles), "admin", "tokens")
-        for roles in (principal.roles, *principal.ceilings)
+        for roles in context.service.role_sets(principal)
     )
     return not any(rule is not None and rule.effect is Effect.DENY for rule in rules)
 

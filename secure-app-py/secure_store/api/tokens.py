@@ -34,7 +34,7 @@ from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.core.changes import PutToken
 from secure_store.core.plan import OperationFailedError, RevokeOp
 from secure_store.core.policy import VERBS, Effect
-from secure_store.core.tokens import TOKEN_PREFIX
+from secure_store.core.tokens import FILE_PREFIX, TOKEN_PREFIX
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
@@ -55,7 +55,11 @@ def capabilities(context: RequestContext) -> Response:
 def whoami(context: RequestContext) -> Response:
     """Describe the caller's token and the dashboard sections that it may see."""
     principal, allows = context.principal, context.service.allows
-    rules = context.service.view.policies.rules(principal.roles)
+    policies = context.service.view.policies
+    may_write = all(
+        any("write" in rule.verbs and rule.effect is Effect.ALLOW for rule in policies.rules(roles))
+        for roles in context.service.role_sets(principal)
+    )
     return json_response(
         Whoami(
             context.service.node_id,
@@ -67,7 +71,7 @@ def whoami(context: RequestContext) -> Response:
                 policies=allows(principal, "admin", "policies"),
                 tokens=allows(principal, "admin", "tokens"),
             ),
-            may_write=any("write" in rule.verbs and rule.effect is Effect.ALLOW for rule in rules),
+            may_write=may_write,
         )
     )
 
@@ -171,6 +175,9 @@ async def revoke_token(context: RequestContext) -> Response:
     token_lifecycle.describe_revocation(context, body.accessor)
     if not token_lifecycle.is_own_child(context, body.accessor):
         access.require(context, "admin", "tokens")
+    if body.accessor.startswith(FILE_PREFIX):
+        # A token that was just removed from the file must not create children after this write.
+        context.service.reload_access_files(settle=False)
     response_body = _encode(TokenRevoked("ok", body.accessor))
     try:
         return await write(context, (RevokeOp(body.accessor),), lambda _: response_body)

@@ -183,6 +183,8 @@ class Write:
     audit_info: AuditInfo | None = None
     conditions: tuple[Condition, ...] = ()
     ignore_missing: bool = False  # Skip operations on missing keys or versions instead of failing.
+    # Raises if the caller has lost its token or a permission while the write was waiting.
+    authorize: Callable[[], None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +289,7 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
         PreconditionFailedError: A condition does not hold.
         IdempotencyKeyReusedError: The idempotency key belongs to a different request.
         LimitExceededError: There are too many tokens.
+        Exception: Any error of `write.authorize`.
     """
     idempotency = write.idempotency
     if idempotency is not None:
@@ -295,6 +298,7 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
             if cached.request_hash != idempotency.request_hash:
                 raise IdempotencyKeyReusedError
             return WritePlan((), cached.body, cached.version, replayed=True)
+    write.authorize()
     for condition in write.conditions:
         state = view.head_state(condition.key)
         current = state.current(now_ms) if state is not None else 0

@@ -242,12 +242,21 @@ class PolicySet:
 
     def __init__(self, roles: dict[str, tuple[Rule, ...]] | None = None) -> None:
         self.roles: dict[str, tuple[Rule, ...]] = dict(BUILT_IN_ROLES if roles is None else roles)
+        self._stored_roles: dict[str, tuple[Rule, ...]] = {}  # The roles that `put` has set.
         self._compiled: dict[tuple[str, ...], CompiledRules] = {}
         self._decisions: dict[tuple[tuple[str, ...], Verb, str], bool] = {}
 
     def put(self, role: str, rules: tuple[Rule, ...]) -> None:
         """Replace the rules of a role. They must have passed `check_rules`."""
-        self.roles[role] = rules
+        self.roles[role] = self._stored_roles[role] = rules
+        self._clear_caches()
+
+    def set_base_roles(self, roles: dict[str, tuple[Rule, ...]]) -> None:
+        """Replace the roles from the policies file. Those that `put` has set take precedence."""
+        self.roles = {**BUILT_IN_ROLES, **roles, **self._stored_roles}
+        self._clear_caches()
+
+    def _clear_caches(self) -> None:
         self._compiled.clear()
         self._decisions.clear()
 

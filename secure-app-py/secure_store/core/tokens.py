@@ -13,6 +13,7 @@ import hashlib
 import heapq
 import hmac
 from collections import Counter
+from collections.abc import Iterable
 
 import msgspec
 
@@ -26,6 +27,9 @@ MAX_TOKENS_PER_OWNER = 10_000
 MAX_QUOTA_TOKENS = 90_000
 # How long an expired token stays in the token list, unless it counts toward a quota.
 RETENTION_MS = 3_600_000
+FILE_PREFIX = "file:"  # Starts the name of each token from the tokens file.
+
+RoleSets = tuple[tuple[str, ...], ...]
 
 
 class Principal(msgspec.Struct, frozen=True):
@@ -37,8 +41,47 @@ class Principal(msgspec.Struct, frozen=True):
     uses_left: int = -1  # -1 means unlimited.
     expires_ms: int = 0  # 0 means never.
     # The roles of each ancestor token. Every ancestor must also allow a request.
-    ceilings: tuple[tuple[str, ...], ...] = ()
+    ceilings: RoleSets = ()
     token_name: str = ""  # The name that a stored token was given when it was created.
+    # The names of the tokens in the tokens file that this token is or descends from. Their roles
+    # can change, so they are looked up for each decision.
+    static_names: tuple[str, ...] = ()
+    static_digest: bytes = b""  # The `plain_hash` of a static token, and empty for any other.
+
+
+class StaticTokens:
+    """The static tokens of one node, as of one reading of its tokens file."""
+
+    def __init__(self, principals: Iterable[Principal]) -> None:
+        self.by_digest = {principal.static_digest: principal for principal in principals}
+        self._roles = {principal.name: principal.roles for principal in self.by_digest.values()}
+
+    def __contains__(self, principal: Principal) -> bool:
+        """Return whether a static token still exists with the same secret and name."""
+        current = self.by_digest.get(principal.static_digest)
+        return current is not None and current.name == principal.name
+
+    def role_sets(self, principal: Principal) -> RoleSets:
+        """Return the sets of roles that must each allow a request of the principal."""
+        if principal.static_digest:
+            return (self._roles.get(principal.name, ()),)
+        roles = self._roles
+        current = [roles[name] for name in principal.static_names if name in roles]
+        return (principal.roles, *principal.ceilings, *current)
+
+
+def with_static_names(ceilings: RoleSets, static_names: tuple[str, ...]) -> RoleSets:
+    """Return the ceilings to store for a credential that has no parent token, such as an AppRole.
+
+    The names of its static ancestors are added to the last set of roles. They are not valid role
+    names and therefore grant nothing, so a node of the previous release keeps and ignores them.
+    """
+    return (*ceilings[:-1], (*ceilings[-1], *static_names))
+
+
+def _without_static_names(ceilings: RoleSets) -> RoleSets:
+    role_sets = (tuple(r for r in roles if not r.startswith(FILE_PREFIX)) for roles in ceilings)
+    return tuple(dict.fromkeys(role_sets))
 
 
 def is_static(parent: str) -> bool:
@@ -63,6 +106,7 @@ class TokenSet:
         self.by_accessor: dict[str, PutToken] = {}
         self._by_hash: dict[bytes, str] = {}
         self._children: dict[str, set[str]] = {}
+        self._static_names: dict[str, tuple[str, ...]] = {}  # A cache, by accessor.
         self.quota_usage = Counter[str]()  # The number of tokens of each `quota_owner`.
         # A heap of (removal time, accessor). Entries of revoked and renewed tokens are stale, and
         # are removed lazily.
@@ -97,9 +141,23 @@ class TokenSet:
             accessor,
             token.uses_left,
             token.expires_ms,
-            token.ceilings,
+            _without_static_names(token.ceilings),
             token.name,
+            self._find_static_names(token),
         )
+
+    def _find_static_names(self, token: PutToken) -> tuple[str, ...]:
+        """Return the static ancestors of a token, which its oldest stored ancestor names."""
+        chain = [token.accessor]
+        while token.accessor not in self._static_names and token.parent in self.by_accessor:
+            token = self.by_accessor[token.parent]
+            chain.append(token.accessor)
+        names = self._static_names.get(token.accessor)
+        if names is None:
+            candidates = (token.parent, *(role for roles in token.ceilings for role in roles))
+            names = tuple(dict.fromkeys(c for c in candidates if c.startswith(FILE_PREFIX)))
+        self._static_names.update(dict.fromkeys(chain, names))
+        return names
 
     def latest_child_expiry_ms(self, accessor: str) -> int:
         """Return the time when the last child of a token expires, or 0 if it has no children."""
@@ -148,6 +206,7 @@ class TokenSet:
             if token is not None:
                 revoked.append(current)
                 self._by_hash.pop(token.token_hash, None)
+                self._static_names.pop(current, None)
                 if token.quota_owner:
                     self.quota_usage[token.quota_owner] -= 1
                     if not self.quota_usage[token.quota_owner]:

@@ -88,10 +88,14 @@ class DashboardFeed:
                     if not change.key.startswith(INTERNAL_PREFIX):
                         self._changed_keys[change.key] = None
                 case PutPolicy():
-                    for subscriber in self._events.subscribers_of("keys"):
-                        subscriber.send_event("rights", {})
+                    self.on_rights_changed()
                 case _:
                     pass
+
+    def on_rights_changed(self) -> None:
+        """Make the open dashboards reload their permissions."""
+        for subscriber in self._events.subscribers_of("keys"):
+            subscriber.send_event("rights", {})
 
     async def _push_loop(self) -> None:
         push_count = 0

@@ -46,7 +46,7 @@ from secure_store.core.pair import PairState
 from secure_store.core.policy import PolicySet, Rule, Verb
 from secure_store.core.privilege_check import exceeds_permissions
 from secure_store.core.records import Position
-from secure_store.core.tokens import Principal, plain_hash, token_hash
+from secure_store.core.tokens import Principal, RoleSets, plain_hash, token_hash
 from secure_store.metrics import Metrics
 from secure_store.node import status
 from secure_store.node.audit_checkpoints import CheckpointExchange, derive_log_id
@@ -62,6 +62,7 @@ from secure_store.storage.database import Database
 from secure_store.storage.disk_reserve import DiskReserve
 from secure_store.storage.keyring import replace_master
 from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.storage.static_access import AccessFiles
 from secure_store.storage.view import StoreView
 from secure_store.transport import public_url
 from secure_store.transport.forwarder import Forwarder
@@ -96,8 +97,7 @@ class StoreNode:
         tls: Tls,
         *,
         witness_tls: Tls | None,
-        static_tokens: dict[bytes, Principal],
-        base_roles: dict[str, tuple[Rule, ...]] | None,
+        access_files: AccessFiles,
         on_fatal: Callable[[str], None],
     ) -> None:
         keyring = database.keyring
@@ -112,7 +112,7 @@ class StoreNode:
         self.watches = WatchHub()
         self.limiter = AuthFailureLimiter()
         self.large_reads = SharedReads()
-        self._view = StoreView(open_reader(), base_roles)
+        self._view = StoreView(open_reader(), access_files.policies.value)
         self.audit = audit = AuditLog(
             config.node_id,
             derive_log_id(keyring),
@@ -123,7 +123,7 @@ class StoreNode:
             known_seq=database.load_watermark().line,
         )
         self._keyring = keyring
-        self._static_tokens = static_tokens
+        self._access_files = access_files
         self.on_fatal = on_fatal
         self.checkpoints = CheckpointExchange(config, audit, keyring)
         self._disk_reserve = DiskReserve(config.data_dir)
@@ -182,7 +182,7 @@ class StoreNode:
             and not 0 < cached.expires_ms <= wall_ms()
         ):
             return cached
-        static_principal = self._static_tokens.get(digest)
+        static_principal = self._access_files.tokens.value.by_digest.get(digest)
         keyed_digest = token_hash(view.token_key or b"", token)
         stored_principal = view.tokens.find(keyed_digest, wall_ms())
         if stored_principal is not None and self.engine.state.has_unconfirmed_tail():
@@ -196,19 +196,40 @@ class StoreNode:
             self._token_cache[digest] = principal
         return principal
 
-    def is_still_valid(self, principal: Principal) -> bool:
-        """Return whether the principal's token is still valid, for streams that are open."""
-        if not principal.accessor:  # A static token never expires and cannot be revoked.
+    def reload_access_files(self, *, settle: bool) -> None:
+        """Apply any changes to the tokens file and the policies file. See `Reloadable.poll`."""
+        if self._access_files.poll(settle=settle):
+            self._view.set_base_roles(self._access_files.policies.value)
+            self._revalidate_tokens()
+            self._dashboard.on_rights_changed()
+
+    def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
+        """Return whether the token of an open stream or a waiting request is still valid.
+
+        If `at_head` is true, undecided records count too.
+        """
+        if principal.static_digest:
+            return principal in self._access_files.tokens.value
+        if not principal.accessor:  # The request is a login, or needs no token.
             return True
-        token = self._view.tokens.by_accessor.get(principal.accessor)
+        tokens = self._view.head_tokens if at_head else self._view.tokens
+        token = tokens.by_accessor.get(principal.accessor)
         return token is not None and not (token.expires_ms and wall_ms() >= token.expires_ms)
 
-    def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
-        """Return whether the principal may perform `verb` on `key`."""
-        allowed = _grants(self._view.policies, principal, verb, key)
+    def role_sets(self, principal: Principal) -> RoleSets:
+        """Return the sets of roles that must each allow a request of the principal."""
+        return self._access_files.tokens.value.role_sets(principal)
+
+    def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
+        """Return whether the principal may perform `verb` on `key`.
+
+        If `at_head` is true, the policies in undecided records must allow it too.
+        """
+        role_sets = self.role_sets(principal)
+        allowed = _grants(self._view.policies, role_sets, verb, key)
         # After a restart, also honor a stricter policy that is not decided yet.
-        if allowed and self.engine.state.has_unconfirmed_tail():
-            return _grants(self._view.head_policies, principal, verb, key)
+        if allowed and (at_head or self.engine.state.has_unconfirmed_tail()):
+            return _grants(self._view.head_policies, role_sets, verb, key)
         return allowed
 
     def log_unauthenticated(self, action: str) -> None:
@@ -217,15 +238,17 @@ class StoreNode:
 
     def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
         """Log a denial and the rule that caused it."""
+        roles, *ceilings = self.role_sets(principal)
+        current = Principal(principal.name, roles, ceilings=tuple(ceilings))
         self.explainer.event(
-            explain.describe_denial(self._view.policies, principal, verb, key, self.audit_key(key))
+            explain.describe_denial(self._view.policies, current, verb, key, self.audit_key(key))
         )
 
     def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
         """Return whether `roles` allow anything that the principal may not do."""
         policies = self._view.policies
         requested = policies.compiled(roles)
-        bounds = (principal.roles, *principal.ceilings)
+        bounds = self.role_sets(principal)
         return any(exceeds_permissions(requested, policies.compiled(bound)) for bound in bounds)
 
     # Roles and forwarding
@@ -724,8 +747,6 @@ class StoreNode:
         await asyncio.to_thread(self.audit.stop)
 
 
-def _grants(policies: PolicySet, principal: Principal, verb: Verb, key: str) -> bool:
+def _grants(policies: PolicySet, role_sets: RoleSets, verb: Verb, key: str) -> bool:
     """Return whether the token's own roles and those of all its ancestors allow the request."""
-    return policies.allows(principal.roles, verb, key) and all(
-        policies.allows(roles, verb, key) for roles in principal.ceilings
-    )
+    return all(policies.allows(roles, verb, key) for roles in role_sets)

@@ -9,7 +9,8 @@ import msgspec
 
 from secure_store.config import Config, ConfigError
 from secure_store.core.policy import PolicyError, Rule, check_role_name, check_rules
-from secure_store.core.tokens import Principal, plain_hash
+from secure_store.core.tokens import FILE_PREFIX, Principal, StaticTokens, plain_hash
+from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.system.files import is_private
 
@@ -29,13 +30,40 @@ class StaticToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     token: str = ""
 
 
+class AccessFiles:
+    """The current contents of the tokens file and the policies file.
+
+    Raises:
+        ConfigError: A file is unusable at startup. Later, its previous contents stay in use.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self.tokens = Reloadable(
+            "tokens",
+            [config.tokens_file] if config.tokens_file else [],
+            lambda: StaticTokens(load_tokens(config).values()),
+        )
+        self.policies = Reloadable(
+            "policies",
+            [config.policies_file] if config.policies_file else [],
+            lambda: load_policies(config),
+        )
+
+    def poll(self, *, settle: bool) -> bool:
+        """Reload the files that have changed, and return whether there were any."""
+        tokens, policies = self.tokens.value, self.policies.value
+        self.tokens.poll(settle=settle)
+        self.policies.poll(settle=settle)
+        return self.tokens.value is not tokens or self.policies.value is not policies
+
+
 def load_tokens(config: Config) -> dict[bytes, Principal]:
     """Map the SHA-256 of each static token to its principal, or raise `ConfigError`."""
     if config.tokens_file is None:
         if not config.demo_tokens:
             return {}
         return {
-            plain_hash(token): Principal(f"demo:{role}", (role,))
+            plain_hash(token): Principal(f"demo:{role}", (role,), static_digest=plain_hash(token))
             for token, role in DEMO_TOKENS.items()
         }
     path = config.tokens_file
@@ -66,7 +94,8 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
             raise ConfigError(f"{label}: sha256 is not 64 hex digits, or is given twice")
         if digest in {plain_hash(token) for token in DEMO_TOKENS}:
             raise ConfigError(f"{label}: the demo tokens are public and cannot be used here")
-        tokens[digest] = Principal(f"file:{entry.name}", entry.roles)
+        name = FILE_PREFIX + entry.name
+        tokens[digest] = Principal(name, entry.roles, static_names=(name,), static_digest=digest)
     return tokens
 
 
@@ -104,5 +133,9 @@ def _read_json(path: Path, flag: str, expected_type: type[T]) -> T:
 
 
 def _check_private(path: Path) -> None:
-    if not is_private(path):
-        raise ConfigError(f"--tokens_file: {path} contains tokens and is readable by others")
+    try:
+        if is_private(path):
+            return
+    except OSError as e:  # The file was removed after it had been read.
+        raise ConfigError(f"--tokens_file: cannot read {path}: {e.strerror}") from None
+    raise ConfigError(f"--tokens_file: {path} contains tokens and is readable by others")

@@ -89,11 +89,16 @@ class StoreView:
         self.head_tokens = self._database.load_tokens()
         self.policies, self.head_policies = PolicySet(), PolicySet()
         for policies in (self.policies, self.head_policies):
-            for role, rules in (self._base_roles or {}).items():
-                policies.put(role, rules)
+            policies.set_base_roles(self._base_roles or {})
             for policy in self._database.load_policies():
                 policies.put(policy.role, policy.to_rules())
         self.token_key = self._database.token_key()
+
+    def set_base_roles(self, base_roles: dict[str, tuple[Rule, ...]] | None) -> None:
+        """Replace the roles from the policies file."""
+        self._base_roles = base_roles
+        for policies in (self.policies, self.head_policies):
+            policies.set_base_roles(base_roles or {})
 
     # The head view, for planning
 

@@ -7,6 +7,7 @@ from functools import partial
 
 from secure_store.api.openapi import Route
 from secure_store.api.request import Dialect, Handler, RequestContext, Response
+from secure_store.api.waiting_reads import reauthorize_reads
 from secure_store.vault import approles, auth_methods, mounts, secrets, system, terraform, tokens
 from secure_store.vault.capabilities import capabilities_self
 from secure_store.vault.dialect import DIALECT
@@ -166,7 +167,7 @@ _MOUNT = "/v1/sys/mounts/{path*}"
 _UI_MOUNTS = "/v1/sys/internal/ui/mounts"
 
 # The first route that matches is used.
-ROUTES = (
+ROUTES = reauthorize_reads(
     *_routes("GET", "/v1/sys/health", system.health, "vault/health", is_probe=True),
     *_routes("GET", "/v1/sys/init", system.initialized, "vault/initialized", is_probe=True),
     *_routes("GET", "/v1/sys/seal-status", system.seal_status, "vault/seal_status", is_probe=True),

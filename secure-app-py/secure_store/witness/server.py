@@ -19,6 +19,7 @@ from secure_store.core import witness
 from secure_store.core.witness import Verdict, WitnessRecord
 from secure_store.metrics import Metrics
 from secure_store.node.engine import monotonic_ms
+from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, ensure_certificate, reload_certificates
@@ -170,6 +171,7 @@ async def serve(
     # The nodes report failed handshakes themselves, together with the flag to correct.
     listener = Listener(lambda: tls.server, lambda *_: None, max_connections)
     reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")
+    install_sighup_handler(stop, lambda: log.info("SIGHUP: checking the certificates"))
     try:
         await http_server.listen(listening_socket, None, listener.accept)
         log.info("listening on https://%s", config.addr)

@@ -7,8 +7,7 @@ parent. Node 0 is the primary and node 1 is the replica.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +21,7 @@ from store_support.cluster import (
     http_request,
     json_body,
     make_pair,
+    open_stream,
     running_pair,
     set_value,
 )
@@ -54,24 +54,6 @@ async def create_token(client: HttpClient, **fields: Any) -> dict[str, Any]:
     reply = await http_request(client, "POST", "/tokens", fields)
     assert reply.status == 200, reply.body
     return reply.json
-
-
-@asynccontextmanager
-async def open_stream(
-    cluster: Cluster, index: int, path: str, token: str, *headers: str
-) -> AsyncIterator[asyncio.StreamReader]:
-    """Open a stream and read past its first comment. HTTP/1.0 avoids chunked encoding."""
-    host, port = cluster.views[index].bind().split(":")
-    reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
-    lines = [f"GET {path} HTTP/1.0", "Host: x", f"Authorization: Bearer {token}", *headers]
-    writer.write("\r\n".join([*lines, "", ""]).encode())
-    try:
-        async with asyncio.timeout(20):
-            head = await reader.readuntil(b": connected\n\n")
-            assert b"200 OK" in head
-            yield reader
-    finally:
-        writer.close()
 
 
 async def test_child_token_never_exceeds_parent(cluster, admin) -> None:

@@ -10,8 +10,8 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, chdir, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -139,6 +139,24 @@ async def http_get(client: HttpClient, path: str, **headers: str) -> Reply:
     reply = await client.request("GET", path, headers=headers)
     assert isinstance(reply, Reply), reply
     return reply
+
+
+@asynccontextmanager
+async def open_stream(
+    cluster: Cluster, index: int, path: str, token: str, *headers: str
+) -> AsyncIterator[asyncio.StreamReader]:
+    """Open a stream and read past its first comment. HTTP/1.0 avoids chunked encoding."""
+    host, port = cluster.views[index].bind().split(":")
+    reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
+    lines = [f"GET {path} HTTP/1.0", "Host: x", f"Authorization: Bearer {token}", *headers]
+    writer.write("\r\n".join([*lines, "", ""]).encode())
+    try:
+        async with asyncio.timeout(20):
+            head = await reader.readuntil(b": connected\n\n")
+            assert b"200 OK" in head
+            yield reader
+    finally:
+        writer.close()
 
 
 async def eventually(predicate: Callable[[], Awaitable[bool]]) -> None:

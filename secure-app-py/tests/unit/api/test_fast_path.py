@@ -81,6 +81,7 @@ class StubService:
         self.is_primary = True
         self.degraded = self.has_undecided_writes = False
         self.uses = 0
+        self.forbidden_key = "no"
         self.read_blocked, self.writes_decided = asyncio.Event(), asyncio.Event()
 
     def audit_key(self, key: str) -> str:
@@ -89,8 +90,11 @@ class StubService:
     def authenticate(self, token: str) -> Principal | None:
         return self.tokens.get(token)
 
-    def allows(self, principal: Principal, verb: str, key: str) -> bool:
-        return key != "no"
+    def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
+        return principal in self.tokens.values()
+
+    def allows(self, principal: Principal, verb: str, key: str, *, at_head: bool = False) -> bool:
+        return key != self.forbidden_key
 
     def log_unauthenticated(self, action: str) -> None:
         pass
@@ -308,6 +312,24 @@ async def test_pipelined_responses_keep_request_order() -> None:
         server.service.writes_decided.set()
         heads = [(await read_response(reader))[0] for _ in range(4)]
         assert [head.split(" ")[1] for head in heads] == ["200", "404", "200", "404"]
+        writer.close()
+
+
+@pytest.mark.parametrize("key", ["a", "gone"])
+@pytest.mark.parametrize("status", [401, 403])
+async def test_waiting_read_fails_if_access_is_lost(key: str, status: int) -> None:
+    async with run_server() as server:
+        service = server.service
+        service.has_undecided_writes = True
+        reader, writer = await server.open()
+        writer.write((GET.replace("key=a", f"key={key}") + "\r\n").encode())
+        await asyncio.wait_for(service.read_blocked.wait(), 20)
+        if status == 401:
+            del service.tokens["good"]
+        else:
+            service.forbidden_key = key
+        service.writes_decided.set()
+        assert f" {status} " in (await read_response(reader))[0]
         writer.close()
 
 

@@ -14,7 +14,7 @@ async def test_listing_many_tokens_yields_to_event_loop() -> None:
     names = [str(n) for n in range(2 * TOKEN_BATCH_SIZE + 1)]
     tokens = tuple(PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names)
     service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True)
-    context = SimpleNamespace(service=service, principal=None, query=dict)
+    context = SimpleNamespace(service=service, principal=None, query=dict, permissions=[])
     listing = asyncio.create_task(list_tokens(context))
     for _ in range(2):
         await asyncio.sleep(0)
