@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
+
+from lock_manager.vendor.nodekit.system.clock import seconds
 
 KEEPALIVES_PER_LEASE = 3
 # Even locks without a lease are checked this often, because an operator may release them.
 MAX_KEEPALIVE_INTERVAL_S = 10.0
 
-_BOOTTIME_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", None)
-
-lease_time: Callable[[], float] = (
-    time.monotonic if _BOOTTIME_CLOCK is None else partial(time.clock_gettime, _BOOTTIME_CLOCK)
-)
-"""The clock for leases, in seconds. Where possible, it keeps running while the system sleeps."""
+lease_time: Callable[[], float] = seconds
+"""The clock for leases, in seconds. It keeps running while the system sleeps."""
 
 
 class Lease:
