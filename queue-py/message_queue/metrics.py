@@ -22,6 +22,7 @@ class Metrics:
     errors: int = 0
     produced: int = 0
     published: int = 0
+    copies_dropped: int = 0
     delivered: int = 0
     redelivered: int = 0
     acked: int = 0
@@ -46,6 +47,7 @@ class Metrics:
             "errors": self.errors,
             "messages_produced": self.produced,
             "messages_published": self.published,
+            "copies_dropped": self.copies_dropped,
             "messages_delivered": self.delivered,
             "messages_redelivered": self.redelivered,
             "messages_acked": self.acked,

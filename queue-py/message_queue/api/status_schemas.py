@@ -75,6 +75,8 @@ class NodeMetrics(Struct):
         errors: Responses with a status of 400 or above. Example: 3
         messages_produced: Messages stored in queues. Example: 950
         messages_published: Messages published to topics. Example: 40
+        copies_dropped: Copies of published messages that were dropped because the queue of their
+            SNS subscription had been deleted. Example: 0
         messages_delivered: Deliveries. Example: 940
         messages_redelivered: Deliveries of messages that had been delivered before. Example: 4
         messages_acked: Acknowledged messages. Example: 936
@@ -94,6 +96,7 @@ class NodeMetrics(Struct):
     errors: int
     messages_produced: int
     messages_published: int
+    copies_dropped: int
     messages_delivered: int
     messages_redelivered: int
     messages_acked: int

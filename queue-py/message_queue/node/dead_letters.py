@@ -116,6 +116,14 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
             self.queues is None or matches_any(source, self.queues)
         )
 
+    def requires(self, source: str, queue: str) -> bool:
+        """Return whether the dead letters in `queue` stay there if `source` does not exist.
+
+        The source of a default dead-letter queue may have no stored settings. It can then have
+        been forgotten instead of deleted, so it is created again.
+        """
+        return self.must_exist and queue != dead_letter_queue(source)
+
 
 _origin_decoder = msgspec.json.Decoder(Origin)
 _topic_decoder = msgspec.json.Decoder(_TopicOrigin)
@@ -253,10 +261,7 @@ class DeadLetterMover:
             return 200, ()
         entries = list(filter(_is_moving, entries))
         queue = entries[0].queue
-        # An SQS queue exists only if it was created. The default dead-letter queue never is.
-        must_exist = leader.machine.queues.settings(
-            queue
-        ).follows_sqs and target != dead_letter_queue(queue)
+        must_exist = leader.machine.queues.settings(queue).is_dead_letter_kept
         first_attempts = [entry for entry in entries if entry.move is Move.PLANNED]
         for entry in first_attempts:
             entry.move = Move.STARTED
@@ -426,7 +431,7 @@ class DeadLetterMover:
             by_source.setdefault(origin.source, []).append((entry, message))
         # Try every source queue, so that a queue that rejects messages does not block the others.
         stored = [
-            await self._send_back(source, letters, task, progress)
+            await self._send_back(source, letters, task.requires(source, queue), progress)
             for source, letters in by_source.items()
         ]
         return any(stored) or not stored  # A batch that was skipped entirely is progress too.
@@ -435,7 +440,7 @@ class DeadLetterMover:
         self,
         source: str,
         letters: Sequence[tuple[MessageEntry, NewMessage]],
-        task: RedriveTask,
+        must_exist: bool,
         progress: _RedriveProgress,
     ) -> bool:
         """Move `letters` to `source`. Return False if the source stored none of them."""
@@ -457,7 +462,7 @@ class DeadLetterMover:
         try:
             messages = [message for _, message in claimed]
             count, response = await produce_leading(
-                self._node.execute, source, messages, task.must_exist
+                self._node.execute, source, messages, must_exist
             )
             if response.status == 404:
                 progress.missing.add(source)

@@ -34,6 +34,7 @@ from message_queue.core.operations import (
 )
 from message_queue.node.dead_letters import MovingLeader, MovingNode, next_pause_s
 from message_queue.node.transfer_slots import TransferSlots
+from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,7 @@ class Fanout:
         """For each topic, the stored publishes that have no response yet, oldest first."""
         self._trimming: set[str] = set()
         self._slots = TransferSlots()
+        self._rate_limiter = RateLimitedLogger()
 
     def confirm(
         self,
@@ -221,16 +223,27 @@ class Fanout:
                     leader.machine.origin,
                     tuple(map(lsn_to_wire, copies)),
                     tuple(copies.values()),
-                    subscriber.options.must_exist,
+                    subscriber.options.must_exist and subscriber.is_kept,
                 )
             )
             # 404 means that the queue was deleted and must stay deleted, so its copies are dropped.
             if response.status not in (200, 201, 404):
                 return response.status
-            if response.status != 404:
+            if response.status == 404:
+                self._report_dropped(topic, subscriber, len(copies))
+            else:
                 position = lsn_from_wire(position_decoder.decode(response.body))
         subscriber.position = position
         return 200
+
+    def _report_dropped(self, topic: Topic, subscriber: Subscriber, count: int) -> None:
+        self._leader.metrics.copies_dropped += count
+        message = (
+            f"topic {topic.name}: dropping the copies for {subscriber.queue}, because that queue "
+            "was deleted: create the queue again, or unsubscribe it"
+        )
+        if text := self._rate_limiter.filter(message, asyncio.get_running_loop().time()):
+            log.warning("%s", text)
 
     async def _trim(self, name: str) -> None:
         """Remove the entries that all subscribers have from a topic's log, a slice at a time."""

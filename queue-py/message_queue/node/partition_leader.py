@@ -73,6 +73,7 @@ from message_queue.node.dead_letters import DeadLetterMover, MovingNode
 from message_queue.node.export import export_page
 from message_queue.node.fanout import Fanout
 from message_queue.node.memory_budget import MemoryBudget
+from message_queue.node.queue_keeper import QueueKeeper
 from message_queue.storage.log import WriteBlockReason
 from message_queue.storage.store import Store
 
@@ -182,6 +183,7 @@ class PartitionLeader:
         self.metrics = metrics
         self.mover = DeadLetterMover(self, node)
         self.fanout = Fanout(self, node)
+        self._keeper = QueueKeeper(self, node, self.fanout.topics)
         self._inbox = TopicInbox(machine)
         self._revocations = Revocations()
         self.reader = BodyReader(machine, store, node.report_damage)
@@ -204,6 +206,7 @@ class PartitionLeader:
         for description in self.fanout.topics.restore(settings) + self._inbox.restore(settings):
             log.error("partition %d: cannot decode %s", self.partition, description)
         self.mover.resume(settings)
+        self._keeper.resume()
         self.process_output()
 
     # --- Operations -------------------------------------------------------------------------------
@@ -241,6 +244,11 @@ class PartitionLeader:
             done(self._show_queue(op.queue))
             return None
         else:
+            if isinstance(op, (Subscribe, Configure)):
+                queue, op = self._keeper.plan(op)
+                if queue is not None:
+                    node.spawn(reply_when_done(partial(self._keep_and_run, queue, op), done))
+                    return None
             response = self._begin_other(token, op)
         if response is None:
             self._wait_for_commit(token, done)
@@ -289,6 +297,20 @@ class PartitionLeader:
             case ShowTopic():
                 response = topics.show(op.topic)
         return response
+
+    async def _keep_and_run(self, queue: str, op: Subscribe | Configure) -> Response | None:
+        """Make a queue permanent, and then run the marked operation that refers to it."""
+        response = await self._keeper.keep(queue)
+        if response.status != 200:
+            return response
+        if self.ended:
+            return None
+        future: asyncio.Future[Response | None] = self._loop.create_future()
+        token = self._next_token()
+        if (rejection := self._begin_other(token, op)) is not None:
+            return rejection
+        self._wait_for_commit(token, partial(_resolve, future))
+        return await future
 
     def _publish(self, op: Publish, done: ResponseCallback) -> None:
         if (rejection := self.fanout.topics.check_publish(op)) is not None:

@@ -19,6 +19,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.moves import produce_leading
 from message_queue.api.service import Service
+from message_queue.core.delivery.message import DEAD_SUFFIX
 from message_queue.core.operations import Consume, NewMessage, QueuePatterns, Redrive, Settle
 from message_queue.sqs import attributes
 from message_queue.sqs.errors import (
@@ -116,7 +117,8 @@ class MoveTaskActions:
             reason = f"Must be between 1 and {MAX_RATE}."
             raise invalid_value(rate, "MaxNumberOfMessagesPerSecond", reason)
         targets = await self._cache.dead_letter_queues()
-        if queue not in targets.values():
+        # The source of a default dead-letter queue is not listed once it has been forgotten.
+        if queue not in targets.values() and not queue.endswith(DEAD_SUFFIX):
             raise invalid_parameter("Source queue must be configured as a Dead Letter Queue.")
         if not target and not all(
             request.covers(name) for name in targets if targets[name] == queue
@@ -130,6 +132,9 @@ class MoveTaskActions:
                 "There is already a task running. Only one active task is allowed for a source "
                 "queue arn at a given time.",
             )
+        # A queue that was created by its first message must not be forgotten during the move.
+        if target and (kept := await self._service.configure(target, b"{}")).status != 200:
+            raise to_sqs_error(kept)
         now_ms = int(time() * 1000)
         task = MoveTask(
             token_hex(16), now_ms, int(stats["ready"]), target, rate or 0, updated_ms=now_ms

@@ -209,6 +209,16 @@ def test_topics_and_subscriptions_can_be_managed(cluster: Cluster, sns: Any, sqs
         sns.publish(TopicArn=topic, Message="a")
 
 
+def test_restore_of_an_earlier_backup_creates_the_subscribed_queue(
+    cluster: Cluster, sns: Any, sqs: Any
+) -> None:
+    subscriptions = {"forgotten": {"must_exist": True}}
+    record = {"type": "topic", "topic": "old", "attributes": {}, "subscriptions": subscriptions}
+    native_request(f"{cluster.urls[0]}/admin/restore", {"run": 1, "offset": 0, "records": [record]})
+    sns.publish(TopicArn=sns.create_topic(Name="old")["TopicArn"], Message="order 17")
+    assert receive(sqs, "forgotten", 1)[0]["Body"] == "order 17"
+
+
 def test_everything_else_is_refused_by_name(sns: Any, sqs: Any) -> None:
     for action in set(sns.meta.service_model.operation_names) - set(SUPPORTED_ACTIONS.split()):
         with pytest.raises(ClientError, match=f"SNS action {action} is not supported"):

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 
 import msgspec
 
@@ -44,6 +45,7 @@ from message_queue.core.delivery.message import (
     Settings,
     build_entry,
     decode_meta,
+    default_settings,
     parse_receipt,
 )
 from message_queue.core.delivery.moved import MOVED_PREFIX
@@ -342,20 +344,42 @@ class PartitionMachine:
 
     def configure(self, token: int, op: Configure) -> Response | None:
         """Change the settings named in `op.changes`. Return a response only if they are invalid."""
+        new_settings = self.changed_settings(op)
+        if isinstance(new_settings, Response):
+            return new_settings
+        response = Response(200, _json.encode({"queue": op.queue, "settings": new_settings}))
+        draft = SetDraft(SETTINGS_PREFIX + op.queue, _json.encode(new_settings))
+        self._add(SettingChange(token, response, draft, op.queue, new_settings))
+        return None
+
+    def keep(self, name: str) -> None:
+        """Make an existing queue permanent, unless a client is changing or deleting it."""
+        queue = self.queues.by_name[name]
+        if not (queue.configured or queue.purges or self.pending_change(SETTINGS_PREFIX + name)):
+            self.configure(0, Configure(name, b"{}"))
+
+    def changed_settings(self, op: Configure) -> Settings | Response:
+        """Return the settings that an operation would store, or an error response.
+
+        They build on any uncommitted change, which would otherwise be undone.
+        """
         old_settings = self.queues.settings(op.queue)
+        if (pending := self.pending_change(SETTINGS_PREFIX + op.queue)) is not None:
+            old_settings = pending.settings or default_settings(op.queue)
         changes = msgspec.json.decode(op.changes, type=dict[str, object])
         if isinstance(sqs := changes.get("sqs"), dict):  # Merge by name. Null removes a name.
             sqs = {**(old_settings.sqs or {}), **sqs}
             changes["sqs"] = {name: text for name, text in sqs.items() if text is not None}
         try:
-            new_settings = msgspec.convert(
-                {**msgspec.to_builtins(old_settings), **changes}, Settings
-            )
+            return msgspec.convert({**msgspec.to_builtins(old_settings), **changes}, Settings)
         except msgspec.ValidationError as error:
             return error_response(400, "Invalid field", detail=str(error))
-        response = Response(200, _json.encode({"queue": op.queue, "settings": new_settings}))
-        draft = SetDraft(SETTINGS_PREFIX + op.queue, _json.encode(new_settings))
-        self._add(SettingChange(token, response, draft, op.queue, new_settings))
+
+    def pending_change(self, key: str) -> SettingChange | None:
+        """Return the latest uncommitted change to a setting, if any. O(proposals)."""
+        for item in chain(reversed(self._batched), (item for _, item in reversed(self._proposed))):
+            if type(item) is SettingChange and item.draft.key == key:
+                return item
         return None
 
     def purge(self, token: int, op: Purge, now_ms: int) -> None:

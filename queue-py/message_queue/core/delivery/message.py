@@ -41,6 +41,8 @@ MIN_PREFETCH_LEASE_MS = 100
 """The shortest default lease for a prefetching client, which needs time to extend it."""
 DEFAULT_VISIBILITY_MS = 30_000
 DEFAULT_MAX_DELIVERIES = 5
+KEPT_KEY = "kept"
+"""The SQS or SNS attribute that marks a reference to a queue. See `node/queue_keeper.py`."""
 DEAD_SUFFIX = ".dead"
 TOPIC_LOG_PREFIX = "\0"
 """The start of the name of a topic's log, which is an internal queue. Clients cannot use NUL."""
@@ -117,6 +119,20 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     def follows_sqs(self) -> bool:
         """Whether the queue was created or configured through the SQS API, and has its rules."""
         return self.sqs is not msgspec.UNSET
+
+    @property
+    def is_dead_letter_kept(self) -> bool:
+        """Whether the dead-letter queue was made permanent, so that only a deletion removes it."""
+        return self.dead_letter is not None and (self.sqs or {}).get(KEPT_KEY) == self.dead_letter
+
+
+def strict_dead_letter_queue(queue: str, settings: Settings) -> str | None:
+    """Return a queue's dead-letter queue if dead letters may not re-create it after a deletion.
+
+    An SQS queue exists only if it was created. The default dead-letter queue never is.
+    """
+    is_strict = settings.follows_sqs and settings.dead_letter != dead_letter_queue(queue)
+    return settings.dead_letter if is_strict else None
 
 
 def default_settings(queue: str) -> Settings:

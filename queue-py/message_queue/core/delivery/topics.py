@@ -31,7 +31,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
+from message_queue.core.delivery.message import KEPT_KEY, TOPIC_LOG_PREFIX
 from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -117,6 +117,11 @@ class Subscriber(Struct, eq=False):
     is_stalled: bool = False
     """Whether the last transfer failed, for example because the queue is full."""
 
+    @property
+    def is_kept(self) -> bool:
+        """Whether the queue was made permanent, so that only a deletion removes it."""
+        return KEPT_KEY in self.options.attributes
+
 
 class Topic(Struct, eq=False):
     """A topic and its subscribers, by queue."""
@@ -192,8 +197,16 @@ class PartitionTopics:
         body = _json.encode(self.describe(replace(topic, attributes=attributes)))
         self._store(token, Response(200, body), _key(op.topic), _json.encode(attributes))
 
-    def subscribe(self, token: int, op: Subscribe) -> Response | None:
-        """Add or replace a subscription."""
+    def subscriber(self, topic: str, queue: str) -> Subscriber | None:
+        """Return a queue's committed subscription to a topic, if any."""
+        return self.by_name[topic].subscribers.get(queue) if topic in self.by_name else None
+
+    def is_changing(self, topic: str, queue: str) -> bool:
+        """Return whether a subscription has an uncommitted change."""
+        return self._machine.pending_change(_key(topic, queue)) is not None
+
+    def check_subscribe(self, op: Subscribe) -> Response | None:
+        """Return an error response if a subscription cannot be stored."""
         try:
             if op.subscription.filter is not None:
                 parse_filter(op.subscription.filter)
@@ -201,13 +214,18 @@ class PartitionTopics:
             return error_response(400, "Invalid field", field="filter", detail=str(error))
         topic = self.by_name.get(op.topic)
         if topic is None:
-            if not op.create_topic:
-                return no_such_topic(op.topic)
-            topic = Topic(op.topic)
-            self._store(0, Response(200), _key(op.topic), b"{}")
-        existing = topic.subscribers.get(op.queue)
-        if existing is None and len(topic.subscribers) >= MAX_SUBSCRIPTIONS:
+            return None if op.create_topic else no_such_topic(op.topic)
+        if op.queue not in topic.subscribers and len(topic.subscribers) >= MAX_SUBSCRIPTIONS:
             return error_response(409, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
+        return None
+
+    def subscribe(self, token: int, op: Subscribe) -> Response | None:
+        """Add or replace a subscription."""
+        if (rejection := self.check_subscribe(op)) is not None:
+            return rejection
+        if op.topic not in self.by_name:
+            self._store(0, Response(200), _key(op.topic), b"{}")
+        existing = self.subscriber(op.topic, op.queue)
         since = self._machine.last_lsn if existing is None else existing.since
         value = _json.encode(_StoredSubscription(op.subscription, since))
         response = _status_response("subscribed", topic=op.topic, queue=op.queue)
@@ -308,6 +326,11 @@ class PartitionTopics:
             {
                 "queue": queue,
                 **asdict(subscriber.options),
+                "attributes": {
+                    name: text
+                    for name, text in subscriber.options.attributes.items()
+                    if name != KEPT_KEY
+                },
                 "pending": queues.backlog_count_after(log_name, subscriber.position),
             }
             for queue, subscriber in sorted(topic.subscribers.items())
@@ -356,6 +379,8 @@ class TopicInbox:
         if rejection is not None:
             return rejection
         position = positions[start + count - 1]
+        if op.must_exist:  # A message may have re-created the queue after a deletion.
+            machine.keep(op.queue)
 
         def commit() -> None:
             self._uncommitted.discard(key)

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from message_queue.api.service import Service
-from message_queue.core.operations import ShowTopic, Subscribe, Subscription, Unsubscribe
+from message_queue.core.operations import Configure, ShowTopic, Subscribe, Subscription, Unsubscribe
 from message_queue.core.topic_filter import parse_filter
 from message_queue.sqs.attributes import MAX_VALUE_CHARS, queue_from_arn
 from message_queue.sqs.errors import SqsError
@@ -56,6 +56,9 @@ class SubscriptionActions:
             await execute(self._service, Subscribe(topic, queue, subscription, create_topic=False))
         elif _apply_attributes(existing, params.Attributes) != existing:
             raise invalid("Attributes", "Subscription already exists with different attributes")
+        elif await self._cache.find(queue) is not None:
+            # A message may have re-created the queue after a deletion, so make it permanent.
+            await execute(self._service, Configure(queue, b"{}"))
         request.respond({"SubscriptionArn": _subscription_arn(request, topic, queue)})
 
     async def unsubscribe(self, request: SnsRequest, params: SubscriptionParams) -> None:

@@ -9,7 +9,13 @@ from typing import Any, Final
 import msgspec
 
 from message_queue.api.service import Service
-from message_queue.core.operations import ConfigureTopic, DeleteTopic, ShowTopic, TopicOperation
+from message_queue.core.operations import (
+    Configure,
+    ConfigureTopic,
+    DeleteTopic,
+    ShowTopic,
+    TopicOperation,
+)
 from message_queue.sqs.attributes import MAX_VALUE_CHARS, TAG_PREFIX, prepare_tags, tags_in
 from message_queue.sqs.errors import SqsError, to_sqs_error
 from message_queue.sqs.messages import ACCOUNT
@@ -30,8 +36,8 @@ _TEXT_ATTRIBUTES: Final = ("DisplayName", "Policy")
 """Attributes that are stored but have no effect."""
 
 
-async def execute(service: Service, operation: TopicOperation) -> dict[str, Any]:
-    """Run an operation on a topic and return its result, or raise `SqsError`."""
+async def execute(service: Service, operation: TopicOperation | Configure) -> dict[str, Any]:
+    """Run an operation and return its result, or raise `SqsError`."""
     response = await service.execute(operation)
     if response.status >= 400:
         raise to_sqs_error(response)
