@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, Protocol, cast
 
 import msgspec
@@ -90,14 +90,16 @@ def with_common_routes(
     version: str,
     *,
     warnings: Sequence[str] = (),
+    current_warnings: Callable[[], Sequence[str]] = tuple,
     status_types: tuple[StructType, ...] = (),
     metrics_types: tuple[StructType, ...] = (),
 ) -> tuple[Route, ...]:
     """Return a service's routes together with the common ones.
 
     The common route `/openapi.json` describes all of the returned routes. `warnings` describes
-    unsafe settings, one line each. They appear in `/readyz` and on the dashboard. `status_types`
-    and `metrics_types` describe the bodies of `/status` and `/metrics`.
+    unsafe settings, one line each. They appear in `/readyz` and on the dashboard, together with the
+    result of `current_warnings`. `status_types` and `metrics_types` describe the bodies of
+    `/status` and `/metrics`.
     """
 
     def status(request: Request) -> None:
@@ -107,7 +109,7 @@ def with_common_routes(
         request.respond(b'{"status":"alive"}')
 
     def readyz(request: Request) -> None:
-        respond_with_readiness(request, node.not_ready_reason(), warnings)
+        respond_with_readiness(request, node.not_ready_reason(), [*warnings, *current_warnings()])
 
     def metrics(request: Request) -> None:
         output_format = request.query().get("format")

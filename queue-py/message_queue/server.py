@@ -193,6 +193,7 @@ async def serve(
             peer_routes,
             peer_proxy,
             partial(SqsApi, Dispatcher(service, config.scheme, tokens)),
+            node.links.clock_warnings,
         )
     )
     await http_server.listen(listener, tls.server if tls else None)

@@ -56,6 +56,8 @@ from secure_store.vault import routes as vault
 from secure_store.vendor.nodekit.config.reloading import POLL_INTERVAL_S
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.observability import logs
+from secure_store.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
@@ -148,11 +150,12 @@ def load_keyring(config: Config) -> Keyring:
 
 def load_state(
     config: Config, database: Database, keyring: Keyring
-) -> tuple[PairState, Effects, tuple[Record, ...], ConservativeClock]:
+) -> tuple[PairState, Effects, tuple[Record, ...], int]:
     """Verify the database and restore the state machine from it.
 
     Returns:
-        The state, its startup effects, the records that are not applied yet, and the clock.
+        The state, its startup effects, the records that are not applied yet, and the stored
+        reading of the conservative clock.
     """
     try:
         database.force_sync()
@@ -160,7 +163,7 @@ def load_state(
         database.check_rows()
         database.end_read()
         applied = database.applied()
-        clock = ConservativeClock(database.agreed_ms(wall_ms()), monotonic_ms())
+        agreed_ms = database.agreed_ms(wall_ms())
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)  # No count or size limit.
         if recovered is None or (recovered and recovered[-1].position != database.last()):
             raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
@@ -185,7 +188,7 @@ def load_state(
     # UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
     except (CorruptDataError, sqlite3.Error, UnicodeDecodeError) as e:
         raise ConfigError(f"{config.data_dir}: {e}") from None
-    return state, effects, recovered, clock
+    return state, effects, recovered, agreed_ms
 
 
 async def serve(
@@ -207,12 +210,20 @@ async def serve(
     tls, witness_tls = Tls(config), load_witness_tls(config)
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
-    state, effects, recovered, clock = load_state(config, database, keyring)
+    state, effects, recovered, agreed_ms = load_state(config, database, keyring)
+    conservative_clock = ConservativeClock(agreed_ms, monotonic_ms())
+    clock = ClusterClock(
+        load_clock_record(config.data_dir),
+        has_data=state.last.seq > 0,
+        not_before_ms=agreed_ms,
+        is_preferred=config.replica is not None,
+    )
     node = StoreNode(
         config,
         state,
         database,
         tls,
+        clock=clock,
         witness_tls=witness_tls,
         access_files=access_files,
         on_fatal=on_fatal,
@@ -224,7 +235,7 @@ async def serve(
         on_failed=on_fatal,
         on_quarantine=engine.on_quarantine,
         quarantine_dir=config.data_dir,
-        now_ms=lambda: clock.latest_ms,
+        now_ms=lambda: conservative_clock.latest_ms,
     )
     links = ReplicationLinks(
         tls,
@@ -233,6 +244,7 @@ async def serve(
         on_down=engine.on_down,
         on_frame=engine.on_frame,
         is_full=node.is_full_replica,
+        clock=clock,
     )
     peer_route = Route(
         "GET",
@@ -260,12 +272,13 @@ async def serve(
         audit.check_files()
 
     install_sighup_handler(stop, reload_files)
-    reload_tasks = [
+    tasks = [
         asyncio.create_task(reload_certificates(contexts), name="certificates")
         for contexts in (tls, witness_tls)
         if contexts is not None
     ]
-    reload_tasks.append(asyncio.create_task(poll_access_files(node), name="access files"))
+    tasks.append(asyncio.create_task(poll_access_files(node), name="access files"))
+    tasks.append(asyncio.create_task(run_clock(clock, config.data_dir), name="clock"))
     try:
         audit.start()
         recovered_entries = recover_audit_entries(node, database, state.visible_seq)
@@ -273,7 +286,7 @@ async def serve(
             config, node, audit, generated_cert=generated_cert, recovered_entries=recovered_entries
         )
         engine.start(writer, links, recovered, effects)
-        node.start_background_tasks(clock)
+        node.start_background_tasks(conservative_clock)
         await http_server.listen(listening_socket, None, listener.accept)
         process.tune_garbage_collector()
         log.info("listening on https://%s", config.addr)
@@ -290,7 +303,7 @@ async def serve(
     except TimeoutError:
         log.warning("shutdown timed out; abandoning the requests in flight")
     finally:
-        for task in reload_tasks:
+        for task in tasks:
             task.cancel()
     for fault in faults:
         log.critical("halted: %s", fault)

@@ -16,6 +16,7 @@ from testkit.cluster.namespace_network import CLIENTS, NamespaceNetwork
 from testkit.cluster.ports import Reservation
 from testkit.cluster.process import DEFAULT_TIMEOUT_S, NodeProcess
 from testkit.cluster.proxy_network import ProxyNetwork
+from testkit.cluster.wall_clocks import WallClocks
 
 HTTP: Final = "http"
 
@@ -114,6 +115,7 @@ class Cluster:
         self._proxied = tuple(proxied)
         self._cwd = cwd
         self._env = env
+        self._wall_clocks: WallClocks | None = None
         self._ready_path = ready_path
         self._headers = dict(headers or {})
         self.namespaces = namespaces or (
@@ -138,6 +140,11 @@ class Cluster:
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
+    def fake_wall_clocks(self) -> WallClocks:
+        """Give each node a wall clock that the test can set. Call this before `prepare`."""
+        self._wall_clocks = WallClocks(self.root, self.size)
+        return self._wall_clocks
+
     def prepare(self) -> None:
         """Reserve ports, create the network and build the command lines. Start no node."""
         for index in range(self.size):
@@ -154,14 +161,17 @@ class Cluster:
                 index, self.size, self.root / f"data{index}", real_addresses, proxy_addresses
             )
             self.views.append(view)
+            env = self._env(view) if callable(self._env) else self._env
+            if self._wall_clocks is not None:
+                env = {**(env or {}), **self._wall_clocks.environment(index)}
             self.nodes.append(
                 NodeProcess(
                     f"node{index}",
                     self._argv(view),
                     log=self.root / f"node{index}.log",
                     cwd=self._cwd,
-                    env=self._env(view) if callable(self._env) else self._env,
-                    fork=True,
+                    env=env,
+                    fork=self._wall_clocks is None,  # A fork cannot preload a library.
                     namespace=self._network.namespace(index),
                 )
             )

@@ -5,7 +5,7 @@ Each key has one *home*, the member whose directory stores the key and grants co
 
 Both `node/executor.py` and the simulation drive the machine like this:
 
-    step = Step(now_ms, wall_ms)
+    step = Step(now_ms, cluster_ms)
     machine.receive(step, source, incarnation, message)  # Any number of inputs.
     machine.finish(step)
     # Execute the effects in `step`, in the order given in its docstring.

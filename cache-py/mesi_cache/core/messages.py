@@ -224,7 +224,7 @@ class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="Head")
     version: int
     # Rows of (member, floor, operation ID, outcome).
     applied: tuple[tuple[str, int, int, Outcome | None], ...]
-    # Rows of (idempotency key, fingerprint, wall-clock expiry, outcome).
+    # Rows of (idempotency key, fingerprint, expiry time, outcome).
     idempotency_rows: tuple[tuple[str, str, int, Outcome], ...]
 
 

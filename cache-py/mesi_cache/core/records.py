@@ -21,7 +21,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
     value: bytes | None  # JSON text, or None if the key is absent or deleted.
     version: int  # 0 if the key has never been written.
-    # Expiry time on the writer's wall clock, or 0 for none. In a tombstone, a nonzero value means
+    # Expiry time in cluster time, or 0 for none. In a tombstone, a nonzero value means
     # that the key was deleted because it expired.
     expires_ms: int = 0
 
@@ -150,26 +150,28 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     floor: int = 0  # `source` is no longer waiting for any operation below this ID.
     outcome: Outcome | None = None
     idempotency_key: IdempotencyKey | None = None
-    idempotency_expires_ms: int = 0  # On the wall clock.
+    idempotency_expires_ms: int = 0  # In cluster time.
 
 
 # Larger sums are rejected, because many JSON parsers would silently round them.
 MAX_INTEGER = 2**63 - 1
 
 
-def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outcome, Record | None]:
+def evaluate(
+    operation: Operation, record: Record, cluster_ms: float
+) -> tuple[Outcome, Record | None]:
     """Apply `operation` to `record`. Return the outcome and the new record (None if unchanged)."""
     version = record.version + 1
     match operation:
         case Write(value, ttl_ms):
-            expires_ms = int(wall_ms) + ttl_ms if ttl_ms else 0
+            expires_ms = int(cluster_ms) + ttl_ms if ttl_ms else 0
             return Outcome("done", version), Record(value, version, expires_ms)
         case Cas(expected_version, value, ttl_ms):
             current_version = record.version if record.value is not None else 0
             if current_version != expected_version:
                 return Outcome("mismatch", current_version), None
             return Outcome("done", version), Record(
-                value, version, _expiry_ms(ttl_ms, record, wall_ms)
+                value, version, _expiry_ms(ttl_ms, record, cluster_ms)
             )
         case Delete():
             if record.value is None:
@@ -181,20 +183,20 @@ def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outc
                 return Outcome("not_integer", record.version), None
             value = b"%d" % (current_number + by)
             ttl_ms = ttl_ms if record.value is None else KEEP_TTL
-            expires_ms = _expiry_ms(ttl_ms, record, wall_ms)
+            expires_ms = _expiry_ms(ttl_ms, record, cluster_ms)
             return Outcome("done", version, value), Record(value, version, expires_ms)
         case Claim(value, ttl_ms):
             if record.value is not None:
                 return Outcome("taken", record.version, record.value), None
-            return Outcome("done", version, value), Record(value, version, int(wall_ms) + ttl_ms)
+            return Outcome("done", version, value), Record(value, version, int(cluster_ms) + ttl_ms)
         case Cancel():  # The home replaces this outcome if it has applied the write.
             return Outcome("absent", 0), None
 
 
-def _expiry_ms(ttl_ms: int, record: Record, wall_ms: float) -> int:
+def _expiry_ms(ttl_ms: int, record: Record, cluster_ms: float) -> int:
     if ttl_ms == KEEP_TTL:
         return record.expires_ms if record.value is not None else 0
-    return int(wall_ms) + ttl_ms if ttl_ms else 0
+    return int(cluster_ms) + ttl_ms if ttl_ms else 0
 
 
 def _parse_integer(value: bytes | None) -> int | None:
@@ -208,9 +210,9 @@ def _parse_integer(value: bytes | None) -> int | None:
     return int(value) if digits.isdigit() and len(digits) <= 19 else None
 
 
-def is_expired(record: Record, wall_ms: float) -> bool:
+def is_expired(record: Record, cluster_ms: float) -> bool:
     """Return whether the value's TTL has expired.
 
     Only the home may act on the result, and it must log a delete first.
     """
-    return record.value is not None and 0 < record.expires_ms <= wall_ms
+    return record.value is not None and 0 < record.expires_ms <= cluster_ms

@@ -19,7 +19,9 @@ class Found(msgspec.Struct, frozen=True):
     version: int
     state: str  # The MESI state of this node's copy.
     hit: bool
-    expires_ms: int = 0  # 0 if the value does not expire.
+    # 0 if the value does not expire. The core uses cluster time, which the node converts to the
+    # local wall clock before a caller receives it.
+    expires_ms: int = 0
 
 
 class Missing(msgspec.Struct, frozen=True):
@@ -82,6 +84,7 @@ class Step:
 
     __slots__ = (
         "adopt",
+        "cluster_ms",
         "confirmed",
         "copy_in",
         "copy_out",
@@ -96,12 +99,11 @@ class Step:
         "send",
         "take_over",
         "transitions",
-        "wall_ms",
     )
 
-    def __init__(self, now_ms: float, wall_ms: float) -> None:
+    def __init__(self, now_ms: float, cluster_ms: float) -> None:
         self.now_ms = now_ms  # A monotonic clock that includes time spent suspended.
-        self.wall_ms = wall_ms  # Used only for expiry times.
+        self.cluster_ms = cluster_ms  # Used only for expiry times.
         self.log: list[LogEntry] = []
         self.send: list[tuple[str, Message]] = []  # (recipient, message)
         self.responses: list[tuple[int, Response]] = []  # (token of the client call, response)

@@ -152,7 +152,8 @@ class ThreadOperations(MemberOperations):
         if not self._is_recording_scheduled:
             self._is_recording_scheduled = True
             host.call_later(RECORD_HITS_AFTER_S, self.record_hits)
-        return Found(record.value, record.version, "", True, record.expires_ms)
+        expires_ms = record.expires_ms and node.clock.to_local_ms(record.expires_ms)
+        return Found(record.value, record.version, "", True, expires_ms)
 
     def record_hits(self) -> None:
         """Apply the hits of other threads to the eviction order and the counters, on the loop."""

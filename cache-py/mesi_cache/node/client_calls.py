@@ -60,6 +60,7 @@ class ClientCalls:
     ) -> None:
         self.machine = machine
         self.conflicts = conflicts
+        self.clock = memory.clock
         self._cache = machine.cache
         self._me = machine.settings.me
         self._executor = executor
@@ -78,7 +79,8 @@ class ClientCalls:
             return None  # Unreachable: a cached line always has a value.
         if self.machine.counts.hits & HIT_SAMPLE_MASK == 1:
             self.record_hit_latency(started_ms)
-        return Found(record.value, record.version, MESI_LETTER[line.state], True, record.expires_ms)
+        expires_ms = record.expires_ms and self.clock.to_local_ms(record.expires_ms)
+        return Found(record.value, record.version, MESI_LETTER[line.state], True, expires_ms)
 
     def record_hit_latency(self, started_ms: float) -> None:
         """Record the latency of a hit that started at `started_ms`."""

@@ -78,7 +78,7 @@ class CommitQueue:
                 return message.key in self._keys or message.key in logged_keys
             return isinstance(message, MembershipMessage | Replicated | CopyOutcomes)
 
-        independent = Step(step.now_ms, step.wall_ms)
+        independent = Step(step.now_ms, step.cluster_ms)
         independent.send = [item for item in step.send if not must_wait(item[1])]
         step.send = [item for item in step.send if must_wait(item[1])]
         independent.responses, step.responses = step.responses, []

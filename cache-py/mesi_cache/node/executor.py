@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
+
+from msgspec.structs import replace
 
 from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Message
-from mesi_cache.core.step import Response, Step, Transition, Unavailable
+from mesi_cache.core.step import Found, Response, Step, Transition, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.commit_queue import (
@@ -102,7 +103,7 @@ class StepExecutor:
 
     def step(self) -> Step:
         """Create an empty step at the current time."""
-        return Step(now_ms(), time.time() * 1000)
+        return Step(now_ms(), self._memory.clock.now_ms())
 
     def execute(self, step: Step) -> None:
         """Append the step's log entries, and release its other effects once they are durable."""
@@ -182,9 +183,14 @@ class StepExecutor:
         for token, response in responses:
             listener = self.calls.pop(token, None)
             if listener is not None and not listener.done():
-                listener.set_result(response)
+                listener.set_result(self._with_local_expiry(response))
         if self._drained is not None and not self.calls and not self._drained.done():
             self._drained.set_result(None)
+
+    def _with_local_expiry(self, response: Response) -> Response:
+        if isinstance(response, Found) and response.expires_ms:
+            return replace(response, expires_ms=self._memory.clock.to_local_ms(response.expires_ms))
+        return response
 
     # --- Main memory ---
 

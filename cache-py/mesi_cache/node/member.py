@@ -134,7 +134,14 @@ class Member:
         state = memory.members_file.state
         hello = PeerHello(state.me, config.node_id, state.cluster, memory.epoch, config.url)
         client_ssl = tls.client if tls else None
-        peers = Peers(hello, node, config.cluster_secret, client_ssl, slow_motion=config.classroom)
+        peers = Peers(
+            hello,
+            node,
+            config.cluster_secret,
+            client_ssl,
+            slow_motion=config.classroom,
+            clock=memory.clock,
+        )
         if expect_replacement:
             peers.on_unreachable = _delay_unreachable(peers, config.addr.host)
         server = HttpServer(SERVER_NAME, max_connections)

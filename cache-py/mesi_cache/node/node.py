@@ -286,6 +286,7 @@ class NodeDriver(ClientCalls):
             *self._memory.warnings,
             *self._backup_status.warnings(now_ms(), self._config.copies),
             *filter(None, (self._directory_check.warning,)),
+            *self._require_peers().links.clock_warnings(),
         ]
 
     # --- Peer callbacks ---

@@ -52,6 +52,8 @@ from mesi_cache.storage.store_factory import open_store
 from mesi_cache.storage.usage import StoreUsage
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
+from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
+from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger(__name__)
@@ -95,7 +97,9 @@ class MainMemory:
         replication_file: ReplicationFile,
         reader: ThreadPoolExecutor,
         writer: ThreadPoolExecutor,
+        clock: ClusterClock,
     ) -> None:
+        self.clock = clock  # The clock of all stored expiry times.
         self.epoch = epoch_record.epoch
         self.members_file = members_file
         self.replication_file = replication_file
@@ -185,6 +189,8 @@ class MainMemory:
         previous = _read_epoch_record(directory / "started.json")
         longest_ms = max(config.lease_ms, previous.longest_lease_ms if previous else 0)
         epoch_record = EpochRecord(_next_epoch(previous.epoch if previous else 0), longest_ms)
+        clock_record = load_clock_record(directory)
+        clock = ClusterClock(clock_record, has_data=clock_record is None and previous is not None)
         reader = ExitSafeExecutor(1, "store-reader")
         writer = ExitSafeExecutor(1, "store-writer")
         write_log, logged = None, list[LogEntry]()
@@ -194,7 +200,7 @@ class MainMemory:
             if config.store != "memory":
                 write_log, logged = WriteLog.recover(directory, strict=config.fsync == "always")
             me = own_name(config)
-            store = open_store(config, me, reader, writer, logged)
+            store = open_store(config, me, reader, writer, logged, clock.now_ms)
             sources = {row[0] for row in store.read_saved_state().applied}
             sources |= {entry.source for entry in logged}
             members_file = MembersFile.open(config, me, sources - {""})
@@ -221,6 +227,7 @@ class MainMemory:
             replication_file,
             reader,
             writer,
+            clock,
         )
 
     async def reset_longest_lease(self, lease_ms: int | None = None) -> None:
@@ -290,6 +297,7 @@ class MainMemory:
             asyncio.create_task(self._report_failure(self._sync_loop), name="log sync"),
             asyncio.create_task(self._report_failure(self._checkpoint_loop), name="store writes"),
             asyncio.create_task(self._report_failure(self._load_loop), name="store reads"),
+            asyncio.create_task(run_clock(self.clock, self._data_dir, self._writer), name="clock"),
         ]
 
     # --- Writing ---
@@ -303,6 +311,7 @@ class MainMemory:
         Raises:
             OSError: The log cannot be written. The node must not send anything further.
         """
+        self.clock.mark_in_use()
         if self._log is not None and self._uses_log:
             self._log.append(entries)
         for entry in entries:
@@ -438,7 +447,11 @@ class MainMemory:
         position, records = self.appended, list(self._pending.items())
         idempotency_rows = list(self._new_idempotency_rows.values())
         batch = SaveBatch(
-            records, self._applied_rows(), idempotency_rows, time.time() * 1000, not self.is_copying
+            records,
+            self._applied_rows(),
+            idempotency_rows,
+            self.clock.now_ms(),
+            not self.is_copying,
         )
         try:
             await self._store.save(batch)

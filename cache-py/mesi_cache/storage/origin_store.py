@@ -108,7 +108,7 @@ class OriginStore(FileStore):
         # crashed or a `save` did not complete. Key -> digest -> time until which it may arrive.
         self._maybe_sent: dict[str, dict[bytes, int]] = {}
         for key, record in logged:
-            self._record_sent(key, record, int(time.time() * 1000))
+            self._record_sent(key, record, file.cluster_ms())
 
     def _record_sent(self, key: str, record: Record, now_ms: int) -> None:
         value_digest = digest(record.value) or ABSENT_DIGEST
@@ -140,7 +140,7 @@ class OriginStore(FileStore):
         return (
             bool(self.outage_reason)
             or not self._has_probed
-            or self._file.next_retry_ms <= time.time() * 1000
+            or self._file.next_retry_ms <= self._file.cluster_ms()
         )
 
     @property
@@ -182,7 +182,9 @@ class OriginStore(FileStore):
             else:
                 if write is not None:
                     previous = OriginVersion(write.record.version, digest(write.record.value), 0)
-                results[key], new_version = _reconcile(previous, origin_value)
+                results[key], new_version = _reconcile(
+                    previous, origin_value, self._file.cluster_ms()
+                )
                 if new_version is not None:
                     new_versions.append((key, new_version))
         if new_versions:
@@ -265,7 +267,7 @@ class OriginStore(FileStore):
 
     async def save(self, batch: SaveBatch) -> None:
         """Send `batch` and any due retries to the origin, and record the result locally."""
-        now_ms = int(batch.wall_ms)
+        now_ms = int(batch.cluster_ms)
         reserved = [
             (key, record) for key, record in batch.records if key.startswith(RESERVED_PREFIX)
         ]
@@ -274,7 +276,7 @@ class OriginStore(FileStore):
         }
         unavailable = await self._is_unavailable()
         due, origin_versions, expired = await self._read(
-            self._read_due, batch.wall_ms, client_records
+            self._read_due, batch.cluster_ms, client_records
         )
         writes = dict(due)
         for key, record in client_records.items():
@@ -296,7 +298,9 @@ class OriginStore(FileStore):
             to_send = await self._verify_accepted(writes, result, now_ms)
             await self._put(to_send, origin_versions, result, now_ms)
             removed = await self._delete_expired(expired, now_ms)
-        local_batch = SaveBatch(result.local, batch.applied, batch.idempotency_rows, batch.wall_ms)
+        local_batch = SaveBatch(
+            result.local, batch.applied, batch.idempotency_rows, batch.cluster_ms
+        )
         await self._write(
             self._file.save_with_origin,
             local_batch,
@@ -324,7 +328,7 @@ class OriginStore(FileStore):
         return False
 
     def _read_due(
-        self, wall_ms: float, changed: Mapping[str, Record]
+        self, cluster_ms: float, changed: Mapping[str, Record]
     ) -> tuple[dict[str, PendingWriteBack], dict[str, OriginVersion], dict[str, OriginVersion]]:
         """Read the local state that a save needs.
 
@@ -333,12 +337,12 @@ class OriginStore(FileStore):
             that are being deleted because they expired, and origin values that expired long ago.
         """
         file = self._file
-        due = file.due_writes(wall_ms, PUT_CHUNK_SIZE) | file.pending_writes(list(changed))
+        due = file.due_writes(cluster_ms, PUT_CHUNK_SIZE) | file.pending_writes(list(changed))
         records = {key: write.record for key, write in due.items()} | dict(changed)
         origin_versions = file.origin_versions(
             [key for key, record in records.items() if _is_expiry(record)]
         )
-        expired = file.expired_at_origin(wall_ms)
+        expired = file.expired_at_origin(cluster_ms)
         expired = {key: version for key, version in expired.items() if key not in changed}
         return due, origin_versions, expired
 
@@ -355,7 +359,10 @@ class OriginStore(FileStore):
             elif not self._is_own_value(pending, origin_value):  # Keep another application's write.
                 previous = OriginVersion(pending.record.version, digest(pending.record.value), 0)
                 result.origin_versions.append(
-                    (key, _reconcile(previous, origin_value)[1] or previous)
+                    (
+                        key,
+                        _reconcile(previous, origin_value, self._file.cluster_ms())[1] or previous,
+                    )
                 )
             elif _digest_of(origin_value) != digest(pending.record.value):
                 log.warning("the store has lost the newest value of %s: writing it again", key)
@@ -543,7 +550,7 @@ class _SaveResult:
 
 
 def _reconcile(
-    previous: OriginVersion, origin_value: OriginValue | None
+    previous: OriginVersion, origin_value: OriginValue | None, now_ms: int
 ) -> tuple[Record, OriginVersion | None]:
     """Return the record for an origin value, and its new version (None if unchanged)."""
     if origin_value is None:
@@ -555,7 +562,7 @@ def _reconcile(
     if origin_value.ttl_ms is None:
         expires_ms = previous.expires_ms if is_unchanged else 0
     elif origin_value.ttl_ms:
-        expires_ms = int(time.time() * 1000) + origin_value.ttl_ms
+        expires_ms = now_ms + origin_value.ttl_ms
     new_version = (
         None
         if is_unchanged

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -45,8 +44,10 @@ from mesi_cache.storage.store import (
     SaveBatch,
     SizeChange,
     StoreUnavailableError,
+    TimeSource,
     bucket,
     take_page,
+    unix_ms,
 )
 
 log = logging.getLogger(__name__)
@@ -82,7 +83,7 @@ class PendingWriteBack:
         accepted: The origin has accepted the write. The record is still kept because an earlier
             write that timed out may overwrite it, or because the origin may lose it.
         attempts: The number of attempts so far, for exponential backoff.
-        retry_at_ms: Wall-clock time of the next attempt or check. A value of `NEVER_MS` plus the
+        retry_at_ms: Cluster time of the next attempt or check. A value of `NEVER_MS` plus the
             write's marker means that the key is checked only when it is read.
         sent: Earlier writes that may still reach the origin.
     """
@@ -107,7 +108,15 @@ _sent_decoder = msgspec.msgpack.Decoder(tuple[SentWrite, ...])
 class SqliteFile:
     """The database of one node."""
 
-    def __init__(self, path: Path, owner: str, store: str, *, store_moved: bool = False) -> None:
+    def __init__(
+        self,
+        path: Path,
+        owner: str,
+        store: str,
+        *,
+        store_moved: bool = False,
+        cluster_ms: TimeSource = unix_ms,
+    ) -> None:
         """Open or create the database.
 
         Args:
@@ -115,10 +124,12 @@ class SqliteFile:
             owner: The name of the member that owns the file.
             store: "sqlite", or the URL of the origin that holds the values.
             store_moved: Whether `store` is a new address of the origin that the file was made for.
+            cluster_ms: Returns the cluster time.
 
         Raises:
             ConfigError: The file is unusable, or was created for another owner or store.
         """
+        self.cluster_ms = cluster_ms
         try:
             self._writer = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
             self._reader = self._writer  # Keeps `close` safe if the setup fails.
@@ -207,17 +218,17 @@ class SqliteFile:
             map(_decode_pending_row, self._select(f"{sql.SELECT_PENDING} WHERE key IN", keys))
         )
 
-    def due_writes(self, wall_ms: float, limit: int) -> dict[str, PendingWriteBack]:
+    def due_writes(self, cluster_ms: float, limit: int) -> dict[str, PendingWriteBack]:
         """Return up to `limit` pending write-backs that are due for a retry or check."""
         query = f"{sql.SELECT_PENDING} WHERE again_ms <= ? ORDER BY again_ms LIMIT ?"
-        return dict(map(_decode_pending_row, self._reader.execute(query, (int(wall_ms), limit))))
+        return dict(map(_decode_pending_row, self._reader.execute(query, (int(cluster_ms), limit))))
 
-    def expired_at_origin(self, wall_ms: float) -> dict[str, OriginVersion]:
+    def expired_at_origin(self, cluster_ms: float) -> dict[str, OriginVersion]:
         """Return values at the origin that expired more than `EXPIRY_GRACE_MS` ago."""
         rows = self._reader.execute(
             "SELECT key, version, digest, expires_ms FROM known "
             "WHERE expires_ms > 0 AND expires_ms < ? LIMIT ?",
-            (int(wall_ms - EXPIRY_GRACE_MS), SWEEP_BATCH_SIZE),
+            (int(cluster_ms - EXPIRY_GRACE_MS), SWEEP_BATCH_SIZE),
         )
         return {
             key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
@@ -273,7 +284,7 @@ class SqliteFile:
         with self._transaction():
             self._save_rows(batch)
             if batch.may_collect:
-                self._collect_garbage(batch.wall_ms, collect_all=collect_all)
+                self._collect_garbage(batch.cluster_ms, collect_all=collect_all)
 
     def save_with_origin(
         self,
@@ -314,7 +325,7 @@ class SqliteFile:
                 self._origin_version_count -= self._remove_rows(
                     "known", f"key IN ({oldest_query})", (SWEEP_BATCH_SIZE,)
                 )
-            self._collect_garbage(batch.wall_ms, collect_all=False)
+            self._collect_garbage(batch.cluster_ms, collect_all=False)
             if marker:
                 self._set_marker(marker)
         self.marker = marker or self.marker
@@ -498,7 +509,7 @@ class SqliteFile:
                 for name, fingerprint, until_ms, outcome in batch.idempotency_rows
             ],
         )
-        self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(batch.wall_ms),))
+        self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(batch.cluster_ms),))
 
     def _save_origin_versions(self, versions: Iterable[tuple[str, OriginVersion]]) -> None:
         rows = [
@@ -526,12 +537,12 @@ class SqliteFile:
             ],
         )
 
-    def _collect_garbage(self, wall_ms: float, *, collect_all: bool) -> None:
+    def _collect_garbage(self, cluster_ms: float, *, collect_all: bool) -> None:
         condition = "" if collect_all else f"{_COLLECTIBLE} AND "
         expired_query = (
             f"SELECT key FROM main_memory WHERE {condition} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
         )
-        before_ms = int(wall_ms - EXPIRY_GRACE_MS)
+        before_ms = int(cluster_ms - EXPIRY_GRACE_MS)
         self._remove_rows(
             "main_memory", f"key IN ({expired_query} LIMIT ?)", (before_ms, SWEEP_BATCH_SIZE)
         )
@@ -598,10 +609,10 @@ class SqliteFile:
         return self._count("SELECT coalesce(min(again_ms), 1 << 62) FROM owed")
 
     def _query_next_sweep_ms(self) -> int:
-        """Return the wall-clock time from which a save will have an expired value to remove."""
+        """Return the cluster time from which a save will have an expired value to remove."""
         conditions = {"main_memory": "1"}
         if self._has_origin:  # Skip the rows that are overdue but must stay for now.
-            cutoff_ms = int(time.time() * 1000) - EXPIRY_GRACE_MS
+            cutoff_ms = self.cluster_ms() - EXPIRY_GRACE_MS
             conditions = {
                 "main_memory": f"(expires_ms >= {cutoff_ms} OR {_COLLECTIBLE})",
                 "known": "1",
@@ -619,7 +630,7 @@ class SqliteFile:
     def needs_sweep(self) -> bool:
         """Whether a save would remove expired values or excess tombstones."""
         has_excess = not self._has_origin and self._tombstone_count > MAX_TOMBSTONES
-        return has_excess or self.next_sweep_ms < time.time() * 1000
+        return has_excess or self.next_sweep_ms < self.cluster_ms()
 
     def _count(self, query: str) -> int:
         count: int = self._writer.execute(query).fetchone()[0]

@@ -98,12 +98,12 @@ class StoreUnavailableError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SaveBatch:
-    """The data of one write-back. `wall_ms` is the time of the write-back."""
+    """The data of one write-back. `cluster_ms` is the time of the write-back."""
 
     records: Sequence[tuple[str, Record]]
     applied: Sequence[AppliedRow]  # The complete table.
     idempotency_rows: Sequence[IdempotencyRow]  # Only the rows added since the last save.
-    wall_ms: float
+    cluster_ms: float
     may_collect: bool = True  # Whether expired values and excess tombstones may be removed.
 
 
@@ -113,6 +113,14 @@ class RestoredState:
 
     applied: list[AppliedRow] = field(default_factory=list)
     idempotency_rows: list[IdempotencyRow] = field(default_factory=list)
+
+
+TimeSource = Callable[[], int]  # Returns the time that expiry times are compared with.
+
+
+def unix_ms() -> int:
+    """Return the Unix time, which serves as cluster time for a store outside a node."""
+    return int(time.time() * 1000)
 
 
 LoadResult = Record | None | StoreUnavailableError  # None if the key never existed.
@@ -226,7 +234,8 @@ class MemoryStore:
     needs_save = False
     warnings: Sequence[str] = ()
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_ms: TimeSource = unix_ms) -> None:
+        self._cluster_ms = cluster_ms
         self._records: dict[str, Record] = {}
         self._version_floor = 0
         self._floors: dict[int, int] = {}
@@ -239,7 +248,7 @@ class MemoryStore:
     def needs_sweep(self) -> bool:
         """Whether `save` would remove expired values."""
         heap = self._expiry_heap
-        return bool(heap) and heap[0][0] < time.time() * 1000 - EXPIRY_GRACE_MS
+        return bool(heap) and heap[0][0] < self._cluster_ms() - EXPIRY_GRACE_MS
 
     def track_sizes(self) -> deque[SizeChange]:
         """Return a queue of size changes, which starts empty like the store."""
@@ -275,7 +284,7 @@ class MemoryStore:
             )
         if not batch.may_collect:
             return
-        before_ms = batch.wall_ms - EXPIRY_GRACE_MS
+        before_ms = batch.cluster_ms - EXPIRY_GRACE_MS
         while self._expiry_heap and self._expiry_heap[0][0] < before_ms:
             expires_ms, key = heapq.heappop(self._expiry_heap)
             current_record = self._records.get(key)

@@ -11,7 +11,7 @@ from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.origins import HttpOrigin, Origin
 from mesi_cache.storage.redis_origin import RedisOrigin
 from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
-from mesi_cache.storage.store import MemoryStore, Store
+from mesi_cache.storage.store import MemoryStore, Store, TimeSource
 
 
 def open_store(
@@ -20,10 +20,11 @@ def open_store(
     reader: ThreadPoolExecutor,
     writer: ThreadPoolExecutor,
     logged: list[LogEntry],
+    cluster_ms: TimeSource,
 ) -> Store:
     """Open the backing store of member `me`. `logged` is what the write log has recovered."""
     if config.store == "memory":
-        return MemoryStore()
+        return MemoryStore(cluster_ms)
     path = config.data_dir / "memory.db"
     if config.store.startswith(("redis://", "rediss://")):
         origin: Origin = RedisOrigin(config.store, config.max_body_bytes)
@@ -31,11 +32,11 @@ def open_store(
         origin = HttpOrigin(config.store, config.max_body_bytes)
     else:
         path = Path(config.store.removeprefix("sqlite:") or path)
-        return SqliteStore(SqliteFile(path, me, "sqlite"), reader, writer)
+        return SqliteStore(SqliteFile(path, me, "sqlite", cluster_ms=cluster_ms), reader, writer)
     name = config.store.rpartition("@")[2]  # Strip any password.
     return OriginStore(
         origin,
-        SqliteFile(path, me, name, store_moved=config.store_moved),
+        SqliteFile(path, me, name, store_moved=config.store_moved, cluster_ms=cluster_ms),
         reader,
         writer,
         owner=me,

@@ -18,6 +18,7 @@ import msgspec
 from mesi_cache.core.messages import Relay
 from mesi_cache.core.replication.messages import ReplicationMessage
 from mesi_cache.transport.wire import NewIncarnation, StartAnnouncement, StartRecord, WireMessage
+from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
 LINK_PATH = "/peer/link"
@@ -93,6 +94,7 @@ class Peers:
         client_ssl: ssl.SSLContext | None,
         *,
         slow_motion: bool = False,
+        clock: ClusterClock | None = None,
     ) -> None:
         self.me = me
         self.client_ssl = client_ssl
@@ -119,6 +121,8 @@ class Peers:
             client_ssl=client_ssl,
             versions=PROTOCOL_VERSIONS,
             slow_motion=slow_motion,
+            name_of=lambda hello: hello.node_id,
+            cluster_clock=clock,
         )
         self._listener = listener
         self._proxied: Mapping[str, str] = {}

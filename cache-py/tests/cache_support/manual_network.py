@@ -24,7 +24,7 @@ class ManualNetwork:
     ) -> None:
         self.capacity_bytes = capacity_bytes
         self.now_ms = 1_000.0
-        self.wall_ms = 5_000_000.0
+        self.cluster_ms = 5_000_000.0
         self.capacity = capacity
         self.policy: Policy = policy
         self.names = list(names)
@@ -96,7 +96,7 @@ class ManualNetwork:
 
     def step(self) -> Step:
         """Return an empty step at the current time, in which a machine collects its effects."""
-        return Step(self.now_ms, self.wall_ms)
+        return Step(self.now_ms, self.cluster_ms)
 
     def submit(
         self, name: str, key: str, operation: Operation | None = None, once: str = ""
@@ -168,7 +168,7 @@ class ManualNetwork:
         end_ms = self.now_ms + ms
         while self.now_ms < end_ms:
             self.now_ms = min(end_ms, self.now_ms + 50)
-            self.wall_ms += 50
+            self.cluster_ms += 50
             for name, machine in self.machines.items():
                 step = self.step()
                 machine.tick(step)

@@ -256,7 +256,7 @@ class ReplicatedCluster:
 
     def _node(self, name: str) -> ReplicatedNode:
         node = self.nodes[name]
-        node.now_ms = node.wall_ms = self.now_ms
+        node.now_ms = node.cluster_ms = self.now_ms
         return node
 
     def _collect(self, name: str) -> None:

@@ -67,7 +67,7 @@ class NodeDisk:
 
 
 class ReplicatedNode:
-    """One process of a member. The caller sets `now_ms` and `wall_ms` before each input.
+    """One process of a member. The caller sets `now_ms` and `cluster_ms` before each input.
 
     Attributes:
         outbox: Messages to send, as (target, this node's epoch, message).
@@ -77,7 +77,7 @@ class ReplicatedNode:
     """
 
     def __init__(self, settings: Settings, disk: NodeDisk, now_ms: float, min_epoch: int) -> None:
-        self.name, self.disk, self.now_ms, self.wall_ms = settings.me, disk, now_ms, 0.0
+        self.name, self.disk, self.now_ms, self.cluster_ms = settings.me, disk, now_ms, 0.0
         self.outbox: list[tuple[str, int, Message]] = []
         self.responses: list[tuple[int, Response]] = []
         self.jobs: dict[str, list[Job]] = {LOAD: [], VIEW: [], TRANSFER: [], EXPORT: []}
@@ -104,7 +104,7 @@ class ReplicatedNode:
 
     def run(self, action: Callable[..., Any], *args: Any) -> Any:
         """Call `action` with a new step and `args`, execute the step, and return the result."""
-        step = Step(self.now_ms, self.wall_ms)
+        step = Step(self.now_ms, self.cluster_ms)
         result = action(step, *args)
         self._execute(step)
         return result
@@ -114,7 +114,7 @@ class ReplicatedNode:
 
     def receive_frame(self, source: str, messages: Iterable[tuple[int, Message]]) -> None:
         """Handle several messages in one step, each with its sender's incarnation."""
-        step = Step(self.now_ms, self.wall_ms)
+        step = Step(self.now_ms, self.cluster_ms)
         for incarnation, message in messages:
             self.machine.receive(step, source, incarnation, message)
         self._execute(step)
@@ -141,7 +141,7 @@ class ReplicatedNode:
         membership, replication = self.machine.membership, self.machine.replication
         if self._adopting_version > membership.members.version or replication.successor:
             return
-        step = Step(self.now_ms, self.wall_ms)
+        step = Step(self.now_ms, self.cluster_ms)
         if kind == "join":
             membership.join(step, name, name)
         else:

@@ -55,7 +55,7 @@ class FailoverNode:
     @property
     def node(self) -> ReplicatedNode:
         """The node, with its clocks set to the current time."""
-        self._node.now_ms, self._node.wall_ms = self.now_ms, self.host.wall_ms()
+        self._node.now_ms, self._node.cluster_ms = self.now_ms, self.host.wall_ms()
         return self._node
 
     def start(self, disk: Disk) -> None:

@@ -21,13 +21,14 @@ from typing import Any, TypeVar
 
 import pytest
 
-from mesi_cache import CacheNode, clock
+from mesi_cache import CacheNode, clock, operations
 from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
 from mesi_cache.memoize import computations
-from mesi_cache.node import executor, member, membership
+from mesi_cache.node import member, membership
 from mesi_cache.node.member import MemberResources, PortInUseError
 from mesi_cache.storage import main_memory, members_file
+from mesi_cache.vendor.nodekit.peers import clock_comparison, cluster_clock
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
@@ -87,7 +88,8 @@ class Workers:
         self._opened: list[tuple[Process | None, MemberResources]] = []
         self._loop: StreamLoop | None = None
         self._secrets_rng = random.Random()
-        self.clock_behind_s = 0.0  # Tests set this to turn back the wall clock.
+        self.clock_behind_s = 0.0  # Tests set this to turn back all wall clocks.
+        self.clock_ahead_s: dict[str, float] = {}  # The error of one wall clock, by process name.
         open_member = address_slots.open_member
         monkeypatch.setattr(member, "bind", self._bind)
         monkeypatch.setattr(address_slots, "bind", self._bind)
@@ -97,8 +99,11 @@ class Workers:
         monkeypatch.setattr(lifecycle, "running_members", PerProcessSet())
         monkeypatch.setattr(clock, "seconds", self.now_s)
         monkeypatch.setattr(cache_node, "seconds", self.now_s)
+        monkeypatch.setattr(cluster_clock, "clock", SimpleNamespace(seconds=self.now_s))
+        monkeypatch.setattr(cluster_clock.HostClocks, "boot_id", lambda _: "simulated")
         # The name of a joining member contains the time, and determines which keys it stores.
-        for module in (executor, membership, main_memory, members_file):
+        readers = (membership, main_memory, members_file, operations, computations)
+        for module in (*readers, clock_comparison, cluster_clock):
             monkeypatch.setattr(module, "time", SimpleNamespace(time=self._wall_s))
         # The length of a generation affects message sizes, and thus the network's random choices.
         seeded_secrets = SimpleNamespace(
@@ -106,9 +111,12 @@ class Workers:
             token_hex=lambda size: self._secrets_rng.randbytes(size).hex(),
         )
         monkeypatch.setattr(computations, "secrets", seeded_secrets)
+        monkeypatch.setattr(cluster_clock, "secrets", seeded_secrets)
 
     def _wall_s(self) -> float:
-        return WALL_CLOCK_START_S + self.now_s() - self.clock_behind_s
+        process = current_process()
+        ahead_s = self.clock_ahead_s.get(process.name, 0.0) if process is not None else 0.0
+        return WALL_CLOCK_START_S + self.now_s() - self.clock_behind_s + ahead_s
 
     def now_s(self) -> float:
         """Return the virtual monotonic time, which starts at an arbitrary nonzero value."""

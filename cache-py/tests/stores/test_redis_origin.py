@@ -47,9 +47,9 @@ def _open_store(
     )
 
 
-async def _save(store: OriginStore, *records: tuple[str, Record], wall_ms: float = 0.0) -> None:
-    """Save `records` at the wall-clock time `wall_ms`, or at the current time if it is 0."""
-    await store.save(SaveBatch(records, [], [], wall_ms or time.time() * 1000))
+async def _save(store: OriginStore, *records: tuple[str, Record], cluster_ms: float = 0.0) -> None:
+    """Save `records` at the wall-clock time `cluster_ms`, or at the current time if it is 0."""
+    await store.save(SaveBatch(records, [], [], cluster_ms or time.time() * 1000))
 
 
 async def _load_one(store: OriginStore, key: str) -> LoadResult:
@@ -69,19 +69,19 @@ async def test_expiry_uses_redis_ttl_and_spares_foreign_values(
     assert isinstance(record, Record)
     assert abs(record.expires_ms - soon_ms) < 5_000
     await redis_command(port, "SET", "mesi_cache:k", '"theirs"')
-    await _save(store, ("k", Record(None, 2, soon_ms)), wall_ms=soon_ms + EXPIRY_GRACE_MS + 1)
+    await _save(store, ("k", Record(None, 2, soon_ms)), cluster_ms=soon_ms + EXPIRY_GRACE_MS + 1)
     assert await redis_command(port, "GET", "mesi_cache:k") == b'$8\r\n"theirs"\r\n'
     for key, foreign_value in (("same", "1"), ("bytes", b"\xff")):
         await _save(store, (key, Record(b"1", 1, soon_ms)))
         await store._origin._client.set(f"mesi_cache:{key}", foreign_value)  # type: ignore[attr-defined]  # a RedisOrigin
-        await _save(store, (key, Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
+        await _save(store, (key, Record(None, 2, soon_ms)), cluster_ms=soon_ms + 1)
         assert await redis_command(port, "EXISTS", f"mesi_cache:{key}") == b":1\r\n"
     assert store.pending_count == 0
     store._file.is_from_first_release = True
     await _save(store, ("mine", Record(b"1", 1, soon_ms)))
     await redis_command(port, "PERSIST", "mesi_cache:mine")  # The first release set no TTL.
     assert await _load_one(store, "mine") == Record(b"1", 1, soon_ms)
-    await _save(store, ("mine", Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
+    await _save(store, ("mine", Record(None, 2, soon_ms)), cluster_ms=soon_ms + 1)
     assert await redis_command(port, "EXISTS", "mesi_cache:mine") == b":0\r\n"
     await store.stop()
     store.close()

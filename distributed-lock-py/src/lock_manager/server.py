@@ -143,6 +143,7 @@ async def serve(
                 status_types=(NodeStatus,),
                 metrics_types=(NodeMetrics,),
                 warnings=config.token_warnings(config.http_addr),
+                current_warnings=links.clock_warnings,
             ),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),

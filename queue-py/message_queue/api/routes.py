@@ -290,6 +290,7 @@ def build_api(
     peer_routes: Sequence[Route] = (),
     peers: PeerProxy | None = None,
     create_api: Callable[..., Api] = Api,
+    current_warnings: Callable[[], Sequence[str]] = tuple,
 ) -> Api:
     """Build the API that the node's HTTP server serves.
 
@@ -303,6 +304,7 @@ def build_api(
         peer_routes: Routes that do their own authentication, such as those for peers.
         peers: Access to the other nodes, for the dashboard's cluster-wide routes.
         create_api: `Api`, or a subclass that adds another protocol.
+        current_warnings: Returns the warnings for `/readyz` that can change while the node runs.
     """
     access = Access(tokens)
     queue_routes = route_table(Handlers(service, metrics, streams, access))
@@ -323,6 +325,7 @@ def build_api(
         "Message queue",
         __version__,
         warnings=config.token_warnings(config.addr),
+        current_warnings=current_warnings,
         status_types=(NodeStatus,),
         metrics_types=(NodeMetrics,),
     )

@@ -125,7 +125,9 @@ class PeerTransport(Generic[M]):
             versions=VERSIONS,
             schedule_flush=self._scheduler.at_end,
             slow_motion=slow_motion,
+            name_of=lambda hello: hello.node_id,
         )
+        self.clock_warnings = self._links.clock_warnings
 
     # Sending
 

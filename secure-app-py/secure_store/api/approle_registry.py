@@ -26,7 +26,7 @@ from secure_store.api.operations import submit_write
 from secure_store.api.request import RequestContext
 from secure_store.api.schemas import validate
 from secure_store.api.service import Service
-from secure_store.api.token_lifecycle import Ceilings, approle_ceilings, now_ms
+from secure_store.api.token_lifecycle import Ceilings, approle_ceilings
 from secure_store.core.internal_keys import APPROLES_PREFIX, ROLE_IDS_PREFIX, SECRET_IDS_PREFIX
 from secure_store.core.plan import (
     CheckOp,
@@ -111,10 +111,9 @@ class StoredSecretId:
         """The number of remaining logins, or None if there is no limit."""
         return self.secret_id.max_uses - self.version + 1 if self.secret_id.max_uses else None
 
-    @property
-    def has_expired(self) -> bool:
-        """Whether the secret ID's lifetime is over."""
-        return 0 < self.secret_id.expires_ms <= now_ms()
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether the secret ID's lifetime is over."""
+        return 0 < self.secret_id.expires_ms <= now_ms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,12 +177,13 @@ def find_by_role_id(service: Service, role_id: str) -> tuple[AppRole, int] | Non
 def find_secret_id(service: Service, approle: AppRole, secret: str) -> StoredSecretId | None:
     """Return the AppRole's secret ID with this secret, or None if it is unknown or has expired."""
     stored = _read_secret_id(service, _secret_id_key(service, approle, secret))
-    return None if stored is None or stored.has_expired else stored
+    return None if stored is None or stored.has_expired(service.clock.now_ms()) else stored
 
 
 def list_secret_ids(service: Service, approle: AppRole) -> list[StoredSecretId]:
     """Return the AppRole's secret IDs that have not expired."""
-    return [stored for stored in _all_secret_ids(service, approle) if not stored.has_expired]
+    now_ms = service.clock.now_ms()
+    return [each for each in _all_secret_ids(service, approle) if not each.has_expired(now_ms)]
 
 
 def find_secret_id_by_accessor(
@@ -328,7 +328,7 @@ async def create_secret_id(
 
     async def attempt() -> IssuedSecretId:
         approle, version = require(service, name)
-        settings, created_ms = approle.settings, now_ms()
+        settings, created_ms = approle.settings, service.clock.now_ms()
         ttl_ms = _within_limit(spec.ttl_ms, settings.secret_id_ttl_ms, "ttl")
         secret_id = SecretId(
             accessor=str(uuid.uuid4()),
@@ -367,7 +367,8 @@ def _make_room(service: Service, approle: AppRole) -> list[str]:
     """Return the keys of expired secret IDs to remove, if the AppRole has reached its limit."""
     if len(_secret_id_keys(service, approle)) < MAX_SECRET_IDS:
         return []
-    expired = [stored.key for stored in _all_secret_ids(service, approle) if stored.has_expired]
+    now_ms = service.clock.now_ms()
+    expired = [each.key for each in _all_secret_ids(service, approle) if each.has_expired(now_ms)]
     if not expired:
         raise LimitExceededError(f"The AppRole has {MAX_SECRET_IDS} secret IDs already")
     return expired

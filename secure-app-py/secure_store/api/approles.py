@@ -260,7 +260,7 @@ async def create_secret_id(context: RequestContext) -> Response:
         issued.role_id,
         issued.secret,
         secret_id.accessor,
-        secret_id.expires_ms or None,
+        context.service.clock.to_unix_ms(secret_id.expires_ms) or None,
         secret_id.max_uses or None,
     )
     return json_response(response, issued.headers)
@@ -271,8 +271,8 @@ def list_secret_ids(context: RequestContext) -> Response:
     rows = [
         SecretIdInfo(
             stored.secret_id.accessor,
-            stored.secret_id.created_ms,
-            stored.secret_id.expires_ms or None,
+            context.service.clock.to_unix_ms(stored.secret_id.created_ms),
+            context.service.clock.to_unix_ms(stored.secret_id.expires_ms) or None,
             stored.uses_left,
         )
         for stored in registry.list_secret_ids(context.service, _read_approle(context))

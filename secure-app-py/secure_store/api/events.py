@@ -8,7 +8,6 @@ A stream ends as soon as its token is revoked or expires.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from secure_store.core.tokens import Principal
@@ -22,6 +21,7 @@ class Subscriber(events.Subscriber):
         principal: The client that opened the stream.
         is_valid: Returns whether the client's token is still valid.
         kinds: The requested event kinds. None selects all except the dashboard's.
+        now_ms: Returns the cluster time.
     """
 
     final_message = b"event: end\ndata: {}\n\n"
@@ -31,12 +31,15 @@ class Subscriber(events.Subscriber):
         principal: Principal,
         is_valid: Callable[[], bool],
         kinds: frozenset[str] | None = None,
+        *,
+        now_ms: Callable[[], int],
     ) -> None:
         super().__init__(kinds)
         self.principal = principal
         self.line_seq = -1  # Sequence number of the last audit entry sent, or -1 at first.
         self.ended = False
         self._is_valid = is_valid
+        self._now_ms = now_ms
 
     def recheck(self) -> None:
         """End the stream if its token is no longer valid."""
@@ -51,7 +54,7 @@ class Subscriber(events.Subscriber):
     async def take(self, timeout_s: float) -> bytes:
         """Wait for data, but no longer than the token is valid."""
         # This is negative if the token never expires, or was renewed after the stream started.
-        remaining_s = self.principal.expires_ms / 1000 - time.time()
+        remaining_s = (self.principal.expires_ms - self._now_ms()) / 1000
         if remaining_s > 0:
             timeout_s = min(timeout_s, remaining_s)
         data = await super().take(timeout_s)

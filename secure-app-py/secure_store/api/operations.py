@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import time
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -277,7 +276,7 @@ async def _parse_idempotency(context: RequestContext) -> Idempotency | None:
     request_hash = hashlib.sha256(path.encode() + b"\0" + context.body + condition_bytes).digest()
     await context.service.ensure_bootstrapped()  # The scope hash needs the cluster's token key.
     scope = context.service.scope_hash(context.principal, key)
-    return Idempotency(scope, request_hash, time.time_ns() // 1_000_000 + IDEMPOTENCY_TTL_MS)
+    return Idempotency(scope, request_hash, context.service.clock.now_ms() + IDEMPOTENCY_TTL_MS)
 
 
 async def list_keys(context: RequestContext) -> Response:
@@ -318,6 +317,7 @@ async def watch(context: RequestContext, request: web.BaseRequest) -> web.Stream
         lambda key: service.allows(principal, "read", key),
         lambda: service.is_still_valid(principal),
         principal,
+        now_ms=service.clock.now_ms,
         needs_primary=context.headers.get("X-Read-From") == "primary",
     )
     access.audit_request(context, 200)

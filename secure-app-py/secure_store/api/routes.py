@@ -82,7 +82,9 @@ async def events(context: RequestContext, request: web.BaseRequest) -> web.Strea
     service.events.check_capacity()
     access.audit_request(context, 200)
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None
-    subscriber = Subscriber(principal, lambda: service.is_still_valid(principal), kinds)
+    subscriber = Subscriber(
+        principal, lambda: service.is_still_valid(principal), kinds, now_ms=service.clock.now_ms
+    )
     is_local_only = query.here or kinds is None
     with nullcontext() if is_local_only else service.relay_peer_events(subscriber, context.headers):
         return await service.events.serve(request, subscriber, service.on_subscribe)

@@ -32,6 +32,7 @@ from secure_store.core.policy import Rule, Verb
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, RoleSets
 from secure_store.metrics import Metrics
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -146,6 +147,10 @@ class Service(Protocol):
     @property
     def audit(self) -> Audit:
         """The audit log."""
+
+    @property
+    def clock(self) -> ClusterClock:
+        """The clock of all stored times. Responses convert them with `to_unix_ms`."""
 
     @property
     def view(self) -> StoredState:

@@ -8,7 +8,6 @@ use limit.
 from __future__ import annotations
 
 import secrets
-import time
 from dataclasses import dataclass, field, replace
 
 from secure_store.api import access
@@ -50,11 +49,6 @@ class IssuedToken:
     secret: str = field(repr=False)
     token: PutToken
     headers: Headers
-
-
-def now_ms() -> int:
-    """Return the UTC time in milliseconds."""
-    return time.time_ns() // 1_000_000
 
 
 def validate_spec(spec: TokenSpec) -> None:
@@ -138,7 +132,7 @@ async def issue(
     access.require_primary(service)
     await service.ensure_bootstrapped()
     secret, accessor = TOKEN_PREFIX + secrets.token_urlsafe(32), secrets.token_hex(8)
-    created_ms = now_ms()
+    created_ms = service.clock.now_ms()
     ttl_ms = min(filter(None, (spec.ttl_ms, spec.max_ttl_ms)), default=0)
     token = PutToken(
         accessor=accessor,

@@ -36,6 +36,7 @@ from secure_store.core.plan import OperationFailedError, RevokeOp
 from secure_store.core.policy import VERBS, Effect
 from secure_store.core.tokens import FILE_PREFIX, TOKEN_PREFIX
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
 _token_decoder = msgspec.json.Decoder(TokenBody)
@@ -65,7 +66,7 @@ def whoami(context: RequestContext) -> Response:
             context.service.node_id,
             principal.name,
             principal.roles,
-            principal.expires_ms or None,
+            context.service.clock.to_unix_ms(principal.expires_ms) or None,
             Rights(
                 audit=allows(principal, "audit", "audit"),
                 policies=allows(principal, "admin", "policies"),
@@ -80,17 +81,20 @@ async def list_tokens(context: RequestContext) -> Response:
     """List all tokens, or one page of them if the query has a `limit`."""
     query = read_query(context, TokensQuery)
     access.require(context, "admin", "tokens")
+    clock = context.service.clock
     tokens, encoded_batches = context.service.tokens(), []
     if query.limit is not None:
-        return await _list_token_page(tokens, query.limit, query.after)
+        return await _list_token_page(clock, tokens, query.limit, query.after)
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
-        rows = [_describe_token(token) for token in tokens[start : start + TOKEN_BATCH_SIZE]]
+        rows = [_describe_token(clock, each) for each in tokens[start : start + TOKEN_BATCH_SIZE]]
         encoded_batches.append(_encode(rows)[1:-1])  # Strip the brackets of the JSON array.
         await asyncio.sleep(0)
     return Response(b'{"tokens":[%s]}' % b",".join(encoded_batches))
 
 
-async def _list_token_page(tokens: tuple[PutToken, ...], limit: int, after: str) -> Response:
+async def _list_token_page(
+    clock: ClusterClock, tokens: tuple[PutToken, ...], limit: int, after: str
+) -> Response:
     page: list[PutToken] = []
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
         candidates = [
@@ -99,17 +103,17 @@ async def _list_token_page(tokens: tuple[PutToken, ...], limit: int, after: str)
         page = nsmallest(limit + 1, page + candidates, key=attrgetter("accessor"))
         await asyncio.sleep(0)
     next_accessor = page[limit - 1].accessor if len(page) > limit else None
-    rows = [_describe_token(token) for token in page[:limit]]
+    rows = [_describe_token(clock, token) for token in page[:limit]]
     return Response(_encode({"tokens": rows, "total": len(tokens), "next": next_accessor}))
 
 
-def _describe_token(token: PutToken) -> dict[str, object]:
+def _describe_token(clock: ClusterClock, token: PutToken) -> dict[str, object]:
     return {
         "accessor": token.accessor,
         "name": token.name,
         "roles": token.roles,
-        "created_ms": token.created_ms,
-        "expires_ms": token.expires_ms or None,
+        "created_ms": clock.to_unix_ms(token.created_ms),
+        "expires_ms": clock.to_unix_ms(token.expires_ms) or None,
         "uses_left": None if token.uses_left < 0 else token.uses_left,
         "parent": token.parent or None,
     }
@@ -149,7 +153,8 @@ def new_token_response(context: RequestContext, issued: IssuedToken) -> Response
     """Build the response that delivers a new token."""
     token = issued.token
     undefined_roles = token_lifecycle.undefined_roles(context, token.roles) or msgspec.UNSET
-    body = TokenMade("ok", issued.secret, token.accessor, token.expires_ms or None, undefined_roles)
+    expires_ms = context.service.clock.to_unix_ms(token.expires_ms)
+    body = TokenMade("ok", issued.secret, token.accessor, expires_ms or None, undefined_roles)
     return json_response(body, issued.headers)
 
 
@@ -159,7 +164,8 @@ async def renew_self(context: RequestContext) -> Response:
     if not context.principal.expires_ms:
         return json_response(TokenRenewed("ok", None))
     token, headers = await token_lifecycle.renew(context, context.principal.accessor, body.ttl_ms)
-    return json_response(TokenRenewed("ok", token.expires_ms), headers)
+    expires_ms = context.service.clock.to_unix_ms(token.expires_ms)
+    return json_response(TokenRenewed("ok", expires_ms), headers)
 
 
 async def revoke_self(context: RequestContext) -> Response:

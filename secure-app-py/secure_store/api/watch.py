@@ -36,9 +36,10 @@ class Watcher(Subscriber):
         is_valid: Callable[[], bool],
         principal: Principal,
         *,
+        now_ms: Callable[[], int],
         needs_primary: bool = False,
     ) -> None:
-        super().__init__(principal, is_valid)
+        super().__init__(principal, is_valid, now_ms=now_ms)
         self.prefix = prefix
         self.may_read = may_read
         self.needs_primary = needs_primary

@@ -1,9 +1,8 @@
 """A conservative clock for irreversible actions, such as destroying expired values.
 
-The wall clock can be wrong temporarily, for example after boot. Reads use it anyway, because a
-value that only appears to have expired becomes readable again when the clock is corrected.
-Destroying a value cannot be undone, so it uses the *agreed time*: the monotonic clock plus the
-smallest offset of the wall clock from it during the last ten minutes. A forward jump therefore
+After a boot, both the wall clock and a node's estimate of cluster time can be wrong. Destroying a
+value cannot be undone, so it uses the *agreed time*: the monotonic clock plus the smallest offset
+of the earlier of those two clocks from it during the last ten minutes. A forward jump therefore
 takes effect only after it has lasted that long. After a restart, the clock continues from the last
 stored agreed time.
 """

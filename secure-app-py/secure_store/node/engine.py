@@ -65,6 +65,7 @@ from secure_store.transport.link import AuditCheckpoint, ReplicationLinks
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.witness_link import WitnessLink
 from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
 
 log = logging.getLogger(__name__)
@@ -79,7 +80,7 @@ def monotonic_ms() -> int:
 
 
 def wall_ms() -> int:
-    """Return the UTC time in milliseconds, for timestamps that are stored or displayed."""
+    """Return the UTC time in milliseconds, as this machine's wall clock shows it."""
     return time.time_ns() // 1_000_000
 
 
@@ -89,6 +90,7 @@ class EngineOwner(Protocol):
     audit: AuditLog
     outbox: AuditOutbox
     checkpoints: CheckpointExchange
+    clock: ClusterClock
     explainer: Explainer
     on_fatal: Callable[[str], None]
 
@@ -410,7 +412,7 @@ class Engine:
         """Plan the admitted writes in order, each seeing the previous ones, and append them."""
         entries: list[tuple[int, bytes]] = []
         seq = self.state.last.seq
-        now_ms = wall_ms()
+        now_ms = self._node.clock.now_ms()
         for request in requests:
             try:
                 write_plan = plan.plan(self.pending.get_write(request), self.view, now_ms)

@@ -45,7 +45,7 @@ CHUNK_PAUSE_S = 0.02  # Keeps the batches small in which removals are applied to
 class ExpirySweeper:
     """The background tasks that remove expired and unused data. They start on construction.
 
-    `now_ms` returns the UTC time that decides what has expired.
+    `now_ms` returns the time that decides what has expired.
     """
 
     def __init__(

@@ -70,6 +70,7 @@ from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.transport.tls import Tls
 from secure_store.transport.witness_link import WitnessLink
 from secure_store.vendor.nodekit.observability.explain import Explainer
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 log = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ class StoreNode:
         database: Database,
         tls: Tls,
         *,
+        clock: ClusterClock,
         witness_tls: Tls | None,
         access_files: AccessFiles,
         on_fatal: Callable[[str], None],
@@ -106,6 +108,7 @@ class StoreNode:
         self._tls = tls
         self._forwarder = Forwarder(tls, self._connected_primary_url)
         self.node_id = config.node_id
+        self.clock = clock
         self.has_pinned_peer = bool(config.peer_certs)
         self.metrics = Metrics()
         self.events = EventHub()
@@ -152,7 +155,7 @@ class StoreNode:
             self.engine.witness_link = link
             self._failover_monitor = FailoverMonitor(state, link, self.report_event)
 
-    def start_background_tasks(self, clock: ConservativeClock) -> None:
+    def start_background_tasks(self, conservative_clock: ConservativeClock) -> None:
         """Start re-encryption and expiry. The engine must be running."""
         self.start_reencryption()
         self._sweeper = ExpirySweeper(
@@ -162,7 +165,10 @@ class StoreNode:
             self.metrics,
             report_event=self.report_event,
             audit_key=self.audit_key,
-            now_ms=lambda: clock.update(wall_ms(), monotonic_ms()),
+            # Cluster time can be too late if the machine has booted with a wrong clock.
+            now_ms=lambda: conservative_clock.update(
+                min(self.clock.now_ms(), wall_ms()), monotonic_ms()
+            ),
         )
 
     # Authentication and authorization
@@ -179,15 +185,15 @@ class StoreNode:
         if (
             cached is not None
             and not self.engine.state.has_unconfirmed_tail()
-            and not 0 < cached.expires_ms <= wall_ms()
+            and not 0 < cached.expires_ms <= self.clock.now_ms()
         ):
             return cached
         static_principal = self._access_files.tokens.value.by_digest.get(digest)
         keyed_digest = token_hash(view.token_key or b"", token)
-        stored_principal = view.tokens.find(keyed_digest, wall_ms())
+        stored_principal = view.tokens.find(keyed_digest, self.clock.now_ms())
         if stored_principal is not None and self.engine.state.has_unconfirmed_tail():
             # Honor a revocation that is not decided yet.
-            stored_principal = view.head_tokens.find(keyed_digest, wall_ms())
+            stored_principal = view.head_tokens.find(keyed_digest, self.clock.now_ms())
         principal = static_principal or stored_principal
         # Cache only tokens without a use limit (-1), because a use count changes on every request.
         if principal is not None and principal.uses_left < 0:
@@ -214,7 +220,7 @@ class StoreNode:
             return True
         tokens = self._view.head_tokens if at_head else self._view.tokens
         token = tokens.by_accessor.get(principal.accessor)
-        return token is not None and not (token.expires_ms and wall_ms() >= token.expires_ms)
+        return token is not None and not 0 < token.expires_ms <= self.clock.now_ms()
 
     def role_sets(self, principal: Principal) -> RoleSets:
         """Return the sets of roles that must each allow a request of the principal."""
@@ -297,10 +303,10 @@ class StoreNode:
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
         """Return a key's version and JSON text, or None. `version` defaults to the current one."""
         if version is None:
-            return self._view.current(key, wall_ms())
+            return self._view.current(key, self.clock.now_ms())
         state = self._view.state(key)
         metadata = state.find(version) if state is not None else None
-        if metadata is None or not metadata.is_readable(wall_ms()):
+        if metadata is None or not metadata.is_readable(self.clock.now_ms()):
             return None
         text = self._view.value(key, version)
         return None if text is None else (version, text)
@@ -334,7 +340,7 @@ class StoreNode:
         never reveals a key that is not on the page.
         """
         keys: list[str] = []
-        now_ms = wall_ms()
+        now_ms = self.clock.now_ms()
         for scanned, (key, state) in enumerate(self._view.scan(prefix, after), 1):
             is_listable = deleted or state.newest.is_readable(now_ms)
             if is_listable and self.allows(principal, "list", key):
@@ -358,13 +364,13 @@ class StoreNode:
         state = self._view.state(key)
         if state is None or not state.newest.number:  # Version 0 only carries settings.
             return None
-        now_ms = wall_ms()
+        now_ms, to_unix_ms = self.clock.now_ms(), self.clock.to_unix_ms
         return tuple(
             VersionInfo(
                 version.number,
-                version.created_ms,
-                version.expires_ms or None,
-                version.deleted_ms or None,
+                to_unix_ms(version.created_ms),
+                to_unix_ms(version.expires_ms) or None,
+                to_unix_ms(version.deleted_ms) or None,
                 version.destroyed,
                 version.is_readable(now_ms),
             )
@@ -635,6 +641,7 @@ class StoreNode:
 
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
+        self.clock.mark_in_use()
         self.outbox.on_snapshot(seq)
         self.watches.publish_lost()
         self._revalidate_tokens()
@@ -647,6 +654,7 @@ class StoreNode:
             self.explainer.step(
                 explain.describe_decision(position.seq, changes, self.audit_key, alone=alone)
             )
+        self.clock.mark_in_use()
         audit_seq = self.outbox.on_decided(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
         self._dashboard.on_decided(changes)
@@ -672,7 +680,12 @@ class StoreNode:
 
     def readiness_warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports although the node is ready."""
-        return status.readiness_warnings(self.engine.state)
+        witness_link = self.engine.witness_link
+        return [
+            *status.readiness_warnings(self.engine.state),
+            *self.engine.links.clock_warnings(),
+            *(witness_link.clock_warnings() if witness_link is not None else ()),
+        ]
 
     def is_degraded(self) -> bool:
         """Return whether this is a primary whose replica is not in step."""

@@ -35,6 +35,7 @@ from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.peers import connections
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 log = logging.getLogger(__name__)
 
@@ -109,6 +110,7 @@ class ReplicationLinks:
         on_down: Callable[[int], None],
         on_frame: Callable[[int, Sequence[WireMessage]], None],
         is_full: Callable[[], bool] = lambda: False,
+        clock: ClusterClock | None = None,
     ) -> None:
         self._is_full = is_full
         self._tls = tls
@@ -131,9 +133,12 @@ class ReplicationLinks:
                 on_down=self._on_link_down,
                 on_batch=self._on_batch,
                 diagnose=self._diagnose,
+                name_of=lambda _: "the peer",
+                cluster_clock=clock,
             )
         )
         self.flush = self._links.flush
+        self.clock_warnings = self._links.clock_warnings
         self._open: dict[_Link, _LinkInfo] = {}
         self._usable: dict[int, _Link] = {}  # Open links that are not closing, by number.
         self._certificate_errors: dict[str, str] = {}  # By host.

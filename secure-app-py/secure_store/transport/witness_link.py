@@ -38,6 +38,7 @@ def create_links(
     tls: Tls,
     on_batch: Callable[[WitnessConnection, Sequence[WitnessMessage]], None],
     diagnose: Callable[[str, Exception], Awaitable[None]] | None = None,
+    peer_name: str = "a node",
 ) -> connections.PeerLinks[str | None, _Endpoint, WitnessMessage]:
     """Return the links of a node or a witness, which accept only the certificates in `tls`."""
     return connections.PeerLinks(
@@ -50,6 +51,7 @@ def create_links(
         client_ssl=lambda: tls.client,
         on_batch=on_batch,
         diagnose=diagnose,
+        name_of=lambda _: peer_name,
     )
 
 
@@ -65,7 +67,8 @@ class WitnessLink:
         self.failure = ""
         self._on_verdict = on_verdict
         self._waiting_since_s: float | None = None  # When the oldest unanswered request was sent.
-        self._links = create_links(tls, self._on_batch, self._diagnose)
+        self._links = create_links(tls, self._on_batch, self._diagnose, "the witness")
+        self.clock_warnings = self._links.clock_warnings
 
     def start(self) -> None:
         """Connect, and keep reconnecting until `stop` is called."""

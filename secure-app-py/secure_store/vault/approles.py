@@ -287,13 +287,13 @@ def lookup_secret_id(request: RequestContext) -> Response:
     stored = _requested_secret_id(request)
     if stored is None:
         return no_content(())
-    secret_id = stored.secret_id
+    secret_id, to_unix_ms = stored.secret_id, request.service.clock.to_unix_ms
     data = {
         "cidr_list": [],
         "token_bound_cidrs": [],
-        "creation_time": format_timestamp(secret_id.created_ms),
-        "last_updated_time": format_timestamp(secret_id.created_ms),
-        "expiration_time": format_timestamp(secret_id.expires_ms) or NEVER,
+        "creation_time": format_timestamp(to_unix_ms(secret_id.created_ms)),
+        "last_updated_time": format_timestamp(to_unix_ms(secret_id.created_ms)),
+        "expiration_time": format_timestamp(to_unix_ms(secret_id.expires_ms)) or NEVER,
         "metadata": secret_id.metadata,
         "secret_id_accessor": secret_id.accessor,
         "secret_id_num_uses": stored.uses_left or 0,

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -160,7 +159,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     version = state.find(query.version) if query.version else state.newest
     if version is None or not version.number:
         raise not_found()
-    metadata = _encode(_describe_version(state, version))
+    metadata = _encode(_describe_version(request, state, version))
     stored = request.service.read(key, query.version or None)
     if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
         return envelope(request, template % (b"null", metadata), 404, request.read_headers())
@@ -175,17 +174,23 @@ def _as_object(text: bytes) -> bytes:
     return text if text.startswith(b"{") else b"%s%s}" % (_WRAPPER_START, text)
 
 
-def _version_metadata(version: Version) -> dict[str, object]:
+def _format_time(request: RequestContext, cluster_ms: int) -> str:
+    return format_timestamp(request.service.clock.to_unix_ms(cluster_ms))
+
+
+def _version_metadata(request: RequestContext, version: Version) -> dict[str, object]:
     return {
         "version": version.number,
-        "created_time": format_timestamp(version.created_ms),
-        "deletion_time": format_timestamp(version.deleted_ms or version.expires_ms),
+        "created_time": _format_time(request, version.created_ms),
+        "deletion_time": _format_time(request, version.deleted_ms or version.expires_ms),
         "destroyed": version.destroyed,
     }
 
 
-def _describe_version(state: KeyState, version: Version) -> dict[str, object]:
-    return {**_version_metadata(version), "custom_metadata": _custom_metadata(state)}
+def _describe_version(
+    request: RequestContext, state: KeyState, version: Version
+) -> dict[str, object]:
+    return {**_version_metadata(request, version), "custom_metadata": _custom_metadata(state)}
 
 
 def _custom_metadata(state: KeyState) -> dict[str, str] | None:
@@ -211,7 +216,7 @@ async def read_metadata(request: RequestContext) -> Response:
     state = await _key_state(request, _authorized_key(request, "read"))
     settings = state.settings or DEFAULT_SETTINGS
     versions = [v for v in state.versions if v.number]
-    versions_by_number = {str(v.number): _version_metadata(v) for v in versions}
+    versions_by_number = {str(v.number): _version_metadata(request, v) for v in versions}
     for entry in versions_by_number.values():
         del entry["version"]
     data = {
@@ -219,8 +224,10 @@ async def read_metadata(request: RequestContext) -> Response:
         "current_version": state.newest.number,
         # Vault reports 0 until it has dropped a version.
         "oldest_version": versions[0].number if versions and versions[0].number > 1 else 0,
-        "created_time": format_timestamp(state.versions[0].created_ms),
-        "updated_time": format_timestamp(max(v.deleted_ms or v.created_ms for v in state.versions)),
+        "created_time": _format_time(request, state.versions[0].created_ms),
+        "updated_time": _format_time(
+            request, max(v.deleted_ms or v.created_ms for v in state.versions)
+        ),
         "max_versions": settings.max_versions,
         "cas_required": settings.must_expect,
         "delete_version_after": format_duration(settings.ttl_ms),
@@ -334,7 +341,7 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
     # The version may be gone if this request is a retry of an earlier write.
     if state is None or version is None:
         return envelope(request, _encode({"version": written.version}), headers=headers)
-    return envelope(request, _encode(_describe_version(state, version)), headers=headers)
+    return envelope(request, _encode(_describe_version(request, state, version)), headers=headers)
 
 
 async def patch(request: RequestContext) -> Response:
@@ -351,7 +358,7 @@ async def patch(request: RequestContext) -> Response:
             raise not_found()
         stored = request.service.read(key, None)
         if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
-            return envelope(request, _encode(_describe_version(state, state.newest)), 404)
+            return envelope(request, _encode(_describe_version(request, state, state.newest)), 404)
         secret = _as_object(await large_values.resolve(request.service, stored[1]))
         merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (secret, data))
         merged = await _restore_type(request, key, merged)
@@ -409,7 +416,7 @@ async def delete_versions(request: RequestContext) -> Response:
 async def undelete_versions(request: RequestContext) -> Response:
     """Restore the listed versions, if they are deleted but neither destroyed nor expired."""
     key, versions = await _requested_versions(request)
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = request.service.clock.now_ms()
     for version in versions:
         if 0 < version.expires_ms <= now_ms:
             raise ApiError(

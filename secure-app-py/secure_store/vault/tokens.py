@@ -12,7 +12,7 @@ from secure_store.api.login import DEFAULT_TTL_MS
 from secure_store.api.operations import not_found
 from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, TokenName
-from secure_store.api.token_lifecycle import IssuedToken, TokenSpec, now_ms
+from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.core.changes import PutToken
 from secure_store.core.tokens import Principal
 from secure_store.vault.dialect import (
@@ -172,7 +172,8 @@ def _find_by_accessor(request: RequestContext, accessor: str | None) -> PutToken
 
 
 def _is_valid(request: RequestContext, token: PutToken) -> bool:
-    return request.service.view.tokens.find(token.token_hash, now_ms()) is not None
+    service = request.service
+    return service.view.tokens.find(token.token_hash, service.clock.now_ms()) is not None
 
 
 # --- Looking up
@@ -207,7 +208,7 @@ def list_accessors(request: RequestContext) -> Response:
     """List the accessors of all valid tokens."""
     reject_unsupported_headers(request)
     access.require(request, "admin", "tokens")
-    time_ms = now_ms()
+    time_ms = request.service.clock.now_ms()
     accessors = [
         token.accessor
         for token in request.service.tokens()
@@ -219,6 +220,8 @@ def list_accessors(request: RequestContext) -> Response:
 
 
 def _describe(request: RequestContext, token: PutToken, secret: str) -> Response:
+    clock = request.service.clock
+    left_ms = token.expires_ms - clock.now_ms()
     max_ttl_ms = max(0, token.max_expires_ms - token.created_ms)
     is_explicit_max = max_ttl_ms != DEFAULT_TTL_MS and not _is_login(token)
     data: dict[str, object] = {
@@ -226,10 +229,10 @@ def _describe(request: RequestContext, token: PutToken, secret: str) -> Response
         "accessor": token.accessor,
         "display_name": token.name or f"token:{token.accessor}",
         "policies": sorted(token.roles),
-        "creation_time": token.created_ms // 1000,
-        "issue_time": format_timestamp(token.created_ms),
-        "expire_time": format_timestamp(token.expires_ms) or None,
-        "ttl": _whole_seconds(token.expires_ms - now_ms()) if token.expires_ms else NEVER_EXPIRES_S,
+        "creation_time": clock.to_unix_ms(token.created_ms) // 1000,
+        "issue_time": format_timestamp(clock.to_unix_ms(token.created_ms)),
+        "expire_time": format_timestamp(clock.to_unix_ms(token.expires_ms)) or None,
+        "ttl": _whole_seconds(left_ms) if token.expires_ms else NEVER_EXPIRES_S,
         "creation_ttl": (token.renewal_ms or max(0, token.expires_ms - token.created_ms)) // 1000,
         "explicit_max_ttl": max_ttl_ms // 1000 if is_explicit_max else 0,
         "num_uses": max(0, token.uses_left),
@@ -283,7 +286,7 @@ async def _renew(
         raise ApiError(400, "lease is not renewable: create a new token before this one expires")
     ttl_ms = token.renewal_ms if token.is_periodic else increment_ms or token.renewal_ms
     token, headers = await token_lifecycle.renew(request, token.accessor, ttl_ms)
-    lease_s = _whole_seconds(token.expires_ms - now_ms())
+    lease_s = _whole_seconds(token.expires_ms - request.service.clock.now_ms())
     warnings = _cap_warnings(ttl_ms, lease_s)
     return auth_envelope(request, _auth(token, secret, lease_s), warnings, headers)
 

@@ -507,7 +507,7 @@ class CacheController(Requester):
         assert call.operation is not None  # noqa: S101 - checked by the caller
         previous_write = line.pending_writes[-1] if line.pending_writes else None
         base_record = previous_write.record if previous_write else line.record
-        outcome, record = evaluate(call.operation, base_record, step.wall_ms)
+        outcome, record = evaluate(call.operation, base_record, step.cluster_ms)
         if record is None:
             if previous_write:
                 previous_write.dependents.append((call, outcome))

@@ -228,7 +228,7 @@ class Directory:
                 return  # The sender is no longer waiting, and the write may be a duplicate.
             if message.idempotency_key is not None:
                 outcome = self.idempotency.outcome(
-                    message.idempotency_key, step.now_ms, step.wall_ms
+                    message.idempotency_key, step.now_ms, step.cluster_ms
                 )
                 if outcome is not None:
                     self._record_outcome(entry.key, request.source, message.operation_id, outcome)
@@ -256,7 +256,7 @@ class Directory:
             return Event.REQUEST
         if entry.state is State.EM and request.source in entry.copies:
             return Event.RETURN
-        if is_expired(entry.record, step.wall_ms):
+        if is_expired(entry.record, step.cluster_ms):
             request.result = None  # Any earlier evaluation was based on the expired value.
             return Event.EXPIRED
         if entry.state is State.EM:
@@ -264,7 +264,7 @@ class Directory:
             return Event.READ if isinstance(message, GetS) else Event.CHANGE
         if isinstance(message, GetS):
             return Event.READ if entry.record.value is not None else Event.READ_NONE
-        request.result = evaluate(message.operation, entry.record, step.wall_ms)
+        request.result = evaluate(message.operation, entry.record, step.cluster_ms)
         record = request.result[1]
         if record is None:
             if isinstance(message.operation, Cancel) and (
@@ -296,7 +296,7 @@ class Directory:
                 skipped.append(key)
             elif record is not None and record.value is not None:
                 step.log.append(LogEntry(key, Record(None, record.version + 1)))
-                deleted += not is_expired(record, step.wall_ms)
+                deleted += not is_expired(record, step.cluster_ms)
         return deleted, skipped
 
     # --- Messages that are never queued ---
@@ -534,7 +534,7 @@ class Directory:
         """Append a write to the log, and record its outcome under its idempotency key, if any."""
         until_ms = 0
         if idempotency_key is not None:
-            until_ms = self.idempotency.add(idempotency_key, step.now_ms, step.wall_ms, outcome)
+            until_ms = self.idempotency.add(idempotency_key, step.now_ms, step.cluster_ms, outcome)
         step.log.append(
             LogEntry(
                 write.key,
@@ -575,7 +575,7 @@ class Directory:
         self, step: Step, entry: DirectoryEntry, request: QueuedRequest, copy: Copy
     ) -> None:
         record = entry.record
-        left_ms = max(1, record.expires_ms - int(step.wall_ms)) if record.expires_ms else 0
+        left_ms = max(1, record.expires_ms - int(step.cluster_ms)) if record.expires_ms else 0
         step.send.append(
             (
                 request.source,

@@ -23,19 +23,19 @@ MAX_ENTRIES = 100_000
 REUSED = Outcome("reused", 0)
 FULL = Outcome("full", 0)
 
-IdempotencyRow = tuple[str, str, int, Outcome]  # Name, fingerprint, wall-clock expiry, outcome.
+IdempotencyRow = tuple[str, str, int, Outcome]  # Name, fingerprint, expiry time, outcome.
 
 
 class IdempotencyTable:
     """The idempotency keys of the writes that this node has applied as the home (storing member).
 
-    Entries added by this process expire by the monotonic clock, so a jump of the wall clock cannot
-    drop them. Only entries restored from disk or from another home depend on the wall clock.
+    Entries added by this process expire by the monotonic clock, so a jump of cluster time cannot
+    drop them. Only entries restored from disk or from another home depend on cluster time.
     """
 
     def __init__(self, rows: Iterable[IdempotencyRow] = (), max_entries: int = MAX_ENTRIES) -> None:
         self.max_entries = max_entries
-        # Name -> (fingerprint, wall-clock expiry, outcome, monotonic time of the write). The last
+        # Name -> (fingerprint, expiry time, outcome, monotonic time of the write). The last
         # element is None for restored entries.
         self._entries: OrderedDict[str, tuple[str, int, Outcome, float | None]] = OrderedDict()
         self.sessions = WriteSessions()
@@ -74,39 +74,39 @@ class IdempotencyTable:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def outcome(self, key: IdempotencyKey, now_ms: float, wall_ms: float) -> Outcome | None:
+    def outcome(self, key: IdempotencyKey, now_ms: float, cluster_ms: float) -> Outcome | None:
         """Look up an idempotency key, after discarding expired entries.
 
         Returns:
             The recorded outcome, `REUSED` if the key was used for a different write, `FULL` if
             there is no space for a new key, or None if the write should be applied.
         """
-        self.expire(now_ms, wall_ms)
+        self.expire(now_ms, cluster_ms)
         entry = self._entries.get(key.name)
         if entry is None:
             return FULL if len(self._entries) >= self.max_entries else None
         fingerprint, _, outcome, _ = entry
         return outcome if fingerprint == key.fingerprint else REUSED
 
-    def expire(self, now_ms: float, wall_ms: float) -> None:
+    def expire(self, now_ms: float, cluster_ms: float) -> None:
         """Discard the entries that have been retained for long enough."""
         if self._restored_ms is None:
             self._restored_ms = now_ms
         while self._entries:  # Entries are approximately sorted by time.
             name, (_, until_ms, _, written_ms) = next(iter(self._entries.items()))
-            if written_ms is None and until_ms > wall_ms:
+            if written_ms is None and until_ms > cluster_ms:
                 written_ms = self._restored_ms  # The write happened no later than this.
             if written_ms is not None and now_ms < written_ms + RETENTION_MS:
                 break
             del self._entries[name]
 
-    def add(self, key: IdempotencyKey, now_ms: float, wall_ms: float, outcome: Outcome) -> int:
-        """Record the outcome of a write, and return the entry's wall-clock expiry time."""
+    def add(self, key: IdempotencyKey, now_ms: float, cluster_ms: float, outcome: Outcome) -> int:
+        """Record the outcome of a write, and return the entry's expiry time in cluster time."""
         if key.name.startswith(SESSION_PREFIX):
-            until_ms = int(wall_ms) + SESSION_RETENTION_MS
+            until_ms = int(cluster_ms) + SESSION_RETENTION_MS
             self.sessions.add(key.name, key.fingerprint, until_ms, outcome)
             return until_ms
-        self.expire(now_ms, wall_ms)
-        until_ms = int(wall_ms) + RETENTION_MS
+        self.expire(now_ms, cluster_ms)
+        until_ms = int(cluster_ms) + RETENTION_MS
         self._entries[key.name] = (key.fingerprint, until_ms, outcome, now_ms)
         return until_ms

@@ -72,7 +72,7 @@ class RecordedOutcomes:
             self._applied.restore(entry.source, entry.floor, entry.operation_id, entry.outcome)
             if entry.idempotency_key is not None:
                 self._idempotency.add(
-                    entry.idempotency_key, step.now_ms, step.wall_ms, entry.outcome
+                    entry.idempotency_key, step.now_ms, step.cluster_ms, entry.outcome
                 )
 
     def retain(self, should_keep: KeyFilter) -> None:

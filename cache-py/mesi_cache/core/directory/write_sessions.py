@@ -43,7 +43,7 @@ class WriteSessions:
     """The outcome of each session's latest write that changed a record."""
 
     def __init__(self) -> None:
-        # Name -> (write number, wall-clock expiry, outcome), least recently written first.
+        # Name -> (write number, expiry time, outcome), least recently written first.
         self.entries: OrderedDict[str, tuple[str, int, Outcome]] = OrderedDict()
 
     def outcome(self, write_id: WriteId) -> Outcome | None:

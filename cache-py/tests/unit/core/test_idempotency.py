@@ -133,19 +133,19 @@ def test_outcome_without_effect_survives_restart_of_all_nodes(
 
 
 def test_key_expires_after_retention_time() -> None:
-    table, wall_ms = IdempotencyTable(), 1e12
+    table, cluster_ms = IdempotencyTable(), 1e12
     key = IdempotencyKey.for_operation("request-1", "k", Incr(1))
     recorded = Outcome("done", 1, b"1")
-    table.add(key, 0, wall_ms, recorded)
+    table.add(key, 0, cluster_ms, recorded)
     restarted = IdempotencyTable(table.rows())
     # A running table uses the monotonic clock, so wall-clock jumps have no effect.
-    for jumped_ms in (wall_ms * 2, 0):
+    for jumped_ms in (cluster_ms * 2, 0):
         assert table.outcome(key, RETENTION_MS - 1, jumped_ms) == recorded
     assert table.outcome(key, RETENTION_MS, 0) is None
     assert len(table) == 0
     # A restored table has only the wall clock to determine the remaining time.
-    assert restarted.outcome(key, 0, wall_ms + RETENTION_MS - 1) == recorded
-    assert restarted.outcome(key, 1, wall_ms + RETENTION_MS) is None
+    assert restarted.outcome(key, 0, cluster_ms + RETENTION_MS - 1) == recorded
+    assert restarted.outcome(key, 1, cluster_ms + RETENTION_MS) is None
 
 
 def test_restored_key_with_far_future_expiry_expires_normally() -> None:

@@ -58,8 +58,8 @@ async def backend(
     created.close()
 
 
-async def save(target: Store, *records: tuple[str, Record], wall_ms: float = NOW_MS) -> None:
-    await target.save(SaveBatch(records, [], [], wall_ms))
+async def save(target: Store, *records: tuple[str, Record], cluster_ms: float = NOW_MS) -> None:
+    await target.save(SaveBatch(records, [], [], cluster_ms))
 
 
 async def load_one(source: Store, key: str) -> LoadResult:
@@ -92,10 +92,10 @@ async def test_collected_tombstones_raise_version_floor(
 async def test_long_expired_value_is_removed_and_keeps_version(backend: Store) -> None:
     expires_ms = int(NOW_MS) + 1000
     await save(backend, ("short", Record(b"1", 7, expires_ms)), ("no_ttl", Record(b"1", 1)))
-    await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS - 1)
+    await save(backend, cluster_ms=expires_ms + EXPIRY_GRACE_MS - 1)
     # Still within the grace period.
     assert await load_one(backend, "short") == Record(b"1", 7, expires_ms)
-    await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
+    await save(backend, cluster_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert await load_one(backend, "short") == Record(None, 7)
     assert await load_one(backend, "no_ttl") == Record(b"1", 1)
 
@@ -104,7 +104,7 @@ async def test_overwritten_value_ignores_old_expiry(backend: Store) -> None:
     expires_ms = int(NOW_MS) + 1000
     await save(backend, ("k", Record(b"1", 1, expires_ms)))
     await save(backend, ("k", Record(b"2", 2)))
-    await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
+    await save(backend, cluster_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert await load_one(backend, "k") == Record(b"2", 2)
 
 
@@ -183,7 +183,7 @@ async def test_handover_is_complete_and_keeps_newer_records(
     await old.set_version_floor(50)
     assert await _hand_over(old, new, *records) >= 3
     origin.failing_keys = set()
-    await save(new, wall_ms=NOW_MS + 60_000)
+    await save(new, cluster_ms=NOW_MS + 60_000)
     expected = {**records, "k3": Record(b'"newer"', 7)}
     assert {key: await load_one(new, key) for key in expected} == expected
     assert not await new.has("others") or kind == "fake"
@@ -251,7 +251,7 @@ async def test_outage_keeps_writes_locally_and_fails_other_reads(
     assert (backend.pending_count, origin.values["k"]) == (1, b"1")
     await save(backend, ("later", Record(b"3", 1)))  # The outage is already known.
     origin.unavailable = False
-    await save(backend, wall_ms=NOW_MS + 1_000)
+    await save(backend, cluster_ms=NOW_MS + 1_000)
     assert origin.values["later"] == b"3"
     assert (backend.outage_reason, backend.pending_count, origin.values["k"]) == ("", 0, b"2")
     assert await load_one(backend, "k") == Record(b"2", 2)
@@ -264,13 +264,13 @@ async def test_failing_key_is_retried_independently(
     origin.failing_keys = {"bad"}
     await save(backend, ("good", Record(b"1", 1)), ("bad", Record(b"1", 1)))
     for second in range(1, 10):
-        await save(backend, (f"k{second}", Record(b"1", 1)), wall_ms=NOW_MS + 1_000 * second)
+        await save(backend, (f"k{second}", Record(b"1", 1)), cluster_ms=NOW_MS + 1_000 * second)
     assert origin.keys_written.count("good") == origin.keys_written.count("k1") == 1
     assert 3 <= origin.keys_written.count("bad") <= 5  # Exponential backoff.
     assert (backend.outage_reason, backend.pending_count) == ("", 1)
     assert await load_one(backend, "bad") == Record(b"1", 1)
     origin.failing_keys.clear()
-    await save(backend, wall_ms=NOW_MS + 60_000)
+    await save(backend, cluster_ms=NOW_MS + 60_000)
     assert (backend.pending_count, origin.values["bad"]) == (0, b"1")
 
 
@@ -284,18 +284,20 @@ async def test_late_write_does_not_undo_newer_write(
     origin.times_out = True
     await save(backend, ("k", Record(b'"one"', 1)), ("gone", Record(None, 2)))
     origin.times_out = False
-    await save(backend, ("k", Record(b'"two"', 2)), ("gone", Record(b"3", 3)), wall_ms=NOW_MS + 500)
+    await save(
+        backend, ("k", Record(b'"two"', 2)), ("gone", Record(b"3", 3)), cluster_ms=NOW_MS + 500
+    )
     assert origin.values == {"k": b'"two"', "gone": b"3"}
     origin.apply_delayed()
     assert origin.values == {"k": b'"one"'}
     assert await load_one(backend, "k") == Record(b'"two"', 2)
     assert await load_one(backend, "gone") == Record(b"3", 3)
-    await save(backend, wall_ms=NOW_MS + 2_000)
+    await save(backend, cluster_ms=NOW_MS + 2_000)
     assert origin.values == {"k": b'"two"', "gone": b"3"}
     for minute in range(1, 7):
-        await save(backend, wall_ms=NOW_MS + 60_000 * minute)
+        await save(backend, cluster_ms=NOW_MS + 60_000 * minute)
     origin.keys_read.clear()
-    await save(backend, wall_ms=NOW_MS + 600_000)
+    await save(backend, cluster_ms=NOW_MS + 600_000)
     # The store no longer expects late writes, so it has stopped checking for them.
     assert origin.keys_read == []
     assert await load_one(backend, "k") == Record(b'"two"', 2)
@@ -309,11 +311,11 @@ async def test_foreign_write_is_kept_during_late_write_window(
     await save(backend, ("read", Record(b"1", 1)), ("unread", Record(b"1", 1)))
     origin.times_out = False
     await save(
-        backend, ("read", Record(b"2", 2)), ("unread", Record(b"2", 2)), wall_ms=NOW_MS + 500
+        backend, ("read", Record(b"2", 2)), ("unread", Record(b"2", 2)), cluster_ms=NOW_MS + 500
     )
     origin.values = {"read": b'"theirs"', "unread": b'"theirs"'}
     assert await load_one(backend, "read") == Record(b'"theirs"', 3)
-    await save(backend, wall_ms=NOW_MS + 5_000)
+    await save(backend, cluster_ms=NOW_MS + 5_000)
     assert origin.values == {"read": b'"theirs"', "unread": b'"theirs"'}
     assert await load_one(backend, "read") == Record(b'"theirs"', 3)
     assert await load_one(backend, "unread") == Record(b'"theirs"', 3)
@@ -328,7 +330,7 @@ async def test_late_write_from_before_crash_is_repaired(
     await save(backend, log[-1])
     origin.values["k"] = b"1"
     assert await load_one(backend, "k") == Record(b"2", 2)
-    await save(backend, wall_ms=NOW_MS + 5_000)
+    await save(backend, cluster_ms=NOW_MS + 5_000)
     assert origin.values["k"] == b"2"
     backend.close()
 
@@ -357,9 +359,9 @@ async def test_expired_value_is_deleted_despite_failure(
     origin.times_out = False
     await save(backend, ("k", Record(b"2", 2, expires_ms)))
     origin.unavailable = failure == "outage"
-    await save(backend, ("k", Record(None, 3, expires_ms)), wall_ms=expires_ms)
+    await save(backend, ("k", Record(None, 3, expires_ms)), cluster_ms=expires_ms)
     origin.unavailable = False
-    await save(backend, wall_ms=expires_ms + 5_000)
+    await save(backend, cluster_ms=expires_ms + 5_000)
     assert origin.values == {}
 
 
@@ -386,8 +388,8 @@ async def test_expiry_deletes_only_own_values(origin_store: tuple[OriginStore, F
     await save(backend, *((name, Record(b"1", 1, expires_ms)) for name in names))
     origin.values |= {"read": b'"theirs"', "unread": b'"theirs"'}
     expiry = Record(None, 2, expires_ms)  # What the home logs when the key is read.
-    await save(backend, ("read", expiry), ("own", expiry), wall_ms=expires_ms + 1)
-    await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
+    await save(backend, ("read", expiry), ("own", expiry), cluster_ms=expires_ms + 1)
+    await save(backend, cluster_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert origin.values == {"read": b'"theirs"', "unread": b'"theirs"'}
     for name, version in (("read", 3), ("unread", 2)):
         assert await load_one(backend, name) == Record(b'"theirs"', version)
@@ -445,7 +447,7 @@ async def test_writes_are_kept_while_origin_may_lose_them(
         origin.values.clear()  # Simulate a crash or an eviction at the origin.
         origin.values["other"] = b'"theirs"'
         assert await load_one(backend, "k") == Record(b"1", 1)
-        await save(backend, wall_ms=NOW_MS + 5_001)
+        await save(backend, cluster_ms=NOW_MS + 5_001)
         if loss_window_ms < 10_000:
             assert origin.values == {"k": b"1", "other": b'"theirs"'}
         assert await load_one(backend, "other") == Record(b'"theirs"', 2)
@@ -466,7 +468,9 @@ async def test_origin_rollback_is_repaired(
     await save(backend, *((key, Record(b"1", 1)) for key in ("k", "gone", "shared")))
     origin.values["shared"] = b'"theirs"'
     snapshot = dict(origin.values), origin.marker
-    await save(backend, ("k", Record(b"2", 2)), ("gone", Record(None, 2)), wall_ms=NOW_MS + 6_000)
+    await save(
+        backend, ("k", Record(b"2", 2)), ("gone", Record(None, 2)), cluster_ms=NOW_MS + 6_000
+    )
     backend.close()
     origin.values, origin.marker = snapshot
     backend = OriginStore(
@@ -474,7 +478,7 @@ async def test_origin_rollback_is_repaired(
     )
     if first_access == "read":
         assert await backend.load(["k", "gone"]) == [Record(b"2", 2), Record(None, 2)]
-    await save(backend, ("new", Record(b"1", 1)), wall_ms=NOW_MS + 7_000)
+    await save(backend, ("new", Record(b"1", 1)), cluster_ms=NOW_MS + 7_000)
     assert origin.values == {"k": b"2", "shared": b'"theirs"', "new": b"1"}
     backend.close()
 
@@ -520,7 +524,7 @@ async def test_long_expired_value_is_deleted_at_origin(
     backend, origin = origin_store
     await save(backend, ("k", Record(b"1", 3, int(NOW_MS))), ("new", Record(b"1", 1, int(NOW_MS))))
     late_ms = NOW_MS + EXPIRY_GRACE_MS + 1
-    await save(backend, ("new", Record(b"2", 2)), wall_ms=late_ms)
+    await save(backend, ("new", Record(b"2", 2)), cluster_ms=late_ms)
     assert origin.values == {"new": b"2"}
     assert await load_one(backend, "k") == Record(None, 3)
 

@@ -83,7 +83,9 @@ class PeerTransport:
             client_ssl=client_ssl,
             slow_motion=slow_motion,
             schedule_flush=lambda _: None,  # `send` flushes immediately.
+            name_of=lambda hello: hello.node_id,
         )
+        self.clock_warnings = self._links.clock_warnings
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
 
     # Sending

@@ -8,12 +8,13 @@ from types import SimpleNamespace
 
 from secure_store.api.tokens import TOKEN_BATCH_SIZE, list_tokens
 from secure_store.core.changes import PutToken
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 
 async def test_listing_many_tokens_yields_to_event_loop() -> None:
     names = [str(n) for n in range(2 * TOKEN_BATCH_SIZE + 1)]
     tokens = tuple(PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names)
-    service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True)
+    service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True, clock=ClusterClock())
     context = SimpleNamespace(service=service, principal=None, query=dict, permissions=[])
     listing = asyncio.create_task(list_tokens(context))
     for _ in range(2):

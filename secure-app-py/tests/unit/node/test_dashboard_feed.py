@@ -50,7 +50,9 @@ class Dashboards:
         self.received: list[tuple[Principal, str]] = []
 
     def open(self, principal: Principal) -> Subscriber:
-        subscriber = Subscriber(principal, lambda: True, frozenset({"state", "keys", "lines"}))
+        subscriber = Subscriber(
+            principal, lambda: True, frozenset({"state", "keys", "lines"}), now_ms=lambda: 0
+        )
         self.hub.subscribers.append(subscriber)
         self.feed.on_subscribe(subscriber)
         return subscriber

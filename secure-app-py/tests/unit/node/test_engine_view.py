@@ -15,11 +15,14 @@ from secure_store.core.plan import SetOp, Write
 from secure_store.node.engine import Engine
 from secure_store.storage.database import Database
 from secure_store.storage.view import StoreView
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from store_support.database import make_database, make_records
 
 
 def make_engine(state: Any, view: StoreView, database: Database) -> Engine:
-    engine = Engine(state, Mock(on_decided=lambda *_: 0), view, lambda: database)
+    engine = Engine(
+        state, Mock(on_decided=lambda *_: 0, clock=ClusterClock()), view, lambda: database
+    )
     engine.writer = Mock()
     return engine
 
