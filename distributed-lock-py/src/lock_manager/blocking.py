@@ -41,6 +41,7 @@ from lock_manager.client import (
 from lock_manager.client.base import BaseClient, SpecSource
 from lock_manager.client.blocking_locks import Lock, LockHandle
 from lock_manager.client.blocking_session import BlockingSession
+from lock_manager.client.callers import CallStack, calling_frame
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S
 from lock_manager.vendor.nodekit.client.blocking import Blocking, iterate_inline
@@ -117,14 +118,15 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Release what this thread has acquired without a `with` block. Other holds continue."""
+        """Release what this caller has acquired without a `with` block. Other holds continue."""
         if self._open_blocks:  # A forked child also exits the blocks that its parent entered.
             self._open_blocks.pop()
         if not self._open_blocks:
-            caller = threading.get_ident()
+            stack = CallStack(calling_frame(), threading.get_ident())
             for session in list(self._sessions.values()):
                 session.close(
-                    RELEASE_TIMEOUT_S, lambda claim: claim.caller == caller and not claim.is_block
+                    RELEASE_TIMEOUT_S,
+                    lambda claim: not claim.is_block and claim.caller.encloses(stack),
                 )
 
     def _create_lock(self, source: SpecSource) -> Lock:

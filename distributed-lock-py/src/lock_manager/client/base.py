@@ -112,7 +112,7 @@ class BaseClient(ABC, Generic[L]):
             min_hold: How long after the grant the lock stays unavailable to all clients, even if it
                 is released earlier or this process dies.
             value: A string of up to 1,024 bytes that other clients can read with `leader`.
-            reentrant: Whether to share the hold if the calling thread or task already has the lock.
+            reentrant: Whether to share the hold if the caller already has the lock.
 
         Returns:
             A `Lock`, which is not acquired yet.

@@ -6,36 +6,37 @@ import functools
 import inspect
 import math
 import threading
-import weakref
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any, TypeVar, cast
 
 from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
+from lock_manager.client.callers import Caller, CallStack, calling_frame
 from lock_manager.client.errors import LockError, lease_lost
 from lock_manager.client.holds import (
     Hold,
     acquire_wait_ms,
     find_reentered,
+    find_superseded,
     is_busy,
+    is_held_by,
     require_hold,
     select_block,
     select_hold,
+    select_own_hold,
 )
 from lock_manager.client.leases import lease_time
 from lock_manager.client.specs import LockSpec
+from lock_manager.client.statements import PairedExit, Statement, take_statement
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
 from lock_manager.vendor.nodekit.client.background import Waiter
 from lock_manager.vendor.nodekit.client.blocking import Wrapped
 from lock_manager.vendor.nodekit.client.socket_transport import run_inline
 
 F = TypeVar("F", bound=Callable[..., Any])
-_ExitMethod = Callable[
-    [type[BaseException] | None, BaseException | None, TracebackType | None], None
-]
 # The objects through which a generator's body runs after the call has returned.
 _LAZY_RESULTS = (Generator, AsyncGenerator, AbstractContextManager, AbstractAsyncContextManager)
 
@@ -54,7 +55,7 @@ class LockHandle(Wrapped[handles.LockHandle]):
         self.names = inner.names
         self.fencing_token = inner.fencing_token
         self.ttl_ms = inner.ttl_ms
-        self._loss_waiters: list[Waiter] = []  # `Lock` replaces this with the claim's list.
+        self._claim: ThreadClaim | None = None  # `Lock` sets this.
 
     def inner(self) -> handles.LockHandle:
         """Return the underlying asynchronous handle."""
@@ -71,7 +72,7 @@ class LockHandle(Wrapped[handles.LockHandle]):
         return self._inner.remaining
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until the lock is lost.
+        """Wait until the lock is lost or released.
 
         Args:
             timeout: How long to wait. By default there is no limit.
@@ -82,62 +83,29 @@ class LockHandle(Wrapped[handles.LockHandle]):
         deadline_s = lease_time() + (
             math.inf if timeout is None else to_seconds(timeout, "timeout")
         )
-        waiter = Waiter()
+        waiter, claim = Waiter(), self._claim
+        waiters = [] if claim is None else claim.end_waiters
         try:
-            self._loss_waiters.append(waiter)
+            waiters.append(waiter)
             while not self.lost and (left_s := deadline_s - lease_time()) > 0:
+                if claim is not None and claim.is_released:
+                    break
                 if waiter.wait(min(left_s, self.remaining or math.inf)):
                     break
         finally:
-            if waiter in self._loss_waiters:
-                self._loss_waiters.remove(waiter)
+            if waiter in waiters:
+                waiters.remove(waiter)
         return self.lost
 
 
 class _ThreadHold(Hold[ThreadClaim, LockHandle]):
-    """A hold by a thread. `handle` is set once the lock is granted.
+    """A hold of the blocking client. `handle` is set once the lock is granted.
 
     Attributes:
         guard: For a `with` block, a weak reference whose callback abandons the hold.
     """
 
-    guard: weakref.ref[_ExitMethod] | None = None
-
-
-class _Statement:
-    """One execution of a `with` statement.
-
-    Attributes:
-        exit_method: The statement's own `__exit__` method.
-        hold: What the statement has acquired. Generators can interleave their blocks in one thread,
-            so the latest hold of the thread may belong to another statement.
-    """
-
-    exit_method: weakref.ref[_ExitMethod]
-    hold: _ThreadHold | None = None
-
-
-class _GuardedExit:
-    """A descriptor for `Lock.__exit__` that releases the lock even if the method never runs.
-
-    An exception from a signal handler can arrive after `__enter__` has acquired the lock but before
-    the block starts, or on the first instruction of `__exit__`. No `try` statement covers those
-    places. However, the `with` statement looks up `__exit__` before it calls `__enter__`, and drops
-    the result however it ends. This descriptor returns a new object for each lookup, so that
-    `__enter__` can attach a finalizer to it.
-    """
-
-    def __init__(self, method: Callable[..., None]) -> None:
-        self._method = method
-
-    def __get__(self, lock: Lock | None, owner: type | None = None) -> _ExitMethod:
-        if lock is None:
-            return self._method  # `contextlib.ExitStack` looks the method up on the class.
-        statement = _Statement()
-        bound_method = functools.partial(self._method, lock, statement=statement)
-        statement.exit_method = weakref.ref(bound_method)
-        lock._entering[threading.get_ident()] = statement
-        return bound_method
+    guard: object = None
 
 
 class Lock:
@@ -161,12 +129,22 @@ class Lock:
         self._create_async_lock = create_async_lock
         self._source = source
         self._holds: list[_ThreadHold] = []
-        self._entering: dict[int, _Statement] = {}  # Each thread's statement that enters next.
+        # The holds of calls to decorated functions, and of calls to decorated coroutine functions.
+        self._call_holds: list[_ThreadHold] = []
+        self._async_lock: locks.Lock | None = None
 
     @property
     def held(self) -> LockHandle | None:
-        """The handle of the current hold, with its fencing token, or None if there is no hold."""
-        hold = select_hold(self._holds, threading.get_ident())
+        """The handle of the current hold, with its fencing token, or None if there is no hold.
+
+        Inside a function that this lock decorates, it is the handle of the current call.
+        """
+        frame = calling_frame()
+        stack = _stack_of(frame)
+        hold = select_own_hold(self._call_holds, stack)
+        if hold is None and self._async_lock and (handle := self._async_lock._call_handle(frame)):
+            return LockHandle(handle)
+        hold = hold or select_hold(self._holds, stack)
         return None if hold is None else hold.handle
 
     def locked(self) -> bool:
@@ -202,7 +180,8 @@ class Lock:
         """
         spec = require_spec(self._source)
         try:
-            self._acquire(spec, acquire_wait_ms(spec, blocking, timeout), is_block=False)
+            wait_ms = acquire_wait_ms(spec, blocking, timeout)
+            self._acquire(spec, wait_ms, calling_frame(), is_block=False)
         except LockError as error:
             if is_busy(error):
                 return False
@@ -216,43 +195,64 @@ class Lock:
             LeaseLost: The lock had been lost, so another client may have held it in the meantime.
             RuntimeError: The lock is not held.
         """
-        self._release(require_hold(self._holds, threading.get_ident()), report_loss=True)
+        self._release(require_hold(self._holds, _stack_of(calling_frame())), report_loss=True)
 
     def __enter__(self) -> LockHandle:
         spec = require_spec(self._source)
-        return self._acquire(spec, spec.options.wait_ms, is_block=True).handle
+        return self._acquire(spec, spec.options.wait_ms, calling_frame(), is_block=True).handle
 
     def _exit(
         self,
         exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
-        statement: _Statement | None = None,
+        statement: Statement | None = None,
     ) -> None:
-        hold = None if statement is None else statement.hold
-        if hold is None or hold not in self._holds:
-            # The caller is an exit stack or a wrapper, or the block has called `release`.
-            caller = threading.get_ident()
-            unguarded = [each for each in list(self._holds) if each.guard is None]
-            hold = select_block(unguarded, caller) or require_hold(self._holds, caller)
+        hold = select_block(self._holds, _stack_of(calling_frame()), statement)
         self._release(hold, report_loss=exc_type is None)
 
-    __exit__ = _GuardedExit(_exit)
+    __exit__ = PairedExit(_exit)
+
+    # `threading.Condition` uses the next three methods. Its defaults assume a lock without reentry.
+
+    def _is_owned(self) -> bool:
+        return bool(self._holds_for_condition(calling_frame()))
+
+    def _release_save(self) -> list[_ThreadHold]:
+        holds = self._holds_for_condition(calling_frame())
+        for hold in reversed(holds):
+            self._release(hold, report_loss=hold is holds[0])
+        return holds
+
+    def _acquire_restore(self, holds: list[_ThreadHold]) -> None:
+        spec, frame = require_spec(self._source), calling_frame()
+        for hold in holds:
+            self._acquire(spec, None, frame, is_block=hold.is_block, caller=hold.caller)
+
+    def _holds_for_condition(self, frame: FrameType | None) -> list[_ThreadHold]:
+        stack, holds = _stack_of(frame), list(self._holds)
+        own_holds = [hold for hold in holds if hold.caller.encloses(stack)]
+        if own_holds or require_spec(self._source).options.reentrant:
+            return own_holds
+        return holds[-1:]  # Like a `threading.Lock`, a lock without reentry has no owner.
 
     def __call__(self, function: F) -> F:
         """Decorate a function, a generator or a coroutine function, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. A coroutine
-        waits for the lock without blocking its event loop.
+        waits for the lock without blocking its event loop. The function can read `held`.
         """
         if isinstance(function, staticmethod | classmethod):
             return cast("F", type(function)(self(function.__func__)))
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-            return self._create_async_lock(self._source)(function)
+            self._async_lock = self._async_lock or self._create_async_lock(self._source)
+            return self._async_lock(function)
 
         def new_lock(*args: Any, **kwargs: Any) -> Lock:
             spec = spec_for_call(self._source, args, kwargs)
-            return Lock(self._get_session, self._create_async_lock, spec)
+            lock = Lock(self._get_session, self._create_async_lock, spec)
+            lock._holds = self._call_holds
+            return lock
 
         original = inspect.unwrap(function)
         wraps_generator = inspect.isgeneratorfunction(original) or inspect.isasyncgenfunction(
@@ -276,32 +276,50 @@ class Lock:
             return result
 
         def guarded_generator(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-            with new_lock(*args, **kwargs):
-                return (yield from function(*args, **kwargs))
+            with new_lock(*args, **kwargs) as handle:
+                generator = function(*args, **kwargs)
+                # While `close` runs the generator's cleanup, this frame is not on the stack.
+                hold = next(each for each in list(self._call_holds) if each.handle is handle)
+                if frame := getattr(generator, "gi_frame", None):
+                    hold.caller.add_block(frame)
+                return (yield from generator)
 
         wrapper = guarded_generator if inspect.isgeneratorfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))
 
-    def _acquire(self, spec: LockSpec, wait_ms: int | None, *, is_block: bool) -> _ThreadHold:
-        session, caller = self._get_session(), threading.get_ident()
-        statement = self._entering.pop(caller, None)
-        enclosing = session.claims_of(caller)
-        reentered = find_reentered(enclosing, spec, wait_ms)
+    def _acquire(
+        self,
+        spec: LockSpec,
+        wait_ms: int | None,
+        frame: FrameType | None,
+        *,
+        is_block: bool,
+        caller: Caller | None = None,
+    ) -> _ThreadHold:
+        statement = take_statement(frame) if is_block else None
+        session, stack = self._get_session(), _stack_of(frame)
+        caller = caller or Caller(stack, is_statement=statement is not None and statement.is_direct)
+        claims = session.granted_claims()
+        reentered = find_reentered(claims, stack, spec, wait_ms, is_block=is_block)
         claim = reentered or ThreadClaim(session, spec, caller, is_block=is_block)
         hold = _ThreadHold(claim, cast("LockHandle", None), caller, is_block=is_block)
-        if is_block and statement is not None:
-            statement.hold = hold
-            hold.guard = _guard(statement.exit_method, functools.partial(self._abandon, hold))
+        hold.pair_with(statement)
+        if statement is not None and statement.is_direct:
+            hold.guard = statement.call_when_dropped(functools.partial(self._abandon, hold))
         try:
             claim.holds.add(hold)
-            lease = claim.lease or session.acquire(claim, wait_ms, enclosing)
+            superseded = [] if is_block else find_superseded(self._holds, stack, spec)
+            outer = next((each for each in claims if is_held_by(each, stack)), None)
+            lease = claim.lease or session.acquire(claim, wait_ms, outer)
             if lease.lost:
                 raise lease_lost(spec.names)
             hold.handle = LockHandle(
                 handles.create_handle(spec.names, lease, claim.spec.options.ttl_ms)
             )
-            hold.handle._loss_waiters = claim.loss_waiters
+            hold.handle._claim = claim
             self._holds.append(hold)
+            for lost_hold in superseded:
+                self._abandon(lost_hold)
         except BaseException:
             self._abandon(hold)
             raise
@@ -333,9 +351,5 @@ class Lock:
         hold.claim.holds.discard(hold)
 
 
-def _guard(
-    exit_reference: weakref.ref[_ExitMethod], on_dropped: Callable[[], None]
-) -> weakref.ref[_ExitMethod] | None:
-    """Call `on_dropped` when a `with` statement ends, for as long as the result is referenced."""
-    exit_method = exit_reference()
-    return None if exit_method is None else weakref.ref(exit_method, lambda _: on_dropped())
+def _stack_of(frame: FrameType | None) -> CallStack:
+    return CallStack(frame, threading.get_ident())

@@ -21,6 +21,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from lock_manager.client.callers import Caller
 from lock_manager.client.cluster import Cluster
 from lock_manager.client.errors import Unavailable
 from lock_manager.client.identity import derive_client_id
@@ -43,28 +44,30 @@ log = logging.getLogger(__name__)
 
 
 class ThreadClaim(Acquisition):
-    """One thread's request for locks.
+    """One caller's request for locks.
 
     Attributes:
-        caller: The ID of the thread or greenlet.
+        caller: The code that requested the locks.
         is_block: Whether the claim belongs to a `with` block.
         holds: The holds that share this claim. There are several if the lock was reentered.
         is_ended: Whether the caller no longer has the locks.
         is_abandoned: Whether the claim's cleanup has been scheduled.
-        loss_waiters: The threads that wait in `wait_lost`.
+        is_released: Whether the claim has ended, and it is known whether its locks were lost.
+        end_waiters: The threads that wait in `wait_lost`.
     """
 
     def __init__(
-        self, session: BlockingSession, spec: LockSpec, caller: object, *, is_block: bool
+        self, session: BlockingSession, spec: LockSpec, caller: Caller, *, is_block: bool
     ) -> None:
         super().__init__(spec, session.client_id, holds_other_locks=False)
         self.session = session
         self.caller = caller
         self.is_block = is_block
-        self.holds: set[object] = set()
+        self.holds: set[Any] = set()
         self.is_ended = False
         self.is_abandoned = False
-        self.loss_waiters: list[Waiter] = []
+        self.is_released = False
+        self.end_waiters: list[Waiter] = []
         self.reserved_ids: list[str] = []
 
     def check_canceled(self) -> None:
@@ -72,9 +75,9 @@ class ThreadClaim(Acquisition):
         if self.is_ended:
             raise RuntimeError("this LockClient was closed")
 
-    def report_loss(self) -> None:
-        """Wake the threads that wait for the lock to be lost."""
-        for waiter in list(self.loss_waiters):
+    def report_end(self) -> None:
+        """Wake the threads that wait for the lock to be lost or released."""
+        for waiter in list(self.end_waiters):
             waiter.set()
 
 
@@ -118,29 +121,25 @@ class BlockingSession:
         """False in a forked child, which must leave its parent's locks alone."""
         return os.getpid() == self._pid
 
-    def claims_of(self, caller: object) -> list[ThreadClaim]:
-        """Return the claims through which a thread holds locks, outermost first."""
+    def granted_claims(self) -> list[ThreadClaim]:
+        """Return the claims through which callers hold locks, oldest first."""
         return [
-            claim
-            for claim in list(self.claims)
-            if claim.caller == caller and claim.lease is not None and not claim.is_ended
+            claim for claim in list(self.claims) if claim.lease is not None and not claim.is_ended
         ]
 
-    def acquire(
-        self, claim: ThreadClaim, wait_ms: int | None, enclosing: list[ThreadClaim]
-    ) -> Lease:
+    def acquire(self, claim: ThreadClaim, wait_ms: int | None, outer: ThreadClaim | None) -> Lease:
         """Acquire the locks of a claim. If this fails in any way, the caller must `abandon` it."""
         self.claims[claim] = None
-        if enclosing:
+        if outer is not None:
             # Use the outermost claim's ID, so that the cluster can detect deadlocks.
-            claim.client_id, claim.holds_other_locks = enclosing[0].client_id, True
+            claim.client_id, claim.holds_other_locks = outer.client_id, True
         while not self._reserve(claim):
             claim.client_id = derive_client_id(self.client_id)
         lease = run_inline(self.protocol.acquire(claim, wait_ms))
         claim.check_canceled()
         if claim.client_id not in claim.reserved_ids:  # The protocol has switched to a new ID.
             self._reserve(claim)
-        self._renewer.add(lease, claim.report_loss)
+        self._renewer.add(lease, claim.report_end)
         return lease
 
     def release(self, claim: ThreadClaim) -> None:
@@ -158,6 +157,8 @@ class BlockingSession:
                 log.warning("could not release %s, retrying: %s", _names(claim), error)
             else:
                 self._settle(claim)
+                claim.is_released = True
+                claim.report_end()
                 return
         self.abandon(claim)
 
@@ -169,7 +170,8 @@ class BlockingSession:
         if claim.lease is not None:
             self._renewer.remove(claim.lease)
             claim.lease.mark_lost()
-            claim.report_loss()
+            claim.is_released = True
+            claim.report_end()
         if self.protocol.needs_clean_up(claim):
             self._call_in_background(self._start_cleanup, claim)
             claim.is_abandoned = True
@@ -186,7 +188,7 @@ class BlockingSession:
             claim.is_ended = True
             if claim.lease is not None:
                 self.abandon(claim)
-            elif claim.caller != threading.get_ident():  # A signal handler may call `close`.
+            elif claim.caller.worker != threading.get_ident():  # `close` in a signal handler.
                 waiting.append(claim)
         for claim in waiting:  # Their own threads abandon these claims.
             while claim in self.claims and not claim.is_abandoned and lease_time() < deadline_s:

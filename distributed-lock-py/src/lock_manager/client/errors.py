@@ -45,7 +45,7 @@ class DeadlockDetected(LockError):
 
 
 class NestedLock(DeadlockDetected, LockTimeout):
-    """A thread or task requested a lock inside a block in which it already holds that lock.
+    """A caller requested a lock inside a block in which it already holds that lock.
 
     The request could only time out. Pass `reentrant=True` to allow nesting.
     """

@@ -35,7 +35,7 @@ class LockHandle:
         self.ttl_ms = ttl_ms
         # `create_handle` sets these.
         self._lease: Lease | None = None
-        self._lost_future: asyncio.Future[None] | None = None
+        self._end_futures: tuple[asyncio.Future[None], ...] = ()
 
     @property
     def lost(self) -> bool:
@@ -54,7 +54,7 @@ class LockHandle:
         return math.inf if self._lease is None else self._lease.remaining_s
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until the lock is lost.
+        """Wait until the lock is lost or released.
 
         Use this after `Lock.acquire`, or from outside an `async with` block. The block itself is
         canceled when its lock is lost.
@@ -65,13 +65,14 @@ class LockHandle:
         Returns:
             Whether the lock is lost.
         """
-        future = self._lost_future
+        futures, lease = self._end_futures, self._lease
         with suppress(TimeoutError):
             async with asyncio.timeout(None if timeout is None else to_seconds(timeout, "timeout")):
-                if future is not None and future.get_loop() is asyncio.get_running_loop():
-                    await asyncio.wait((future,))
-                    return True
-                while not self.lost:  # noqa: ASYNC110 - the lease belongs to another thread
+                if futures and futures[0].get_loop() is asyncio.get_running_loop():
+                    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+                    return futures[0].done() or self.lost
+                # The lease belongs to another thread.
+                while not (self.lost or (lease and lease.block_ended)):  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_INTERVAL_S)
         return self.lost
 
@@ -84,9 +85,9 @@ def create_handle(
     names: tuple[str, ...],
     lease: Lease,
     ttl_ms: int | None,
-    lost_future: asyncio.Future[None] | None = None,
+    *end_futures: asyncio.Future[None],
 ) -> LockHandle:
-    """Return the handle for a lease. `lost_future` is resolved when the lease is lost."""
+    """Return the handle for a lease. `end_futures` report its loss and its release, in order."""
     handle = LockHandle(names, lease.token, ttl_ms)
-    handle._lease, handle._lost_future = lease, lost_future
+    handle._lease, handle._end_futures = lease, end_futures
     return handle

@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar, cast
 
+from lock_manager.client.callers import Caller, CallStack
 from lock_manager.client.errors import InvalidArgument, LockError, LockHeld, LockTimeout, NestedLock
+from lock_manager.client.leases import Lease
 from lock_manager.client.specs import LockSpec
+from lock_manager.client.statements import Statement
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_milliseconds
 
 
 class CallerClaim(Protocol):
-    """A request for locks by one thread or task.
+    """A request for locks by one caller.
 
     Attributes:
-        caller: Identifies the thread or task.
+        holds: The holds that share this claim. There are several if the lock was reentered.
         is_block: Whether the claim belongs to a `with` block. No other caller can release it.
     """
 
     spec: LockSpec
     client_id: str
-    caller: object
+    holds: set[Any]
     is_block: bool
+    lease: Lease | None
 
 
 C = TypeVar("C", bound=CallerClaim)
@@ -30,19 +34,37 @@ H = TypeVar("H")
 
 
 class Hold(Generic[C, H]):
-    """One successful acquisition through a lock object. Reentrant holds share a claim."""
+    """One successful acquisition through a lock object. Reentrant holds share a claim.
 
-    def __init__(self, claim: C, handle: H, caller: object, *, is_block: bool) -> None:
+    Attributes:
+        is_block: Whether the hold began with entering a block, and not with `acquire`.
+        is_direct: Whether that block is a `with` statement on the lock itself.
+    """
+
+    def __init__(self, claim: C, handle: H, caller: Caller, *, is_block: bool) -> None:
         self.claim = claim
         self.handle = handle
         self.caller = caller
         self.is_block = is_block
+        self.is_direct = False
+
+    def pair_with(self, statement: Statement | None) -> None:
+        """Make the exit of `statement` end this hold."""
+        if statement is not None:
+            statement.hold, self.is_direct = self, statement.is_direct
 
 
 T = TypeVar("T", bound=Hold[Any, Any])
 
 
-def find_reentered(own_claims: Iterable[C], spec: LockSpec, wait_ms: int | None) -> C | None:
+def is_held_by(claim: CallerClaim, stack: CallStack) -> bool:
+    """Return whether the calls on `stack` are nested in one of the claim's holds."""
+    return any(hold.caller.encloses(stack) for hold in list(claim.holds))
+
+
+def find_reentered(
+    claims: Iterable[C], stack: CallStack, spec: LockSpec, wait_ms: int | None, *, is_block: bool
+) -> C | None:
     """Return the caller's claim that a reentrant request shares, or None if it needs its own.
 
     Raises:
@@ -50,7 +72,14 @@ def find_reentered(own_claims: Iterable[C], spec: LockSpec, wait_ms: int | None)
         LockHeld: The same, if the caller chose not to wait.
         InvalidArgument: The request has an option that the shared hold would silently ignore.
     """
-    for claim in own_claims:
+    own_claims = [
+        claim
+        for claim in claims
+        if not claim.spec.types.keys().isdisjoint(spec.names) and is_held_by(claim, stack)
+    ]
+    for claim in sorted(own_claims, key=_is_lost):
+        if not is_block and not claim.is_block and _is_lost(claim):
+            continue  # After a loss, `acquire` starts again.
         if spec.options.reentrant and claim.spec.covers(spec):
             if (field := spec.option_beyond(claim.spec)) is not None:
                 raise InvalidArgument(field, "must also be given where the lock is first acquired")
@@ -60,32 +89,58 @@ def find_reentered(own_claims: Iterable[C], spec: LockSpec, wait_ms: int | None)
     return None
 
 
-def require_hold(holds: Sequence[T], caller: object) -> T:
+def find_superseded(holds: Sequence[T], stack: CallStack, spec: LockSpec) -> list[T]:
+    """Return the lost holds that the caller's new hold replaces, so that they need no release.
+
+    The holds of other callers remain, because their `release` must not end the new hold. So do
+    reentrant holds, each of which has its own `release`.
+    """
+    if spec.options.reentrant:
+        return []
+    return [
+        hold
+        for hold in list(holds)
+        if not hold.is_block and hold.handle.lost and hold.caller.encloses(stack)
+    ]
+
+
+def require_hold(holds: Sequence[T], stack: CallStack) -> T:
     """Return the hold that `release` ends. Raise `RuntimeError` if there is none."""
-    hold = select_hold(holds, caller)
+    hold = select_hold(holds, stack)
     if hold is None:
         raise RuntimeError("cannot release a lock that is not held")
     return hold
 
 
-def select_hold(holds: Sequence[T], caller: object) -> T | None:
+def select_own_hold(holds: Sequence[T], stack: CallStack) -> T | None:
+    """Return the caller's latest hold."""
+    return next((hold for hold in reversed(list(holds)) if hold.caller.encloses(stack)), None)
+
+
+def select_hold(holds: Sequence[T], stack: CallStack) -> T | None:
     """Return the caller's latest hold or, as any thread may release a `threading.Lock`, another."""
-    candidates = list(holds)
-    own_holds = [hold for hold in candidates if hold.caller == caller]
-    others = [hold for hold in candidates if not hold.is_block]
-    return own_holds[-1] if own_holds else others[0] if others else None
+    if (own_hold := select_own_hold(holds, stack)) is not None:
+        return own_hold
+    others = [hold for hold in list(holds) if not hold.is_block]
+    # An earlier job of the same thread or task may have acquired the lock.
+    same_worker = [hold for hold in reversed(others) if hold.caller.worker == stack.worker]
+    return min(same_worker or others, key=lambda hold: hold.handle.lost, default=None)
 
 
-def select_block(holds: Sequence[T], caller: object) -> T | None:
-    """Return the hold that the caller ends by exiting a block.
-
-    The caller's own holds come first, because it may have released the lock inside the block and
-    acquired it again. It exits another caller's block if it closes a generator or an exit stack.
-    """
-    candidates = list(holds)
-    own_holds = [hold for hold in reversed(candidates) if hold.caller == caller]
+def select_block(holds: Sequence[T], stack: CallStack, statement: Statement | None) -> T:
+    """Return the hold that ends with a block. Raise `RuntimeError` if there is none."""
+    if statement is not None and statement.hold in holds:
+        return cast("T", statement.hold)
+    # The exit method was called by hand, or the block has released the lock and acquired it again.
+    candidates = [hold for hold in list(holds) if not hold.is_direct]
+    own_holds = [hold for hold in reversed(candidates) if hold.caller.encloses(stack)]
     # `max` returns the first block, or the first hold if there is no block.
-    return max(own_holds or candidates, key=lambda hold: hold.is_block, default=None)
+    hold = max(own_holds or candidates, key=lambda hold: hold.is_block, default=None)
+    return hold or require_hold(holds, stack)
+
+
+def _is_lost(claim: CallerClaim) -> bool:
+    return claim.lease is not None and claim.lease.lost
 
 
 def is_busy(error: LockError) -> bool:

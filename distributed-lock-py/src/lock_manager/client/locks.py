@@ -8,23 +8,27 @@ import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing
 from contextvars import ContextVar
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any, TypeVar, cast
 
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
+from lock_manager.client.callers import Caller, CallStack, calling_frame
 from lock_manager.client.errors import LockError, lease_lost
 from lock_manager.client.handles import LockHandle, create_handle
 from lock_manager.client.holds import (
     Hold,
     acquire_wait_ms,
     find_reentered,
+    find_superseded,
     is_busy,
     require_hold,
     select_block,
     select_hold,
+    select_own_hold,
 )
 from lock_manager.client.session import Claim, Session
 from lock_manager.client.specs import LockSpec
+from lock_manager.client.statements import PairedExit, Statement, take_statement
 from lock_manager.vendor.nodekit.client.arguments import Duration
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -36,9 +40,9 @@ _enclosing_claims: ContextVar[tuple[Claim, ...]] = ContextVar("claims", default=
 class _TaskHold(Hold[Claim, LockHandle]):
     """A hold by a task. If it belongs to a block, the task is canceled when the lock is lost."""
 
-    def __init__(self, claim: Claim, handle: LockHandle, *, is_block: bool) -> None:
+    def __init__(self, claim: Claim, handle: LockHandle, caller: Caller, *, is_block: bool) -> None:
         self._task = asyncio.current_task()
-        super().__init__(claim, handle, self._task, is_block=is_block)
+        super().__init__(claim, handle, caller, is_block=is_block)
         self._initial_cancel_count = self._task.cancelling() if self._task is not None else 0
         self._cancelled = False
         if is_block:
@@ -69,9 +73,10 @@ class _Release:
     def __init__(self, hold: _TaskHold) -> None:
         self._hold = hold
         claim = hold.claim
-        claim.hold_count -= 1
-        self._needs_wait = not claim.hold_count and not hold.handle.lost
-        if not claim.hold_count:
+        claim.holds.discard(hold)
+        self._needs_wait = not claim.holds and not hold.handle.lost
+        if not claim.holds:
+            claim.session.movable_claims.pop(claim, None)
             if claim.lease is not None:
                 claim.lease.block_ended = True
             claim.session.end(claim)
@@ -102,11 +107,16 @@ class Lock:
         self._get_session = get_session
         self._source = source
         self._holds: list[_TaskHold] = []
+        self._call_holds: list[_TaskHold] = []  # The holds of calls to decorated functions.
 
     @property
     def held(self) -> LockHandle | None:
-        """The handle of the current hold, with its fencing token, or None if there is no hold."""
-        hold = select_hold(self._holds, asyncio.current_task())
+        """The handle of the current hold, with its fencing token, or None if there is no hold.
+
+        Inside a function that this lock decorates, it is the handle of the current call.
+        """
+        stack = _stack_of(calling_frame())
+        hold = select_own_hold(self._call_holds, stack) or select_hold(self._holds, stack)
         return None if hold is None else hold.handle
 
     def locked(self) -> bool:
@@ -137,7 +147,8 @@ class Lock:
         """
         spec = require_spec(self._source)
         try:
-            await self._acquire(spec, acquire_wait_ms(spec, blocking, timeout), is_block=False)
+            wait_ms = acquire_wait_ms(spec, blocking, timeout)
+            await self._acquire(spec, wait_ms, calling_frame(), is_block=False)
         except LockError as error:
             if is_busy(error):
                 return False
@@ -154,52 +165,59 @@ class Lock:
         Raises:
             RuntimeError: The lock is not held.
         """
-        return self._end(require_hold(self._holds, asyncio.current_task()))[0]
+        return self._end(require_hold(self._holds, _stack_of(calling_frame())))[0]
 
     async def __aenter__(self) -> LockHandle:
         spec = require_spec(self._source)
-        return (await self._acquire(spec, spec.options.wait_ms, is_block=True)).handle
+        hold = await self._acquire(spec, spec.options.wait_ms, calling_frame(), is_block=True)
+        return hold.handle
 
-    async def __aexit__(
+    async def _exit(
         self,
         exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
+        statement: Statement | None = None,
     ) -> None:
-        task = asyncio.current_task()
-        hold = select_block(self._holds, task) or require_hold(self._holds, task)
+        hold = select_block(self._holds, _stack_of(calling_frame()), statement)
         release, was_canceled_by_loss = self._end(hold)
         await release.wait()
         is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)
         if is_own_cancellation or (error is None and hold.handle.lost):
             raise lease_lost(hold.handle.names) from None
 
+    __aexit__ = PairedExit(_exit)
+
     def __call__(self, function: F) -> F:
         """Decorate a coroutine function or an asynchronous generator, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. If the lock is
-        lost, its next step raises `LeaseLost`.
+        lost, its next step raises `LeaseLost`. The function can read `held`.
         """
         if isinstance(function, staticmethod | classmethod):
             return cast("F", type(function)(self(function.__func__)))
         if inspect.isgeneratorfunction(function):
             raise TypeError("use lock_manager.blocking.LockClient to guard a synchronous generator")
 
-        def new_lock(*args: Any, **kwargs: Any) -> Lock:
-            spec = spec_for_call(self._source, args, kwargs)
-            return Lock(self._get_session, spec)
-
         async def guarded(*args: Any, **kwargs: Any) -> Any:
-            async with new_lock(*args, **kwargs):
+            lock = Lock(self._get_session, spec_for_call(self._source, args, kwargs))
+            lock._holds = self._call_holds
+            async with lock:
                 return await function(*args, **kwargs)
 
         async def guarded_generator(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
             # `async with` would cancel the consumer while the generator is suspended.
-            lock = new_lock(*args, **kwargs)
-            spec = require_spec(lock._source)
-            hold = await lock._acquire(spec, spec.options.wait_ms, is_block=False)
+            spec = spec_for_call(self._source, args, kwargs)
+            lock = Lock(self._get_session, spec)
+            hold = await lock._acquire(
+                spec, spec.options.wait_ms, inspect.currentframe(), is_block=False
+            )
+            self._call_holds.append(hold)
             try:
                 async with aclosing(function(*args, **kwargs)) as generator:
+                    # While the generator is being canceled, this frame may not be on the stack.
+                    if frame := getattr(generator, "ag_frame", None):
+                        hold.caller.add_block(frame)
                     step = functools.partial(generator.asend, None)
                     while not hold.handle.lost:
                         try:
@@ -211,6 +229,7 @@ class Lock:
                         except Exception as error:  # noqa: BLE001 - thrown into the generator
                             step = functools.partial(generator.athrow, error)
             finally:
+                self._call_holds.remove(hold)
                 await lock._end(hold)[0].wait()
             if hold.handle.lost:
                 raise lease_lost(spec.names)
@@ -218,11 +237,23 @@ class Lock:
         wrapper = guarded_generator if inspect.isasyncgenfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))
 
-    async def _acquire(self, spec: LockSpec, wait_ms: int | None, *, is_block: bool) -> _TaskHold:
-        session, task = self._get_session(), asyncio.current_task()
-        enclosing = [claim for claim in _enclosing_claims.get() if claim.hold_count]
-        own_claims = (each for each in enclosing if each.caller is task and each.session is session)
-        claim = find_reentered(own_claims, spec, wait_ms)
+    def _call_handle(self, frame: FrameType | None) -> LockHandle | None:
+        """Return the handle of the decorated call in which `frame` runs, if any."""
+        hold = select_own_hold(self._call_holds, _stack_of(frame))
+        return None if hold is None else hold.handle
+
+    async def _acquire(
+        self, spec: LockSpec, wait_ms: int | None, frame: FrameType | None, *, is_block: bool
+    ) -> _TaskHold:
+        statement = take_statement(frame) if is_block else None
+        session, stack = self._get_session(), _stack_of(frame)
+        caller = Caller(stack, is_statement=statement is not None and statement.is_direct)
+        enclosing = [claim for claim in _enclosing_claims.get() if claim.holds]
+        claims = [each for each in enclosing if each.session is session]
+        claims += list(session.movable_claims)
+        claim = find_reentered(claims, stack, spec, wait_ms, is_block=is_block)
+        superseded = [] if is_block else find_superseded(self._holds, stack, spec)
+        del stack, frame  # The frames must not outlive their calls while this one waits.
         if claim is None:
             claim = Claim(session, spec, wait_ms, enclosing, is_block=is_block)
             session.begin(claim)
@@ -235,13 +266,20 @@ class Lock:
             session.end(claim)
             await claim.wait_settled()
             raise
-        handle = create_handle(spec.names, lease, claim.spec.options.ttl_ms, claim.lost)
-        hold = _TaskHold(claim, handle, is_block=is_block)
-        claim.hold_count += 1
+        ttl_ms = claim.spec.options.ttl_ms
+        handle = create_handle(spec.names, lease, ttl_ms, claim.lost, claim.settled)
+        hold = _TaskHold(claim, handle, caller, is_block=is_block)
+        hold.pair_with(statement)
+        if caller.can_move:
+            session.movable_claims[claim] = None
+        claim.holds.add(hold)
         self._holds.append(hold)
         if handle.lost:
             self._end(hold)
             raise lease_lost(spec.names)
+        for lost_hold in superseded:
+            if lost_hold in self._holds:
+                self._end(lost_hold)
         return hold
 
     def _end(self, hold: _TaskHold) -> tuple[_Release, bool]:
@@ -249,3 +287,10 @@ class Lock:
         self._holds.remove(hold)
         was_canceled_by_loss = hold.exit()
         return _Release(hold), was_canceled_by_loss
+
+
+def _stack_of(frame: FrameType | None) -> CallStack:
+    try:
+        return CallStack(frame, asyncio.current_task())
+    except RuntimeError:  # No event loop is running.
+        return CallStack(frame, None)

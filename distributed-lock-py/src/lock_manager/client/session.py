@@ -18,7 +18,7 @@ import asyncio
 import logging
 import math
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from lock_manager.client.background import CallerLoop, ClientThread
 from lock_manager.client.cluster import Cluster
@@ -69,8 +69,7 @@ class Claim(Acquisition):
         self.session: Session = session
         self.wait_ms = wait_ms
         self.is_block = is_block
-        self.caller: object = asyncio.current_task()
-        self.hold_count = 0  # More than 1 if the lock was reentered.
+        self.holds: set[Any] = set()  # There are several if the lock was reentered.
         loop = asyncio.get_running_loop()
         self.granted: asyncio.Future[Lease] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
@@ -120,6 +119,8 @@ class Session:
         self.closed = False
         self.unsettled: set[Claim] = set()
         """The claims that may still have a request in flight, even after `close`."""
+        self.movable_claims: dict[Claim, None] = {}
+        """The granted claims that belong to generators, which any task may resume."""
         self._background = background
         self._protocol = LockProtocol(
             Cluster(settings, AsyncioTransport(background.now)), timeout_s
@@ -276,6 +277,8 @@ class Session:
             self._untrack_lease(claim, lease)
             claim.loss_reported = True
             claim.resolve(claim.lost, None)
+            if not claim.is_block:  # The caller need not release a lost lock to acquire it again.
+                self._end(claim)
         elif lease.expires_s < math.inf:
             remaining_s = max(lease.expires_s - self._background.now(), 0.001)
             loop = asyncio.get_running_loop()

@@ -1,0 +1,536 @@
+"""Tests that locks belong to callers, whichever threads or tasks run their code."""
+
+from __future__ import annotations
+
+import asyncio
+import code
+import contextlib
+import contextvars
+import queue
+import sys
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+
+import greenlet
+import pytest
+from fastapi import Depends, FastAPI
+from fastapi.responses import StreamingResponse
+
+import lock_manager
+from lock_manager import blocking
+from lock_support.shared_cluster import force_release
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+both_modes = pytest.mark.parametrize("reentrant", [False, True])
+
+
+@pytest.fixture
+def name(request):
+    return request.node.name
+
+
+@pytest.fixture
+def client(lock_cluster):
+    with contextlib.closing(blocking.LockClient(lock_cluster.urls)) as client:
+        yield client
+
+
+@pytest.fixture
+async def async_client(lock_cluster):
+    async with lock_manager.LockClient(lock_cluster.urls) as client:
+        yield client
+
+
+class QueuePool:
+    """A pool with one thread, as an application might write it."""
+
+    def __init__(self):
+        self._jobs = queue.Queue()
+        self._thread = threading.Thread(target=self._work)
+        self._thread.start()
+
+    def _work(self):
+        for job, future in iter(self._jobs.get, None):
+            try:
+                future.set_result(job())
+            except Exception as error:  # noqa: BLE001 - passed to the submitter
+                future.set_exception(error)
+
+    def submit(self, function, *args):
+        future = Future()
+        self._jobs.put((partial(function, *args), future))
+        return future
+
+    def shutdown(self):
+        self._jobs.put(None)
+        self._thread.join()
+
+
+@pytest.fixture(params=["executor", "copied context", "own pool", "greenlets"])
+def run_job(request):
+    """Return a function that runs unrelated jobs, all on the same thread."""
+    if request.param == "greenlets":
+        yield lambda job: greenlet.greenlet(job).switch()
+        return
+    pool = QueuePool() if request.param == "own pool" else ThreadPoolExecutor(1)
+    if request.param == "copied context":
+        yield lambda job: pool.submit(contextvars.copy_context().run, job).result()
+    else:
+        yield lambda job: pool.submit(job).result()
+    pool.shutdown()
+
+
+def hold(lock):
+    with lock as held:
+        yield held
+
+
+def as_generator(lock):
+    steps = hold(lock)
+    return partial(next, steps), steps.close
+
+
+def as_decorated_generator(lock):
+    steps = lock(pause)()
+    return partial(next, steps), steps.close
+
+
+def pause():
+    yield
+
+
+def as_context_manager(lock):
+    manager = contextlib.contextmanager(hold)(lock)
+    return manager.__enter__, partial(manager.__exit__, None, None, None)
+
+
+def as_exit_stack(lock):
+    stack = contextlib.ExitStack()
+    return partial(stack.enter_context, lock), stack.close
+
+
+def as_methods(lock):
+    return lock.__enter__, lambda: lock.__exit__(None, None, None)
+
+
+def as_acquire(lock):
+    def begin():
+        if not lock.acquire():
+            raise blocking.LockTimeout
+
+    return begin, lock.release
+
+
+FORMS = [
+    as_generator,
+    as_decorated_generator,
+    as_context_manager,
+    as_exit_stack,
+    as_methods,
+    as_acquire,
+]
+
+
+@both_modes
+@pytest.mark.parametrize("form", FORMS)
+def test_jobs_on_one_thread_take_turns(client, name, run_job, form, reentrant):
+    lock = client.lock(name, reentrant=reentrant, wait=0.02)
+    enter, leave = form(lock)
+    run_job(enter)
+    with pytest.raises(blocking.LockTimeout) as raised:
+        run_job(form(lock)[0])
+    assert not isinstance(raised.value, blocking.NestedLock)
+    leave()
+    assert not client.holders(name)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_function_reenters_what_it_has_entered(client, name, form):
+    lock = client.lock(name, reentrant=True, wait=0)
+    enter, leave = form(lock)
+    enter()
+    with lock as held:
+        assert [holder.fencing_token for holder in client.holders(name)] == [held.fencing_token]
+    if form is not as_acquire:
+        with pytest.raises(blocking.NestedLock):
+            client.lock(name).acquire()
+    leave()
+    assert not client.holders(name)
+
+
+def test_context_managers_nest(client, name):
+    lock = client.lock(name, reentrant=True, wait=0)
+    manager = contextlib.contextmanager(hold)
+
+    def read_token():
+        with manager(lock) as held:
+            return held.fencing_token
+
+    with manager(lock) as outer, manager(lock) as inner:
+        assert outer.fencing_token == inner.fencing_token == read_token()
+        assert contextvars.copy_context().run(read_token) == outer.fencing_token
+
+
+def test_loop_reenters_its_own_holds(client, name):
+    lock = client.lock(name, reentrant=True, wait=0)
+
+    def begin():
+        return lock.acquire()
+
+    with contextlib.ExitStack() as stack:
+        for _ in range(20):
+            stack.enter_context(lock)
+    for acquired in ([lock.acquire() for _ in range(20)], [begin() for _ in range(20)]):
+        assert all(acquired)
+        for _ in acquired:
+            lock.release()
+    assert not client.holders(name)
+
+
+def test_reentered_hold_outlives_the_outer_block(client, name):
+    lock = client.lock(name, reentrant=True, wait=0)
+
+    def begin():
+        with lock:
+            lock.acquire()
+
+    begin()
+    assert lock.acquire()
+
+
+@pytest.mark.parametrize("is_decorated", [False, True])
+def test_generator_keeps_its_hold_on_another_thread(client, name, is_decorated):
+    lock, tokens = client.lock(name, reentrant=True, wait=0), []
+
+    def reenter():
+        with lock as held:
+            tokens.append(held.fencing_token)
+        with pytest.raises(blocking.NestedLock):
+            client.lock(name).acquire()
+
+    def rows():
+        with contextlib.nullcontext() if is_decorated else lock:
+            try:
+                while True:
+                    yield reenter()
+            finally:
+                reenter()
+
+    steps = lock(rows)() if is_decorated else rows()
+    next(steps)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(next, steps).result()
+        pool.submit(steps.close).result()
+    assert tokens == [tokens[0]] * 3
+    assert not client.holders(name)
+
+
+@pytest.mark.skipif(sys.gettrace() is not None, reason="a tracer occupies the frames' slots")
+def test_later_call_of_the_same_function_is_another_caller(client, name, run_job):
+    lock = client.lock(name, reentrant=True, wait=0)
+
+    def handle(is_first):
+        if is_first:
+            return lock.acquire()
+        return lock.acquire(blocking=False)
+
+    assert [run_job(partial(handle, not number)) for number in range(9)] == [True] + [False] * 8
+
+
+def test_hold_survives_a_debugger(client, name):
+    lock = client.lock(name, reentrant=True, wait=0)
+    lock.acquire()
+    frame = sys._getframe()
+    tracer, frame.f_trace = sys.gettrace() and frame.f_trace, None  # As pdb does on `continue`.
+    assert lock.acquire()
+    frame.f_trace = tracer
+
+
+def test_inputs_of_an_interactive_shell_are_one_caller(client, name):
+    shell = code.InteractiveConsole({"lock": client.lock(name, reentrant=True, wait=0)})
+    for line in ("first = lock.acquire()", "second = lock.acquire()"):
+        shell.push(line)
+    assert shell.locals["first"] is shell.locals["second"] is True
+
+
+@pytest.mark.parametrize(("reentrant", "depth"), [(False, 1), (True, 1), (True, 3)])
+def test_condition_releases_the_lock_while_it_waits(client, name, reentrant, depth):
+    condition, items = threading.Condition(client.lock(name, reentrant=reentrant, wait=60)), []
+
+    def produce():
+        for item in range(3):
+            with condition:
+                items.append(item)
+                condition.notify()
+
+    with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
+        for _ in range(depth):
+            stack.enter_context(condition)
+        for _ in range(2):
+            assert not condition.wait(0)
+        producer = pool.submit(produce)
+        assert condition.wait_for(lambda: len(items) == 3, 60)
+        assert client.holders(name)
+    producer.result()
+    assert not client.holders(name)
+    with pytest.raises(RuntimeError):
+        condition.notify()
+
+
+def test_abandoned_generator_releases_its_lock(client, name):
+    def read_first_row():
+        rows = hold(client.lock(name))
+        next(rows)
+
+    read_first_row()
+    assert not client.holders(name)
+
+
+def test_exit_stacks_end_their_own_holds(client, name, run_job):
+    lock = client.lock(name, lock_type="shared")
+    stacks = [contextlib.ExitStack() for _ in range(3)]
+    handles = [run_job(partial(stack.enter_context, lock)) for stack in stacks]
+    run_job(stacks[1].close)
+    assert [held.remaining > 0 for held in handles] == [True, False, True]
+
+
+def test_leaving_the_client_keeps_the_lock_of_an_earlier_job(client, name, run_job):
+    def use_briefly():
+        with client:
+            pass
+
+    run_job(client.lock(name).acquire)
+    run_job(use_briefly)
+    assert client.holders(name)
+
+
+async def request(app, path):
+    """Send a GET request to an ASGI application, and return the body of the response."""
+    chunks = []
+
+    async def send(message):
+        chunks.append(message.get("body", b""))
+
+    scope = {"type": "http", "method": "GET", "path": path, "query_string": b"", "headers": []}
+    await app(scope, asyncio.Event().wait, send)
+    return b"".join(chunks)
+
+
+@both_modes
+@pytest.mark.parametrize("path", ["/dependency", "/async_dependency", "/stream"])
+async def test_fastapi_requests_take_turns(client, async_client, name, path, reentrant):
+    app, inside, entered = FastAPI(), [], threading.Semaphore(0)
+
+    @contextlib.contextmanager
+    def exclusively(held):
+        inside.append(held)
+        entered.release()
+        yield held
+        assert inside == [held]
+        inside.clear()
+
+    def guard():
+        with client.lock(name, reentrant=reentrant, wait=60) as held, exclusively(held):
+            yield held
+
+    async def async_guard():
+        async with async_client.lock(name, reentrant=reentrant, wait=60) as held:
+            with exclusively(held):
+                yield held
+
+    for route, dependency in (("/dependency", guard), ("/async_dependency", async_guard)):
+
+        @app.get(route)
+        async def pay(held=Depends(dependency)):  # noqa: B008
+            await asyncio.sleep(0.05)
+            return held.fencing_token
+
+    @app.get("/stream")
+    def stream():
+        return StreamingResponse(part for held in guard() for part in [*" " * 50, token_of(held)])
+
+    def token_of(held):
+        return str(held.fencing_token)
+
+    responses = []
+    for _ in range(4):  # Each request starts while the thread of the previous one is idle.
+        responses.append(asyncio.create_task(request(app, path)))
+        assert await asyncio.to_thread(entered.acquire, timeout=60)
+    assert len({int(body) for body in await asyncio.gather(*responses)}) == 4
+
+
+async def test_tasks_do_not_share_a_blocking_hold(client, name):
+    lock = client.lock(name, reentrant=True, wait=0)
+
+    async def run():
+        return lock.acquire()
+
+    assert await run()
+    assert not await asyncio.create_task(run())
+
+
+# The asyncio client
+
+
+async def hold_async(lock):
+    async with lock as held:
+        yield held
+
+
+@both_modes
+async def test_generators_that_one_task_steps_take_turns(async_client, name, reentrant):
+    lock = async_client.lock(name, reentrant=reentrant, wait=0.02)
+    streams, outcomes = [hold_async(lock), hold_async(lock)], []
+    for stream in streams:
+        try:
+            outcomes.append(type(await anext(stream)))
+        except lock_manager.LockError as error:
+            outcomes.append(type(error))
+    await streams[0].aclose()
+    assert outcomes == [lock_manager.LockHandle, lock_manager.LockTimeout]
+
+
+async def test_async_generator_keeps_its_hold_in_another_task(async_client, name):
+    lock = async_client.lock(name, reentrant=True, wait=0)
+
+    async def rows():
+        async with lock as outer:
+            yield outer.fencing_token
+            with pytest.raises(lock_manager.NestedLock):
+                await async_client.lock(name).acquire()
+            async with lock as inner:
+                yield inner.fencing_token
+
+    steps = rows()
+    first, second, _ = [await asyncio.ensure_future(anext(steps, None)) for _ in range(3)]
+    assert first == second
+    assert not await async_client.holders(name)
+
+
+async def test_async_context_managers_nest(async_client, name):
+    lock = async_client.lock(name, reentrant=True, wait=0)
+    manager = contextlib.asynccontextmanager(hold_async)
+    async with manager(lock) as outer, manager(lock) as inner:
+        assert outer.fencing_token == inner.fencing_token
+        assert not await asyncio.create_task(lock.acquire())
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(3):
+            await stack.enter_async_context(lock)
+    assert [await lock.acquire() for _ in range(3)] == [True] * 3
+
+
+async def test_async_generators_end_their_own_holds(async_client, name):
+    lock = async_client.lock(name, lock_type="shared")
+    streams = [hold_async(lock) for _ in range(3)]
+    handles = [await anext(stream) for stream in streams]
+    await streams[1].aclose()
+    assert [held.remaining > 0 for held in handles] == [True, False, True]
+    await streams[0].aclose()
+    await streams[2].aclose()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="requires eager tasks")
+async def test_eager_task_is_another_caller(async_client, name):
+    lock = async_client.lock(name, reentrant=True, wait=0)
+
+    async def rows():
+        async with lock:
+            loop = asyncio.get_running_loop()
+            yield await asyncio.eager_task_factory(loop, lock.acquire())
+
+    assert [is_acquired async for is_acquired in rows()] == [False]
+
+
+# Decorated functions
+
+
+def test_decorated_calls_see_their_own_handles(client, name):
+    lock, both_hold = client.lock(lambda key: f"{name}:{key}"), threading.Barrier(2)
+
+    @lock
+    def function(key):
+        both_hold.wait(60)
+        return lock.held.names
+
+    @lock
+    def generator(key):
+        yield lock.held.names
+
+    @lock
+    async def coroutine(key):
+        return lock.held.names
+
+    with ThreadPoolExecutor(2) as pool:
+        names = list(pool.map(function, range(2)))
+    names += [*generator(2), asyncio.run(coroutine(3))]
+    assert names == [(f"{name}:{key}",) for key in range(4)]
+    assert lock.held is None
+
+
+async def test_decorated_async_calls_see_their_own_handles(async_client, name):
+    lock, both_hold = async_client.lock(lambda key: f"{name}:{key}"), asyncio.Barrier(2)
+
+    @lock
+    async def coroutine(key):
+        await both_hold.wait()
+        return lock.held.names
+
+    @lock
+    async def generator(key):
+        yield lock.held.names
+
+    names = await asyncio.gather(coroutine(0), coroutine(1))
+    names += [each async for each in generator(2)]
+    assert names == [(f"{name}:{key}",) for key in range(3)]
+    assert lock.held is None
+
+
+# Holds that have ended
+
+
+@both_modes
+def test_lost_lock_is_acquired_again(lock_cluster, client, name, reentrant):
+    lock, handles = client.lock(name, ttl=3, reentrant=reentrant), queue.Queue()
+
+    def elect():
+        for _ in range(2):
+            lock.acquire()
+            handles.put(held := lock.held)
+            was_lost = held.wait_lost()
+        return was_lost
+
+    with ThreadPoolExecutor(1) as pool:
+        elector = pool.submit(elect)
+        first = handles.get(timeout=60)
+        force_release(lock_cluster, name)
+        assert handles.get(timeout=60) is lock.held is not first
+        lock.release()
+        assert elector.result(timeout=60) is False
+    assert not client.holders(name)
+
+
+def test_release_after_a_loss_spares_the_next_holder(lock_cluster, client, name):
+    lock = client.lock(name, ttl=3)
+    lock.acquire()
+    force_release(lock_cluster, name)
+    assert lock.held.wait_lost()
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lock.acquire).result()
+    with pytest.raises(blocking.LeaseLost):
+        lock.release()
+    assert client.holders(name)
+
+
+@both_modes
+async def test_lost_async_lock_is_acquired_again(lock_cluster, async_client, name, reentrant):
+    lock = async_client.lock(name, ttl=3, reentrant=reentrant)
+    await lock.acquire()
+    force_release(lock_cluster, name)
+    assert await lock.held.wait_lost()
+    assert await lock.acquire(timeout=60)
+    watchdog = asyncio.create_task(lock.held.wait_lost())
+    await lock.release()
+    assert await watchdog is False
+    assert not await async_client.holders(name)
