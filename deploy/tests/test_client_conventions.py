@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import socket
 import subprocess
 import sys
-import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
-from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
@@ -33,43 +27,9 @@ COMMANDS = {
     "queue": ["send", "a", "1"],
     "cache": ["get", "a"],
 }
-IMPORT_PATH = os.pathsep.join(
-    str(Path(import_module(layout.package).__file__).parents[1]) for layout in LAYOUTS.values()
-)
 each_client = pytest.mark.parametrize(
     ("service", "is_blocking"), [(name, flag) for name in CLIENTS for flag in (False, True)]
 )
-
-
-@pytest.fixture(scope="module")
-def root(tmp_path_factory):
-    return tmp_path_factory.mktemp("clusters")
-
-
-@pytest.fixture(scope="module")
-def clusters(root):
-    with contextlib.ExitStack() as stack:
-        started = {}
-        for name, layout in LAYOUTS.items():
-            (root / name).mkdir()
-            started[name] = stack.enter_context(
-                contextlib.closing(LiveCluster(layout, root / name))
-            )
-            started[name].begin()
-        yield started
-
-
-@pytest.fixture(scope="module")
-def environment(clusters, root):
-    """Return the variables that `dev` would print, with URLs that have no scheme."""
-    variables = {
-        f"{LAYOUTS[name].package.upper()}_URL": ",".join(
-            url.partition("://")[2] for url in cluster.urls
-        )
-        for name, cluster in clusters.items()
-    }
-    certificate = str(root / "secure" / "server.crt")
-    return variables | {"SECURE_STORE_TOKEN": TOKEN, "SECURE_STORE_CERT": certificate}
 
 
 def call(service, is_blocking, *args, **options):
@@ -168,10 +128,10 @@ def test_network_error_becomes_the_package_exception(service, is_blocking, host)
 
 
 @pytest.mark.parametrize("service", COMMANDS)
-def test_commands_detect_another_service(clusters, service):
+def test_commands_detect_another_service(clusters, import_path, service):
     other, name = ("cache", "mesi-cache") if service == "lock" else ("lock", "lock-manager")
     package = LAYOUTS[service].package
-    variables = {"PYTHONPATH": IMPORT_PATH, f"{package.upper()}_URL": clusters[other].url}
+    variables = {"PYTHONPATH": import_path, f"{package.upper()}_URL": clusters[other].url}
     for arguments in (["status"], COMMANDS[service]):
         result = subprocess.run(
             [sys.executable, "-m", package, *arguments],
@@ -182,67 +142,3 @@ def test_commands_detect_another_service(clusters, service):
         )
         assert result.returncode
         assert f"is a {name} node" in result.stdout + result.stderr
-
-
-WEB_APPLICATION = """
-import asyncio, time
-from lock_manager.blocking import LockClient
-from mesi_cache.blocking import CacheClient
-from message_queue.blocking import QueueClient
-from secure_store.blocking import SecureClient
-
-locks, cache, queue, store = LockClient(), CacheClient(), QueueClient(), SecureClient()
-
-def count():
-    with locks.lock("counter", wait=60):
-        number = cache.get(KEY, 0) + 1
-        time.sleep(0.001)
-        cache.set(KEY, number)
-        store.set("counter", number)
-        queue.produce("counted", number)
-    return number
-
-count()  # With --preload, this runs before the fork and before gevent's patches.
-
-def application(environ, start_response):
-    number = count()
-    try:
-        asyncio.get_running_loop()  # Django would reject database calls if this succeeded.
-    except RuntimeError:
-        start_response("200 OK", [])
-        return [str(number).encode()]
-"""
-
-
-@pytest.mark.skipif(sys.platform == "win32", reason="gunicorn requires fork")
-@pytest.mark.parametrize("worker", ["gevent", "gthread"])
-def test_blocking_clients_work_in_preloaded_gunicorn_workers(environment, tmp_path, worker):
-    (tmp_path / "web.py").write_text(f"KEY = {worker!r}\n{WEB_APPLICATION}")
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
-        options = [
-            "--preload",
-            "-w2",
-            "--threads=4",
-            "-k",
-            worker,
-            f"--bind=fd://{listener.fileno()}",
-        ]
-        server = subprocess.Popen(
-            [sys.executable, "-m", "gunicorn", *options, "--no-control-socket", "web"],
-            cwd=tmp_path,
-            env=os.environ | environment | {"PYTHONPATH": IMPORT_PATH},
-            pass_fds=[listener.fileno()],
-        )
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-    def fetch(_):
-        with opener.open(url, timeout=90) as response:
-            return int(response.read())
-
-    try:
-        with ThreadPoolExecutor(8) as pool:
-            assert sorted(pool.map(fetch, range(40))) == list(range(2, 42))
-    finally:
-        server.terminate()
-        server.wait()

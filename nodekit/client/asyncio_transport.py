@@ -98,6 +98,7 @@ class AsyncioTransport(Transport):
 
     async def close(self) -> None:
         """Close this loop's idle connections now, and each busy one when its response arrives."""
+        forking.check()
         pool = self._pools.pop(asyncio.get_running_loop(), None)
         if pool is None:
             return
@@ -118,6 +119,7 @@ class AsyncioTransport(Transport):
         self._pools = {}
 
     def _get_pool(self) -> _Pool:
+        forking.check()
         loop = asyncio.get_running_loop()
         pool = self._pools.get(loop)
         if pool is None:

@@ -23,7 +23,7 @@ from copy import copy
 from functools import partial, wraps
 from threading import current_thread
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from message_queue import _compat, client
 from message_queue.client import (
@@ -39,6 +39,7 @@ from message_queue.client import (
 )
 from message_queue.client.leases import install_sigterm_handler
 from message_queue.client.message import delivery_of
+from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.background import Pending, shared_loop
 from message_queue.vendor.nodekit.client.blocking import (
     Blocking,
@@ -65,6 +66,26 @@ __all__ = [
 
 
 P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _wrap_request(
+    function: Callable[Concatenate[client.QueueClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[QueueClient, P], T]:
+    """Wrap a method of the client, so that it leaves no timers behind in uWSGI's master process.
+
+    A timer would wake the background thread, which must not happen while uWSGI forks a worker.
+    """
+    wrapped = wrap_coroutine(function)
+
+    @wraps(function)
+    def call(self: QueueClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if forking.is_uwsgi_master() and not self._has_consumed:
+            with self:
+                return wrapped(self, *args, **kwargs)
+        return wrapped(self, *args, **kwargs)
+
+    return call
 
 
 def _wrap_settlement(
@@ -118,7 +139,7 @@ def _wrap_consume(
     def call(
         self: QueueClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[Message, None, None]:
-        pid = None
+        pid, self._has_consumed = None, True
         while pid != os.getpid():
             pid = os.getpid()
             with closing(subscribe(self, *args, **kwargs)) as messages:
@@ -253,6 +274,7 @@ class QueueClient(Blocking[client.QueueClient]):
     """
 
     _client: client.QueueClient | None = None  # `__del__` also runs if `__init__` has raised.
+    _has_consumed = False
     _closing: client.QueueClient | None = None
     """The asyncio client whose closing had to wait for a `with message` block."""
 
@@ -265,6 +287,7 @@ class QueueClient(Blocking[client.QueueClient]):
     def __del__(self) -> None:
         # The background loop would keep the connections open forever. The garbage collector may
         # run on any thread, including that loop's, so this must not wait.
+        forking.check()
         if self._client is not None and not sys.is_finalizing():
             Pending(shared_loop(), self._client.close()).start()
 
@@ -288,6 +311,7 @@ class QueueClient(Blocking[client.QueueClient]):
         Args:
             within_s: Maximum time to wait, in seconds.
         """
+        forking.check()
         inner = self._client
         if inner is not None and inner._is_processing_in(current_thread()):
             self._closing = inner
@@ -295,16 +319,16 @@ class QueueClient(Blocking[client.QueueClient]):
         else:
             super().close(within_s)
 
-    produce = wrap_coroutine(client.QueueClient.produce)
-    produce_many = wrap_coroutine(client.QueueClient.produce_many)
+    produce = _wrap_request(client.QueueClient.produce)
+    produce_many = _wrap_request(client.QueueClient.produce_many)
     consume = _wrap_consume(client.QueueClient.consume)
-    publish = wrap_coroutine(client.QueueClient.publish)
-    publish_many = wrap_coroutine(client.QueueClient.publish_many)
-    create_topic = wrap_coroutine(client.QueueClient.create_topic)
-    delete_topic = wrap_coroutine(client.QueueClient.delete_topic)
-    subscribe = wrap_coroutine(client.QueueClient.subscribe)
-    unsubscribe = wrap_coroutine(client.QueueClient.unsubscribe)
-    subscriptions = wrap_coroutine(client.QueueClient.subscriptions)
+    publish = _wrap_request(client.QueueClient.publish)
+    publish_many = _wrap_request(client.QueueClient.publish_many)
+    create_topic = _wrap_request(client.QueueClient.create_topic)
+    delete_topic = _wrap_request(client.QueueClient.delete_topic)
+    subscribe = _wrap_request(client.QueueClient.subscribe)
+    unsubscribe = _wrap_request(client.QueueClient.unsubscribe)
+    subscriptions = _wrap_request(client.QueueClient.subscriptions)
 
 
 _compat.add_blocking_internals(QueueClient)

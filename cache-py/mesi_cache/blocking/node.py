@@ -20,6 +20,7 @@ from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.memoize.computations import consume_exception
 from mesi_cache.operations import CacheOperations
 from mesi_cache.storage.executor import ExitSafeExecutor
+from mesi_cache.vendor.nodekit.client import forking
 from mesi_cache.vendor.nodekit.client.blocking import Blocking, run, signature_of, wrap_method
 
 log = logging.getLogger(__name__)
@@ -85,6 +86,7 @@ class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
 
     def inner(self) -> _BackgroundNode:
         """Return the asynchronous node, and start it first if necessary."""
+        forking.check()
         if self._client is not None:
             return self._client
         node = run(self._start_once(self._factory()))
@@ -130,6 +132,7 @@ class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
     metrics = wrap_method(_BackgroundNode.metrics)
 
     def _operations(self) -> CacheOperations:
+        forking.check()
         return (self._client or self.inner()).for_threads
 
     def _result_source(self) -> ResultSource:
@@ -159,13 +162,15 @@ async def _stop_discarded_nodes(addresses: frozenset[str]) -> None:
 
 
 def _before_fork() -> None:
+    forking.check()
     for node, owner in list(_owners.items()):
         if (cache := owner()) is not None and node.should_stop_before_fork:
             log.debug("releasing %s before a fork; the next call starts the node again", node.url)
             cache.close()
 
 
+forking.after_fork(_owners.clear)
 if hasattr(os, "register_at_fork"):
     # Hooks that run before a fork are called in reverse order of registration. This one therefore
     # runs while the locks of `logging`, `concurrent.futures` and `fork_guard` are still free.
-    os.register_at_fork(before=_before_fork, after_in_child=_owners.clear)
+    os.register_at_fork(before=_before_fork)

@@ -7,9 +7,10 @@ sessions, so that a program that creates many clients does not fill the nodes' t
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections import deque
+
+from mesi_cache.vendor.nodekit.client import forking
 
 MAX_IDLE_SESSIONS = 1_024
 
@@ -34,6 +35,7 @@ _idle_sessions: deque[WriteSession] = deque(maxlen=MAX_IDLE_SESSIONS)
 
 def take_session() -> WriteSession:
     """Return a session that no other thread or task is using."""
+    forking.check()
     try:
         return _idle_sessions.pop()
     except IndexError:
@@ -45,5 +47,4 @@ def release_session(session: WriteSession) -> None:
     _idle_sessions.append(session)
 
 
-if hasattr(os, "register_at_fork"):  # A child would otherwise repeat its parent's IDs.
-    os.register_at_fork(after_in_child=_idle_sessions.clear)
+forking.after_fork(_idle_sessions.clear)  # A child would otherwise repeat its parent's IDs.

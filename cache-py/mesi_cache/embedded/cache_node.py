@@ -36,6 +36,7 @@ from mesi_cache.memoize import Cache, Memoizer, Shared
 from mesi_cache.operations import found_or_raise
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import check_key
+from mesi_cache.vendor.nodekit.client.forking import check as check_fork
 
 HIT_SAMPLE_INTERVAL_MS = 10  # Timing every hit would double its cost.
 
@@ -218,6 +219,7 @@ class CacheNode(MemberOperations, Memoizer):
             The decoded value, or `default`.
         """
         # This is `NodeDriver.lookup`, inlined for speed.
+        check_fork()
         lines, touch, counts, conflicts, thread, fast_decode = self._hit_path
         line = lines.get(key)
         if line is not None and get_ident() == thread:
@@ -256,6 +258,7 @@ class CacheNode(MemberOperations, Memoizer):
 
     def held(self, key: str) -> Found | None:
         """Return the result of `read` if it is a local hit, or else None, without waiting."""
+        check_fork()
         node = self._member.node
         if node is None or get_ident() != self._hit_path[4]:  # Not on the node's thread.
             return None

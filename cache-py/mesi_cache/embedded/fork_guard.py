@@ -54,12 +54,14 @@ def close_resources(resources: MemberResources) -> None:
 
 
 def _before_fork() -> None:
+    forking.check()
     _waiting_forks.append(None)
     deadline_s = time.monotonic() + MAX_FORK_DELAY_S
     while _active_blocks and time.monotonic() < deadline_s:
         time.sleep(POLL_INTERVAL_S)
 
 
+@forking.after_fork
 def _after_fork_in_child() -> None:
     _waiting_forks.clear()
     _active_blocks.clear()
@@ -71,6 +73,4 @@ def _after_fork_in_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_before_fork, after_in_parent=_waiting_forks.pop, after_in_child=_after_fork_in_child
-    )
+    os.register_at_fork(before=_before_fork, after_in_parent=_waiting_forks.pop)

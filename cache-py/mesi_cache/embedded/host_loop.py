@@ -8,11 +8,12 @@ was forked after the node had started.
 from __future__ import annotations
 
 import asyncio
-import os
 import weakref
 from collections.abc import Callable, Coroutine
 from threading import get_ident  # Bound once, so that a later patch by gevent has no effect.
 from typing import Any, Protocol, TypeVar
+
+from mesi_cache.vendor.nodekit.client import forking
 
 CALL_TIMEOUT_S = 5.0  # The node responds within this time unless its loop is blocked.
 
@@ -56,11 +57,8 @@ running_members: weakref.WeakSet[ForkListener] = weakref.WeakSet()
 """The embedded members that are running in this process."""
 
 
+@forking.after_fork
 def _notify_after_fork() -> None:
     for member in list(running_members):
         member.after_fork()
     running_members.clear()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_notify_after_fork)

@@ -34,6 +34,10 @@ _HELD_LOCALLY = (
     "an earlier CacheNode in this process is still running there: reuse that node, or call its "
     "stop() first"
 )
+_STARTED_IN_UWSGI_MASTER = (
+    "an embedded cache node cannot run in the process from which uWSGI forks its workers: start "
+    "uWSGI with --lazy-apps, or do not use the cache while the application loads"
+)
 
 T = TypeVar("T")
 
@@ -82,6 +86,9 @@ class EmbeddedMember:
 
     async def start(self) -> None:
         """Claim a slot and start serving. Raise `ConfigError` if that is impossible."""
+        forking.check()
+        if forking.is_uwsgi_master():
+            raise ConfigError(_STARTED_IN_UWSGI_MASTER)
         if self.host is not None:
             raise RuntimeError("this node has already been started")
         self.host, self._was_started = HostLoop(), True
@@ -159,6 +166,7 @@ class EmbeddedMember:
             RuntimeError: The node is not running.
             CacheUnavailable: The node has halted after a storage error.
         """
+        forking.check()
         if self.halted:
             raise CacheUnavailable(Unavailable(True, "The data directory failed"), self.config.url)
         if self.node is None:
@@ -182,11 +190,13 @@ class EmbeddedMember:
 
     def node_if_ready(self) -> NodeDriver | None:
         """Return the node if the caller can use it directly, or None. This is the fast path."""
+        forking.check()
         host = self.host
         return None if host is None or self.halted or not host.is_current() else self.node
 
     def is_current(self) -> bool:
         """Return whether the caller is on the node's loop. Raise `NotRunning` if that has ended."""
+        forking.check()
         if self.host is None or self.host.is_current():
             return True
         if self.host.has_ended():
@@ -213,6 +223,7 @@ class EmbeddedMember:
 
     async def stop(self) -> None:
         """Evict all cached values, save logged writes and release the port, within 5 s."""
+        forking.check()
         host = self.host
         if host is None:
             return

@@ -1,4 +1,4 @@
-"""A Django site for the tests with gunicorn. Environment variables select the cache."""
+"""A Django site for the tests with real servers. Environment variables select the cache."""
 
 import os
 

@@ -44,6 +44,7 @@ from lock_manager.client.blocking_session import BlockingSession
 from lock_manager.client.callers import CallStack, calling_frame
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S
+from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.blocking import Blocking, iterate_inline
 from lock_manager.vendor.nodekit.client.socket_transport import run_inline
 
@@ -77,9 +78,6 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     Create one client and share it across the application. A `with` block around it is optional,
     because the client releases its locks at interpreter exit. `inner` returns an asyncio client for
     the same cluster, which has its own ID.
-
-    Attributes:
-        client_id: The ID under which the cluster knows this client.
     """
 
     def holders(self, name: str) -> list[Holder]:
@@ -103,12 +101,14 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         Args:
             within_s: How long to wait for the releases, in seconds. The default and maximum is 5.
         """
+        forking.check()
         timeout_s = RELEASE_TIMEOUT_S if within_s is None else min(within_s, RELEASE_TIMEOUT_S)
         for session in list(self._sessions.values()):
             session.close(timeout_s, lambda _: True)
         super().close(within_s)
 
     def __enter__(self) -> Self:
+        forking.check()
         self._open_blocks.append(None)
         return self
 
@@ -119,6 +119,7 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         traceback: TracebackType | None,
     ) -> None:
         """Release what this caller has acquired without a `with` block. Other holds continue."""
+        forking.check()
         if self._open_blocks:  # A forked child also exits the blocks that its parent entered.
             self._open_blocks.pop()
         if not self._open_blocks:
@@ -151,6 +152,7 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         self._reset()
 
     def _get_session(self) -> BlockingSession:
+        forking.check()
         return self._sessions.get(None) or self._sessions.setdefault(
             None,
             BlockingSession(self._settings, client_id=self.client_id, timeout_s=self._timeout_s),

@@ -30,7 +30,8 @@ from websockets.frames import CloseCode
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.items import PendingRequest, Reply
-from message_queue.client.link import Link, fork_count
+from message_queue.client.link import Link
+from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.arguments import Settings
 from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
@@ -108,7 +109,7 @@ class StreamConnection:
         self.connections = 0
         self._on_stray_delivery = on_stray_delivery
         self._loop = asyncio.get_running_loop()
-        self._fork_count = fork_count()
+        self._generation = forking.generation()
         self._dialer = Dialer(self.group, self, self._on_link, self._on_dial_failure)
         self._links: list[Link] = []
         self._abandoned_links: set[Link] = set()
@@ -307,7 +308,7 @@ class StreamConnection:
 
     def _update(self, route: _Route) -> None:
         """Move a route to its best link if that is possible now, and send what has been waiting."""
-        if self.closed or self._fork_count != fork_count():
+        if self.closed or self._generation != forking.generation():
             return
         route.open_link = None
         self._blocked.pop(route, None)
@@ -456,7 +457,7 @@ class StreamConnection:
         self._ticker = None
         if self.closed:
             return
-        if self._fork_count == fork_count():
+        if self._generation == forking.generation():
             now_s = self._loop.time()
             # A blocked event loop must not make a node appear silent.
             elapsed_s = min(now_s - self._last_tick_s, 1.5 * TICK_S)

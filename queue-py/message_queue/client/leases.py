@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-import os
 import signal
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
@@ -30,6 +29,7 @@ from typing import Any, Protocol
 from message_queue.client.connection import StreamConnection
 from message_queue.client.errors import QueueError
 from message_queue.clock import monotonic_ms
+from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.arguments import Settings
 from message_queue.vendor.nodekit.client.background import Pending, native_sleep, shared_loop
 from message_queue.vendor.nodekit.client.blocking import set_result_if_pending
@@ -141,6 +141,7 @@ class LeaseKeeper:
     @staticmethod
     def stop_all() -> None:
         """Release all clients' messages at process exit, instead of letting the leases expire."""
+        forking.check()
         for keeper in list(_active_keepers):
             keeper._request_stop()
         # Poll, because a signal handler can neither take a lock nor switch to another greenlet.
@@ -264,8 +265,7 @@ class LeaseKeeper:
 
 _active_keepers: set[LeaseKeeper] = set()
 atexit.register(LeaseKeeper.stop_all)
-if hasattr(os, "register_at_fork"):  # Not available on Windows.
-    os.register_at_fork(after_in_child=_active_keepers.clear)
+forking.after_fork(_active_keepers.clear)
 
 
 def install_sigterm_handler() -> None:

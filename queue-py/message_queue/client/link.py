@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import re
 import socket
 import time
@@ -37,6 +36,7 @@ from message_queue.client.items import (
     group_produces,
     split_reply,
 )
+from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.asyncio_transport import open_connection
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Node
@@ -63,25 +63,6 @@ _GREETING_BYTES = len(b"HTTP/1.1 101")
 
 # At the debug level, `websockets` would log the Authorization header and the message bodies.
 _protocol_log = logging.Logger(__name__, logging.CRITICAL)
-_fork_count = 0
-
-
-def fork_count() -> int:
-    """Return the number of forks that separate this process from the original one.
-
-    An object that was opened at a lower count belongs to a parent process. It must not be used,
-    because its sockets and its event loop's selector are shared with that process.
-    """
-    return _fork_count
-
-
-def _after_fork() -> None:
-    global _fork_count
-    _fork_count += 1
-
-
-if hasattr(os, "register_at_fork"):  # Not available on Windows.
-    os.register_at_fork(after_in_child=_after_fork)
 
 
 def _is_ping(event: object) -> bool:
@@ -143,7 +124,7 @@ class Link(asyncio.BufferedProtocol):
         self.frames = 0
         self._listener = listener
         self._loop = asyncio.get_running_loop()
-        self._fork_count = _fork_count
+        self._generation = forking.generation()
         uri = WebSocketURI(node.is_secure, node.host, node.port, f"{node.path_prefix}/stream", "")
         self._protocol = ClientProtocol(
             uri, subprotocols=[SUBPROTOCOL], max_size=MAX_INCOMING_FRAME_BYTES, logger=_protocol_log
@@ -185,7 +166,7 @@ class Link(asyncio.BufferedProtocol):
         self.is_lost = True
         if self._flush_handle is not None:
             self._flush_handle.cancel()
-        if self._transport is None or self._fork_count != _fork_count:
+        if self._transport is None or self._is_inherited():
             return
         if was_open:
             self._protocol.send_close(CloseCode.NORMAL_CLOSURE)
@@ -198,7 +179,7 @@ class Link(asyncio.BufferedProtocol):
         This waits briefly for the node to close its side, after which it delivers no more messages.
         """
         sock = self._transport.get_extra_info("socket") if self._transport is not None else None
-        if sock is None:
+        if sock is None or self._is_inherited():
             return
         deadline_s = time.monotonic() + DISCONNECT_TIMEOUT_S
         # OSError means that the socket is already closed, or that the node did not respond.
@@ -222,11 +203,15 @@ class Link(asyncio.BufferedProtocol):
             self._batched.append(request)
             self.flush_soon()
 
+    def _is_inherited(self) -> bool:
+        """Return whether the link belongs to a parent process, which shares its socket."""
+        return self._generation != forking.generation()
+
     def _can_send_now(self) -> bool:
         """Return whether the link is usable and has no earlier item to send first."""
         return (
             self._flush_handle is None
-            and self._fork_count == _fork_count
+            and not self._is_inherited()
             and self._protocol.state is State.OPEN
         )
 
@@ -237,7 +222,7 @@ class Link(asyncio.BufferedProtocol):
 
     def flush_soon(self) -> None:
         """Schedule a flush: immediately if nothing is in flight, or else after `LINGER_S`."""
-        if self.is_lost or self._flush_handle is not None or self._fork_count != _fork_count:
+        if self.is_lost or self._flush_handle is not None or self._is_inherited():
             return
         # A request that was sent immediately must not delay the others of the same iteration.
         if len(self.pending) > len(self._batched) and not self._is_sequential:
@@ -347,7 +332,7 @@ class Link(asyncio.BufferedProtocol):
         self.close()
         if not self._opened.done():
             self._opened.set_result(self._explain_failed_handshake() or error)
-        elif self._fork_count == _fork_count:
+        elif not self._is_inherited():
             self._listener.on_change(self)
 
     def _explain_failed_handshake(self) -> Exception | None:

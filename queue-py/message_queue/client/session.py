@@ -15,9 +15,9 @@ from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
 from message_queue.client.items import Reply
 from message_queue.client.leases import LeaseKeeper
-from message_queue.client.link import fork_count
 from message_queue.client.subscription import Subscription
 from message_queue.core.placement.ring import partition_of
+from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.arguments import Settings
 
 log = logging.getLogger("message_queue.client")
@@ -45,7 +45,7 @@ class Session:
         self.held: dict[str, Delivery] = {}
         self.suspect: Delivery | None = None
         self._settings = settings
-        self._fork_count = fork_count()
+        self._generation = forking.generation()
         self._subscriptions: list[Subscription] = []
         self._has_subscribed = False
         self._tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
@@ -63,7 +63,7 @@ class Session:
     @property
     def is_inherited(self) -> bool:
         """Whether the session belongs to a parent process."""
-        return self._fork_count != fork_count()
+        return self._generation != forking.generation()
 
     @property
     def is_usable(self) -> bool:
@@ -86,7 +86,7 @@ class Session:
         """Raise `QueueError` if the session cannot be used by the caller."""
         if self.connection.closed:
             raise QueueError("this client is closed")
-        if self._fork_count != fork_count():
+        if self._generation != forking.generation():
             raise QueueError(
                 "this client was opened by the parent process: open a new one in this process"
             )

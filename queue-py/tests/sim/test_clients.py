@@ -27,8 +27,8 @@ from message_queue.client import (
     QueueError,
     Unavailable,
     dialer,
-    link,
 )
+from message_queue.vendor.nodekit.client import forking
 from queue_support.sim.client_workload import ClientWorkload
 from queue_support.sim.client_world import Program, World, simulate
 from testkit.cluster.waiting import TIMEOUT_SCALE
@@ -482,7 +482,7 @@ def test_forked_child_does_not_touch_parents_messages(
                 message = await anext(messages)
                 frames = client.frames
                 with monkeypatch.context() as child:
-                    child.setattr(link, "_fork_count", 1)
+                    child.setattr(forking, "generation", lambda: -1)
                     with pytest.raises(QueueError, match="parent process"):
                         await client.produce("jobs", 1)
                     with pytest.raises(SystemExit):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -13,6 +12,7 @@ from typing import Any, Generic, TypeVar
 from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
 from lock_manager.client.specs import DEFAULT_TTL_MS, DEFAULT_WAIT_MS, LockSpec
+from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.arguments import (
     Duration,
     Tls,
@@ -61,6 +61,7 @@ class BaseClient(ABC, Generic[L]):
             ValueError: An argument or environment variable is invalid.
             TypeError: An argument has the wrong type.
         """
+        forking.check()
         self._tls_argument = ssl if tls is None else tls
         self._settings = read_settings(SERVICE, urls, token, self._tls_argument)
         self._timeout_s = read_timeout(timeout, persist_s)
@@ -68,6 +69,17 @@ class BaseClient(ABC, Generic[L]):
         self.client_id = specs.check_name(client_id, "client_id") if client_id else new_client_id()
         self._reset()
         _clients.add(self)
+
+    @property
+    def client_id(self) -> str:
+        """The ID under which the cluster knows this client."""
+        forking.check()
+        return self._client_id
+
+    @client_id.setter
+    def client_id(self, client_id: str) -> None:
+        forking.check()
+        self._client_id = client_id
 
     def __repr__(self) -> str:
         return f"<LockClient {self.client_id}>"
@@ -257,11 +269,8 @@ def _copy_client(
 _clients: weakref.WeakSet[BaseClient[Any]] = weakref.WeakSet()
 
 
+@forking.after_fork
 def _after_fork_in_child() -> None:
     for client in list(_clients):
         client._detach_after_fork()
         client._change_id()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -33,6 +33,7 @@ from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.arguments import Settings
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from lock_manager.vendor.nodekit.client.background import Pending, Waiter, shared_loop
+from lock_manager.vendor.nodekit.client.blocking import run
 from lock_manager.vendor.nodekit.client.failover import Limits
 from lock_manager.vendor.nodekit.client.messages import Request, Response
 from lock_manager.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
@@ -150,6 +151,8 @@ class BlockingSession:
         was_lost = lease.lost
         lease.block_ended = claim.is_ended = True
         self._renewer.remove(lease)
+        if forking.is_uwsgi_master():  # The background thread must not wake during a fork.
+            run(self._renewer.cancel_idle_timer())
         if not was_lost:
             try:
                 run_inline(self.protocol.release(lease, keep_trying=False))

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.system.clock import seconds
 
 KEEPALIVES_PER_LEASE = 3
@@ -43,6 +44,7 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether the lease has expired or was reported as lost."""
+        forking.check()  # A forked child holds none of its parent's locks.
         if self._clock() >= self.expires_s:
             self.mark_lost()  # A late keepalive response must not revive it.
         return self._lost

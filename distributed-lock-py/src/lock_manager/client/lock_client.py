@@ -25,9 +25,6 @@ class LockClient(BaseClient[Lock]):
 
     A copy of a client, whether made by forking or by pickling, is a separate client. It has its own
     ID and holds no locks.
-
-    Attributes:
-        client_id: The ID under which the cluster knows this client.
     """
 
     def _reset(self) -> None:
@@ -41,6 +38,7 @@ class LockClient(BaseClient[Lock]):
         self._reads = LockProtocol(Cluster(self._settings, AsyncioTransport()), self._timeout_s)
 
     async def __aenter__(self) -> Self:
+        forking.check()
         with self._open_lock:
             self._open()
         return self
@@ -62,6 +60,7 @@ class LockClient(BaseClient[Lock]):
 
     async def _close(self, *, is_forced: bool) -> None:
         """Leave one `async with` block or all of them, and close the session after the last."""
+        forking.check()
         with self._open_lock:
             # A forked child may exit a block that its parent entered.
             self._open_count = 0 if is_forced else max(0, self._open_count - 1)
@@ -138,6 +137,7 @@ class LockClient(BaseClient[Lock]):
         self._reopen_on_use = False
 
     def _get_session(self) -> Session:
+        forking.check()
         if self._session is None:
             with self._open_lock:
                 if self._reopen_on_use:

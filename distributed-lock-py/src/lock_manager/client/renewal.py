@@ -51,6 +51,12 @@ class Renewer:
         """Stop renewing a lease."""
         self._leases.pop(lease, None)
 
+    async def cancel_idle_timer(self) -> None:
+        """Cancel the scheduled renewal if no lease needs it."""
+        if self._task is None and self._timer is not None:
+            self._timer.cancel()
+            self._schedule_next()
+
     async def close(self) -> None:
         """Cancel the scheduled renewal and the one in progress."""
         self._leases.clear()
@@ -85,12 +91,14 @@ class Renewer:
                     self.remove(lease)
                     on_lost()
         finally:
-            # Reset the time before reading the leases. A lease that another thread adds in the
-            # meantime is then either seen here or causes a wakeup.
-            self._task, self._due_s = None, math.inf
-            self._schedule(
-                min((lease.renew_at_s for lease in list(self._leases)), default=math.inf)
-            )
+            self._task = None
+            self._schedule_next()
+
+    def _schedule_next(self) -> None:
+        # Reset the time before reading the leases. A lease that another thread adds in the meantime
+        # is then either seen here or causes a wakeup.
+        self._due_s = math.inf
+        self._schedule(min((lease.renew_at_s for lease in list(self._leases)), default=math.inf))
 
     async def _renew(self, leases: list[Lease]) -> None:
         interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE

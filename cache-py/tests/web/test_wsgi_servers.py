@@ -1,4 +1,4 @@
-"""Tests of the Django and Flask-Caching backends in real gunicorn workers."""
+"""Tests of the Django and Flask-Caching backends in real gunicorn and uWSGI workers."""
 
 from __future__ import annotations
 
@@ -24,26 +24,35 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.skipif(
         sys.platform == "win32"
-        or not all(map(find_spec, ("gunicorn", "gevent", "django", "flask_caching"))),
-        reason="requires gunicorn, gevent, Django and Flask-Caching",
+        or not all(map(find_spec, ("gunicorn", "pyuwsgi", "gevent", "django", "flask_caching"))),
+        reason="requires gunicorn, uWSGI, gevent, Django and Flask-Caching",
     ),
 ]
 
 SITES_DIR = Path(__file__).resolve().parent
+PYTHON_PATH = os.pathsep.join(map(str, (SITES_DIR, SITES_DIR.parents[1])))
 WORKERS = 2
 
 
+def command_line(server: str, address: str, application: str) -> list[str]:
+    """Return the command for `server`, which is a program's name followed by flags."""
+    name, *flags = server.split()
+    if name == "gunicorn":
+        return [sys.executable, "-m", name, "-b", address, "-w", str(WORKERS), *flags, application]
+    flags += f"--master --die-on-term --need-app --processes {WORKERS} -w {application}".split()
+    return [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", "--http-socket", address, *flags]
+
+
 @asynccontextmanager
-async def gunicorn(root: Path, arguments: list[str], **variables: str) -> AsyncIterator[str]:
-    """Run gunicorn and yield its URL. Afterward, check that it has exited without any error."""
+async def serve(root: Path, program: str, application: str, **variables: str) -> AsyncIterator[str]:
+    """Run a server and yield its URL. Afterward, check that it has exited without any error."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    python_path = os.pathsep.join(map(str, (SITES_DIR, SITES_DIR.parents[1])))
-    log_file = root / "gunicorn.log"
+    log_file = root / "server.log"
     with log_file.open("wb") as log:
         server = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "gunicorn", "-b", address, "-w", str(WORKERS), *arguments),
+            *command_line(program, address, application),
             cwd=root,
-            env={**os.environ, **variables, "PYTHONPATH": python_path, "HOME": str(root)},
+            env={**os.environ, **variables, "PYTHONPATH": PYTHON_PATH, "HOME": str(root)},
             stdout=log,
             stderr=subprocess.STDOUT,
             start_new_session=True,
@@ -62,29 +71,31 @@ async def gunicorn(root: Path, arguments: list[str], **variables: str) -> AsyncI
 
 
 @pytest.mark.parametrize(
-    ("site", "backend", "flags"),
+    ("site", "backend", "program"),
     [
-        ("django", "EmbeddedCache", ""),
-        ("django", "EmbeddedCache", "--preload"),
-        ("django", "EmbeddedCache", "-k gevent"),
-        ("django", "EmbeddedCache", "-k gevent --preload"),
-        ("django", "ClientCache", "-k gevent --preload"),
-        ("flask", "EmbeddedCache", "--threads 4 --preload"),
-        ("flask", "ClientCache", ""),
+        ("django", "EmbeddedCache", "gunicorn"),
+        ("django", "EmbeddedCache", "gunicorn --preload"),
+        ("django", "EmbeddedCache", "gunicorn -k gevent"),
+        ("django", "EmbeddedCache", "gunicorn -k gevent --preload"),
+        ("django", "ClientCache", "gunicorn -k gevent --preload"),
+        ("flask", "EmbeddedCache", "gunicorn --threads 4 --preload"),
+        ("flask", "ClientCache", "gunicorn"),
+        ("django", "ClientCache", "uwsgi"),
+        ("django", "EmbeddedCache", "uwsgi --lazy-apps"),
     ],
 )
 async def test_workers_share_one_coherent_cache(
-    tmp_path: Path, site: str, backend: str, flags: str
+    tmp_path: Path, site: str, backend: str, program: str
 ) -> None:
     async with AsyncExitStack() as stack:
         if backend == "ClientCache":
             location = [node.url for node in await stack.enter_async_context(nodes(2, tmp_path))]
         else:  # With --preload there is no spare address, so the master must release its own.
-            count = WORKERS if flags == "--preload" else WORKERS + 1
+            count = WORKERS if program == "gunicorn --preload" else WORKERS + 1
             location = [f"127.0.0.1:{port}" for port in free_ports(count)]
-        arguments = [*flags.split(), f"{site}_site:application"]
+        variables = {"BACKEND": backend, "LOCATION": ",".join(location)}
         url = await stack.enter_async_context(
-            gunicorn(tmp_path, arguments, BACKEND=backend, LOCATION=",".join(location))
+            serve(tmp_path, program, f"{site}_site:application", **variables)
         )
         http = await stack.enter_async_context(
             aiohttp.ClientSession(
@@ -114,7 +125,7 @@ async def test_workers_share_one_coherent_cache(
 
             await until(read_in_parallel, "every worker has responded")
 
-        await until(is_listening, "gunicorn is listening")
+        await until(is_listening, "the server is listening")
         for value in ("first", "second"):
             await get(f"/write?value={value}")
             await expect_in_every_worker(value)
@@ -122,3 +133,17 @@ async def test_workers_share_one_coherent_cache(
         assert sorted(body["visits"] for body in visits) == list(range(1, 21))
         await get("/clear")
         await expect_in_every_worker(None)
+
+
+def test_embedded_node_in_the_uwsgi_master_is_explained(tmp_path: Path) -> None:
+    variables = {"BACKEND": "EmbeddedCache", "LOCATION": f"127.0.0.1:{free_ports(1)[0]}"}
+    result = subprocess.run(
+        command_line("uwsgi", "127.0.0.1:0", "django_site:application"),
+        cwd=tmp_path,
+        env={**os.environ, **variables, "PYTHONPATH": PYTHON_PATH},
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
+    assert result.returncode
+    assert "--lazy-apps" in result.stderr
