@@ -1,5 +1,6 @@
 """Run the lock manager's examples for the command, for watches and for the Python client."""
 
+import asyncio
 import os
 import re
 import shlex
@@ -16,7 +17,7 @@ from scripts.tests.manual_pages import (
     shell_commands,
     shell_lines,
 )
-from scripts.tests.releases import MAIN_FILES, service_cluster
+from scripts.tests.releases import MAIN_FILES, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from scripts.tests.session_runner import SessionRunner
 
@@ -65,3 +66,27 @@ async def test_http_manual_and_readme_program(tmp_path):
         source_dir = shlex.quote(str((ROOT / MAIN_FILES["lock"]).parent))
         output = await runner.run(f"(cd {source_dir} && python -c {program})")
         assert matches_example(output, "writing with fencing token …")
+
+
+@pytest.mark.skipif(not shutil.which("node"), reason="requires Node.js")
+async def test_election_program_stops_leading_after_a_release(tmp_path):
+    async def read_line():
+        return (await asyncio.wait_for(elector.stdout.readline(), 60)).decode().strip()
+
+    blocks = code_blocks("distributed-lock-py/docs/http.md")
+    program = tmp_path / "elector.mjs"
+    program.write_text(next(block.text for block in blocks if block.language == "js"))
+    async with service_cluster("lock", ROOT / MAIN_FILES["lock"], tmp_path) as cluster:
+        env = os.environ | {"LOCK_MANAGER_URL": ",".join(cluster.urls)}
+        elector = await asyncio.create_subprocess_exec(
+            "node", program, env=env, stdout=asyncio.subprocess.PIPE
+        )
+        try:
+            assert await read_line() == "leading with token 1"
+            body = {"lock_name": "reports", "reason": "test"}
+            await send(cluster, 0, "/admin/force_release", body)
+            assert await read_line() == "no longer leading"
+            assert await read_line() == "leading with token 2"
+        finally:
+            elector.kill()
+            await elector.communicate()

@@ -5,6 +5,8 @@ After each upgrade, requests go to every node, so old and new nodes must exchang
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -90,3 +92,27 @@ async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> Non
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)
+
+
+async def test_lock_is_revoked_only_once_all_nodes_support_it(tmp_path: Path) -> None:
+    async def release_as_operator(node_index: int) -> None:
+        await send(cluster, node_index, "/acquire", {"lock_name": "x", "client_id": "a"})
+        arguments = ("release", "x", "--client_id=a", f"--url={','.join(cluster.urls)}")
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "lock_manager", *arguments, cwd=new_main_file.parent
+        )
+        assert await process.wait() == 0
+
+    new_main_file = ROOT / MAIN_FILES["lock"]
+    old_main_file = extract_release("2dff7b7d", MAIN_FILES["lock"], tmp_path)
+    async with service_cluster("lock", old_main_file, tmp_path) as cluster:
+        for index, node in enumerate(cluster.nodes):
+            await release_as_operator(index)
+            assert (await send(cluster, index, "/keepalive", {"client_id": "a"}))["locks"] == 0
+            assert await node.terminate() == 0
+            node.argv[1] = str(new_main_file)
+            node.start()
+            await cluster.ready(index)
+        await release_as_operator(0)
+        with pytest.raises(AssertionError, match="Lease lost"):
+            await send(cluster, 0, "/keepalive", {"client_id": "a"})

@@ -63,6 +63,12 @@ class Config(settings.NodeConfig):
         "bootstrapping a new one.",
         default=False,
     )
+    await_restore: bool = setting(
+        yes_or_no,
+        "Reject clients while the cluster is empty, until lock-manager restore or raise-tokens has "
+        "run. Set it on every node. It has no effect on a cluster that has issued a token.",
+        default=False,
+    )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     heartbeat_ms: int = setting(
         positive_int,

@@ -20,6 +20,11 @@ async def acquire(cluster: LockCluster, name: str, client: str = "ann", **fields
     return (await cluster.request(await cluster.leader(), "/acquire", body)).json
 
 
+async def keepalive(cluster: LockCluster, client: str) -> int:
+    body = {"client_id": client}
+    return (await cluster.request(await cluster.leader(), "/keepalive", body)).status
+
+
 async def test_backup_restores_into_new_cluster_with_higher_tokens(tmp_path: Path) -> None:
     file = tmp_path / "locks.json"
     for name in ("old", "new"):
@@ -30,9 +35,10 @@ async def test_backup_restores_into_new_cluster_with_higher_tokens(tmp_path: Pat
         groups = [[{"lock_name": f"{i}-{j}"} for j in range(60)] for i in range(30)]
         await asyncio.gather(*(acquire(old, None, locks=group) for group in groups))
         assert "saved 1801 holds" in (await lock_manager(old.urls, "backup", file)).stdout
-        last_token = (await acquire(old, "after the backup"))["fencing_token"]
+        last_token = (await acquire(old, "after the backup", "cyd"))["fencing_token"]
 
     async with make_cluster(tmp_path / "new") as new:
+        await restart_awaiting_restore(new)
         damaged = tmp_path / "damaged.json"
         for data in (file.read_bytes()[:-99], file.read_bytes().replace(b"boss", b"bass")):
             damaged.write_bytes(data)
@@ -43,10 +49,30 @@ async def test_backup_restores_into_new_cluster_with_higher_tokens(tmp_path: Pat
         assert "not empty" in (await lock_manager(new.urls, "restore", file)).stderr
         new.power_cut()
         await new.start_all()
+        assert [await keepalive(new, client) for client in ("ann", "cyd")] == [200, 409]
         (holder,) = (await acquire(new, "boss", "bob"))["holders"]
         assert (holder["fencing_token"], holder["value"]) == (token, "10.0.0.1")
         assert (await new.status(await new.leader()))["locks"] == 1801
         assert (await acquire(new, "after the backup", "bob"))["fencing_token"] > last_token
+
+
+async def restart_awaiting_restore(cluster: LockCluster) -> None:
+    """Restart an unused cluster with `--await_restore`, and check that it rejects clients."""
+    cluster.power_cut()
+    for node in cluster.nodes:
+        node.argv.append("--await_restore")
+        node.start()
+    leader = await cluster.leader()
+    assert (await acquire(cluster, "early"))["error"] == "Waiting for restore"
+    for path in ("/watch?lock_name=boss", "/admin/backup", "/readyz"):
+        assert (await cluster.request(leader, path)).status == 503
+
+
+async def test_raising_the_tokens_ends_the_wait_for_a_restore(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path, size=1) as cluster:
+        await restart_awaiting_restore(cluster)
+        assert (await lock_manager(cluster.urls, "raise-tokens")).code == 0
+        assert (await acquire(cluster, "a"))["fencing_token"] > 1 << 50
 
 
 async def test_recovery_from_stale_survivor_raises_tokens(tmp_path: Path) -> None:
@@ -54,7 +80,7 @@ async def test_recovery_from_stale_survivor_raises_tokens(tmp_path: Path) -> Non
         await acquire(cluster, "a")
         cluster.kill(0)
         await cluster.leader((1, 2))
-        last_token = (await acquire(cluster, "b"))["fencing_token"]
+        last_token = (await acquire(cluster, "b", "cyd"))["fencing_token"]
         cluster.power_cut()
         cluster.start(0)
         await until(lambda: _responds(cluster, 0))
@@ -65,6 +91,7 @@ async def test_recovery_from_stale_survivor_raises_tokens(tmp_path: Path) -> Non
         cluster.kill(0)
         cluster.start(0)
         await cluster.ready(0)
+        assert await keepalive(cluster, "cyd") == 409
         assert (await acquire(cluster, "b", "bob"))["fencing_token"] > last_token
 
 
@@ -128,3 +155,16 @@ async def test_release_needs_hold_to_be_selected(tmp_path: Path) -> None:
         ):
             result = await lock_manager(cluster.urls, "release", "a/b", *options)
             assert result.code == code, (options, result)
+
+
+async def test_keepalive_fails_only_if_someone_else_has_released_the_lock(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path) as cluster:
+        clients = ("ann", "bob", "cyd")
+        grants = [await acquire(cluster, name, name, ttl_ms=600_000) for name in clients]
+        await lock_manager(cluster.urls, "release", "ann", "--client_id", "ann")
+        token = grants[1]["fencing_token"]
+        await lock_manager(cluster.urls, "release", "bob", "--fencing_token", token)
+        body = {"lock_name": "cyd", "client_id": "cyd"}
+        await cluster.request(await cluster.leader(), "/release", body)
+        assert (await lock_manager(cluster.urls, "transfer")).code == 0
+        assert [await keepalive(cluster, client) for client in clients] == [409, 409, 200]

@@ -134,6 +134,8 @@ class ReferenceModel:
         self.waits: list[Wait] = []  # In arrival order.
         self.delays: dict[str, int] = {}  # lock -> end of its lock delay
         self.lost: dict[tuple[str, str], int] = {}  # (client, lock) -> end of the loss report
+        self.data_loss_until = 0  # Until then, unknown clients may have lost a lock.
+        self.cleared_clients: set[str] = set()  # They have acquired or released a lock since.
         self.cached_replies: dict[tuple[str, str], CachedReply] = {}  # By (client, request ID).
         # Pairs of (time, epoch). When the time is reached, tickets from earlier epochs are
         # canceled.
@@ -245,6 +247,7 @@ class ReferenceModel:
         if request_id and (client, request_id) in self.cached_replies:
             return self.retry_acquire(client, request_id, body)
         self.lost = {key: until for key, until in self.lost.items() if key[0] != client}
+        self.cleared_clients.add(client)
         ticket = Ticket(ticket_number, request_id, self.now + wait_ms, self.epoch)
         reply = self.grant_or_queue(client, specs, ttl, options, ticket if wait_ms else None)
         if request_id and reply[0] == "queued":
@@ -411,13 +414,13 @@ class ReferenceModel:
         self.drop(hold)
 
     def release(
-        self, client: str, lock: str, token: int, is_current: bool, request_id: str
+        self, client: str, lock: str, token: int, is_current: bool, request_id: str, revoke: bool
     ) -> Reply:
         """Release a lock.
 
         `is_current` is whether `token` matches the hold. Token 0 skips that check.
         """
-        body = ("release", lock, token)
+        body = ("release", lock, token, revoke)
         if request_id and (client, request_id) in self.cached_replies:
             cached = self.cached_replies[client, request_id]
             return cached.reply if cached.body == body and cached.reply else ("reused",)
@@ -425,7 +428,11 @@ class ReferenceModel:
         reply: Reply = ("not held",)
         if hold is not None and (is_current or not token):
             self.reserve(hold)
-            self.drop(hold)
+            if revoke:
+                self.revoke(hold)
+            else:
+                self.drop(hold)
+                self.cleared_clients.add(client)
             reply = ("released",)
         if request_id:
             self.cached_replies[client, request_id] = CachedReply(body, reply, self.now + RETAIN_MS)
@@ -433,6 +440,7 @@ class ReferenceModel:
         return reply
 
     def release_all(self, client: str) -> Reply:
+        self.cleared_clients.add(client)
         holds = [hold for hold in self.holdings if hold.client == client]
         for hold in holds:
             self.reserve(hold)
@@ -465,6 +473,9 @@ class ReferenceModel:
     def keepalive(self, client: str, ttl: int) -> Reply:
         holds = [hold for hold in self.holdings if hold.client == client]
         lost = {lock for owner, lock in self.lost if owner == client}
+        is_known = holds or lost or any(wait.client == client for wait in self.waits)
+        if not is_known and self.now < self.data_loss_until and client not in self.cleared_clients:
+            return ("lost",)
         return ("renewed", self.renew(holds, ttl), lost)
 
     def keepalive_listed(self, client: str, ttl: int, listed: dict[str, bool]) -> Reply:
@@ -543,6 +554,9 @@ class ReferenceModel:
         self.grant_to_waiters()
 
     # Backup and restore
+
+    def record_data_loss(self) -> None:
+        self.data_loss_until, self.cleared_clients = self.now + RETAIN_MS, set()
 
     def restored_copy(self) -> ReferenceModel:
         """Return the model of a new cluster into which a backup of this one was restored."""

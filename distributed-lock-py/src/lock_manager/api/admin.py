@@ -18,6 +18,7 @@ from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.api.pending import leadership_lost_error
 from lock_manager.api.upgrade_gate import UpgradeGate
+from lock_manager.core.locks.commands import COMMAND_RULES, RaiseTokens
 from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -166,12 +167,12 @@ class AdminOperations:
             member.node_id for member in lost_members.values() if member is not None
         )
         token_floor = choose_token_floor(known_token, min_fencing_token)
-        self._upgrade_gate.check_survivors(positions)
+        self._upgrade_gate.check_survivors(COMMAND_RULES[RaiseTokens], positions)
         rejection = self._core.force_remove(positions, self._now_ms())
         self._wake()
         if rejection is not None:
             raise ApiError(409, "Not possible now", reason=rejection.reason.value)
-        self._upgrade_gate.exclude_outdated_peers()
+        self._upgrade_gate.exclude_peers_below(COMMAND_RULES[RaiseTokens])
         self.token_floor = token_floor
         log.warning("recovering without a majority: an operator declared %s lost", ", ".join(lost))
         if not await self._wait_until(lambda: self._core.role is Role.LEADER, RECOVER_TIMEOUT_S):

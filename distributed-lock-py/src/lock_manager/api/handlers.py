@@ -91,13 +91,14 @@ class LockService(Protocol):
     def abandon(self, pending: PendingRequest) -> None:
         """Cancel a request whose client has disconnected."""
 
-    def confirm_read(self) -> asyncio.Future[None]:
+    def confirm_read(self, *, allow_empty: bool = False) -> asyncio.Future[None]:
         """Return a future that completes once the state reflects all acknowledged writes.
 
         The future may fail with `NotLeaderError` or `ApiError`.
 
         Raises:
             NotLeaderError: This node is not the leader.
+            ApiError: A restore is incomplete, or is still awaited and `allow_empty` is false.
         """
 
     async def wait_for_holders(self, lock_name: str, version: str) -> HoldersView:
@@ -393,7 +394,7 @@ class Handlers:
     async def raise_tokens(self, request: Request) -> None:
         """Handle `POST /admin/raise_tokens`."""
         body = json_body.decode(request.body, _raise_tokens_decoder)
-        await self._service.confirm_read()
+        await self._service.confirm_read(allow_empty=True)
         machine, _ = self._service.state_and_time()
         token_floor = choose_token_floor(machine.table.last_token, body.min_fencing_token)
         applied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()

@@ -95,6 +95,17 @@ def restore_in_progress_error() -> ApiError:
     return ApiError(503, "Restore in progress", headers={"Retry-After": "1"}, definite=True)
 
 
+def awaiting_restore_error() -> ApiError:
+    """Build the 503 error for a request to an empty cluster that runs with `--await_restore`."""
+    return ApiError(
+        503,
+        "Waiting for restore",
+        headers={"Retry-After": "1"},
+        definite=True,
+        detail="Run `lock-manager restore`, or `lock-manager raise-tokens` if there is no backup.",
+    )
+
+
 def _acquired_body(reply: Acquired) -> dict[str, object]:
     common_fields = {
         "client_id": reply.client_id,

@@ -117,7 +117,10 @@ def routes(
             "running.",
             response_types=(ReleaseResult,),
             responses=_with_common_responses(
-                {409: "The client does not hold the lock, or not with this token"}
+                {
+                    409: "The client does not hold the lock, or not with this token. With "
+                    "`revoke`, also if some nodes run an earlier release."
+                }
             ),
         ),
         Route(

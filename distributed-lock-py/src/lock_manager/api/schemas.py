@@ -18,6 +18,7 @@ from lock_manager.core.locks.commands import (
     LockRequest,
     LockType,
     Release,
+    Revoke,
     fingerprint,
 )
 from lock_manager.vendor.nodekit.http import json_body
@@ -101,12 +102,15 @@ class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             hold. Example: 42
         request_id: An idempotency key. For 10 minutes, a retry with the same key receives the
             original response. Example: "request-2"
+        revoke: Whether the request comes from someone other than the holder, such as an operator.
+            The holder's keepalives then report the lock as lost.
     """
 
     lock_name: Name
     client_id: Name
     fencing_token: Token | None = None
     request_id: Name | None = None
+    revoke: bool = False
 
 
 class ReleaseAllBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -125,8 +129,8 @@ class KeepaliveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         client_id: The client whose leases are renewed. Example: "worker-1"
         ttl_ms: The new duration of the leases. By default, each keeps its own. Example: 10000
-        fencing_tokens: The tokens by lock name. If given, only these holds are renewed and checked.
-            Example: {"jobs": 42}
+        fencing_tokens: The tokens by lock name. If given, only these holds are renewed and checked,
+            and every loss is reported, whatever its cause and age. Example: {"jobs": 42}
     """
 
     client_id: Name
@@ -372,7 +376,8 @@ def release_command(body: ReleaseBody) -> Release:
     check_name(body.lock_name, "lock_name")
     check_name(body.client_id, "client_id")
     request_id = check_name(body.request_id or "", "request_id")
-    command = Release(body.client_id, body.lock_name, body.fencing_token or 0, request_id)
+    command_type = Revoke if body.revoke else Release
+    command = command_type(body.client_id, body.lock_name, body.fencing_token or 0, request_id)
     if not request_id:
         return command
     return msgspec.structs.replace(command, fingerprint=fingerprint(command))

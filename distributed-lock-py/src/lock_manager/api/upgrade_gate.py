@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from lock_manager.core.locks.commands import BASE_RULES_VERSION, RULES_VERSION
+from lock_manager.core.locks.commands import RULES_VERSION
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.peer_registry import Hello, PeerRegistry
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -28,32 +28,34 @@ class UpgradeGate:
 
     def common_rules(self) -> int:
         """Return the newest rules version that all members support."""
-        return BASE_RULES_VERSION if self._outdated_members() else RULES_VERSION
+        return min([RULES_VERSION, *self._peer_rules().values()])
 
-    def check_members(self) -> None:
-        """Raise `ApiError` (409) unless all members support the newest rules version."""
-        self._reject_if_any(self._outdated_members())
+    def check_members(self, rules: int) -> None:
+        """Raise `ApiError` (409) unless all members support this rules version."""
+        peers = self._peer_rules()
+        self._reject_if_any([position for position in peers if peers[position] < rules])
 
-    def check_survivors(self, lost: Collection[int]) -> None:
+    def check_survivors(self, rules: int, lost: Collection[int]) -> None:
         """Like `check_members`, for a recovery that drops the members in `lost`.
 
         A node without a majority may not have applied its log, so only handshakes count here.
         """
-        outdated = self._registry.outdated_members(RULES_VERSION)
-        self._reject_if_any([position for position in outdated if position not in lost])
+        peers = self._registry.peer_rules(RULES_VERSION)
+        self._reject_if_any(
+            [position for position in peers if peers[position] < rules and position not in lost]
+        )
 
-    def exclude_outdated_peers(self) -> None:
-        """Reject outdated peers from now on. Call this before a new command enters the log."""
-        self._registry.required_rules = RULES_VERSION
+    def exclude_peers_below(self, rules: int) -> None:
+        """Reject peers without this rules version. Call this before an entry depends on it."""
+        self._registry.required_rules = max(self._registry.required_rules, rules)
 
     def validate(self, hello: Hello) -> str | None:
         """Check a peer's handshake. Return the reason for rejecting the peer, or `None`."""
-        if self._machine().required_rules == RULES_VERSION:
-            self.exclude_outdated_peers()
+        self.exclude_peers_below(self._machine().required_rules)
         return self._registry.validate(hello)
 
-    def _outdated_members(self) -> list[int]:
-        return self._registry.outdated_members(self._machine().supported_rules)
+    def _peer_rules(self) -> dict[int, int]:
+        return self._registry.peer_rules(self._machine().supported_rules)
 
     def _reject_if_any(self, outdated: list[int]) -> None:
         if outdated:

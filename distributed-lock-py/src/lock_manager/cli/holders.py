@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Iterable, Mapping
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -133,8 +134,24 @@ def release(
             "fencing_token": fencing_token,
             "request_id": secrets.token_hex(8),
         }
-        connection.request("POST", "/release", body=request, idempotent=True)
+        _revoke(connection, request)
     terminal.echo(f"released {terminal.escape(name)}")
+
+
+def _revoke(connection: Connection, body: Mapping[str, object]) -> None:
+    """Release another client's hold, so that its keepalives report the loss if possible."""
+
+    def is_unsupported(error: admin_client.RejectedError) -> bool:
+        return error.body.get("status") == "upgrade" or error.body.get("field") == "revoke"
+
+    send = partial(connection.request, "POST", "/release", idempotent=True)
+    if send(body={**body, "revoke": True}, tolerate=is_unsupported) is None:
+        send(body=body)
+        terminal.echo(
+            "warning: some nodes run an earlier release, so the holder detects the loss only if "
+            "its keepalives list fencing_tokens",
+            error=True,
+        )
 
 
 def _find_holder(connection: Connection, name: str, fencing_token: int | None) -> str:

@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from lock_manager.core.locks.commands import BASE_RULES_VERSION, RULES_VERSION
+from lock_manager.core.locks.commands import BASE_RULES_VERSION
 from lock_manager.core.raft import Configuration, Member
 
 PROTOCOL_VERSION = 1
@@ -172,17 +172,16 @@ class PeerRegistry:
         self._peer_rules[hello.position] = hello.rules
         return None
 
-    def outdated_members(self, assumed_rules: int) -> list[int]:
-        """Return the positions of the members that do not support the newest rules version.
+    def peer_rules(self, assumed_rules: int) -> dict[int, int]:
+        """Return the newest rules version that each other member supports, by position.
 
         A member that has not connected since this node started is taken to have `assumed_rules`.
         """
-        return [
-            member.node_id
+        return {
+            member.node_id: self._peer_rules.get(member.node_id, assumed_rules)
             for member in self._configuration.members
             if member.node_id != self._me.position
-            and self._peer_rules.get(member.node_id, assumed_rules) < RULES_VERSION
-        ]
+        }
 
     def expected_identity(self, position: int) -> PeerIdentity | None:
         """Return the identity of the member at `position`, or `None` if there is no member.

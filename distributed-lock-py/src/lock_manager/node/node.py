@@ -31,7 +31,7 @@ from lock_manager.api.pending import Listener, PendingRequest, Proposals, Propos
 from lock_manager.api.raft_view import RaftObserver
 from lock_manager.api.reads import PendingReads
 from lock_manager.api.reporting import Reporter
-from lock_manager.api.responses import restore_in_progress_error
+from lock_manager.api.responses import awaiting_restore_error, restore_in_progress_error
 from lock_manager.api.status import no_leader_reason, peer_status, raft_status
 from lock_manager.api.timer_trace import TRACE_INTERVAL_S, TimerTrace
 from lock_manager.api.upgrade_gate import UpgradeGate
@@ -40,7 +40,8 @@ from lock_manager.config import Config
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
-    VERSION_2_COMMANDS,
+    COMMAND_RULES,
+    DATA_LOSS_COMMANDS,
     Acquire,
     Batch,
     Command,
@@ -423,6 +424,8 @@ class LockNode:
         batch = Batch(
             cluster_ms, commands, self._config.lock_delay_ms, self._upgrade_gate.common_rules()
         )
+        if any(type(command) in DATA_LOSS_COMMANDS for command in commands):
+            self._upgrade_gate.exclude_peers_below(batch.rules)  # Their effect depends on it.
         result = self._core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self._last_stamp_ms = cluster_ms
@@ -593,15 +596,22 @@ class LockNode:
 
     # The interface used by the HTTP API
 
+    @property
+    def _awaits_restore(self) -> bool:
+        """Whether clients are rejected because this cluster has no fencing tokens to continue."""
+        return self._config.await_restore and not self._machine.table.last_token
+
     def submit(self, command: Command, listener: Listener) -> PendingRequest:
         """Start committing a command. See `LockService.submit`."""
         if self._stopping or not self._core.is_leader:
             raise self.admin.not_leader_error()
         if self._disk_full and isinstance(command, Acquire | Restore):
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
-        if type(command) in VERSION_2_COMMANDS:
-            self._upgrade_gate.check_members()
-            self._upgrade_gate.exclude_outdated_peers()
+        if self._awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
+            raise awaiting_restore_error()
+        if (rules := COMMAND_RULES.get(type(command))) is not None:
+            self._upgrade_gate.check_members(rules)
+            self._upgrade_gate.exclude_peers_below(rules)
         if isinstance(command, ForceRelease):
             log.warning(
                 "an operator is force-releasing lock %r (client %r): %s",
@@ -619,12 +629,14 @@ class LockNode:
             self._proposals.submit(follow_up, None)
         self._wake()
 
-    def confirm_read(self) -> asyncio.Future[None]:
+    def confirm_read(self, *, allow_empty: bool = False) -> asyncio.Future[None]:
         """Return a future that completes once a linearizable read can be served."""
         if not self._core.is_leader:
             raise self.admin.not_leader_error()
         if self._machine.partial_backup_id:
             raise restore_in_progress_error()
+        if self._awaits_restore and not allow_empty:
+            raise awaiting_restore_error()
         self._wake()
         return self._reads.add(self._loop)
 
@@ -730,7 +742,7 @@ class LockNode:
         if self._machine.partial_backup_id:
             return "A backup is only partly restored"
         if self._core.leader_id is not None:
-            return None
+            return "Waiting for restore" if self._awaits_restore else None
         reason = self._no_leader_reason()
         return f"No leader: {reason}" if reason else "No leader"
 

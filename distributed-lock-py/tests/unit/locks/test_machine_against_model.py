@@ -34,6 +34,7 @@ from lock_manager.core.locks.commands import (
     Release,
     ReleaseAll,
     Restore,
+    Revoke,
     Undelivered,
     decode_batch,
     encode_batch,
@@ -267,18 +268,24 @@ class MachineAgainstModel(RuleBasedStateMachine):
         if self.sent:
             self.acquire(*data.draw(st.sampled_from(self.sent)))
 
-    @rule(client=clients, lock=lock_names, token_kind=release_token_kinds, request=request_ids)
-    def release(self, client: str, lock: str, token_kind: str, request: str) -> None:
+    @rule(
+        client=clients,
+        lock=lock_names,
+        token_kind=release_token_kinds,
+        request=request_ids,
+        revoke=st.booleans(),
+    )
+    def release(self, client: str, lock: str, token_kind: str, request: str, revoke: bool) -> None:
         hold = self.machine.table.hold_of(lock, client)
         token = {"none": 0, "current": hold.token if hold else 999_999, "stale": 999_999}[
             token_kind
         ]
-        command = Release(client, lock, token, request)
+        command = (Revoke if revoke else Release)(client, lock, token, request)
         command = replace(command, fingerprint=fingerprint(command))
         reply = self.apply(command)[0]
         hold_after = self.model.find_holding(lock, client)
         is_current = token_kind == "current" and hold is not None and hold_after is not None
-        self.compare(reply, self.model.release(client, lock, token, is_current, request))
+        self.compare(reply, self.model.release(client, lock, token, is_current, request, revoke))
         self.compare_side_effects()
 
     @rule(client=clients)
@@ -384,6 +391,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         """Raise the tokens. Waiters that the same batch serves must get raised tokens too."""
         token_floor = self.machine.table.last_token + distance
         self.apply(RaiseTokens(token_floor))
+        self.model.record_data_loss()
         self.previous_token = token_floor
         self.compare_side_effects()
 
@@ -399,6 +407,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             Restore("backup", last_token, holds[:1], is_last=False),
             Restore("backup", last_token, holds[1:]),
         )
+        self.model.record_data_loss()
         assert replies == [Restored(last_token + 1)] * 2
         self.changed_locks.update(LOCKS)
 

@@ -13,7 +13,9 @@ from lock_manager.api.backup import RestoreBody, encode_backup, restore_command
 from lock_manager.api.errors import ApiError
 from lock_manager.core.locks import snapshot, views
 from lock_manager.core.locks.commands import LeaderStarted, RaiseTokens
+from lock_manager.core.locks.dedup import RETAIN_MS
 from lock_manager.core.locks.replies import (
+    LeaseLost,
     LockBusy,
     Malformed,
     NotEmpty,
@@ -51,6 +53,20 @@ def test_restore_preserves_holds_but_not_waiters(locks: MachineDriver) -> None:
     assert restored.holders("b") == ["ann", "bob"]
     restored.advance_ms(900)
     assert sorted(restored.machine.table.locks) == ["b", "s"]
+
+
+def test_keepalive_reports_a_grant_that_the_backup_lacks(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", ttl_ms=500)
+    restored = restore(take_backup(locks))
+    assert restored.keepalive("ann") == Renewed(1)
+    restored.release("ann", "a")
+    restored.acquire_token("cyd", "c")
+    restored.release("cyd", "c")
+    restored.machine = snapshot.restore(snapshot.encode(restored.machine))
+    replies = [restored.keepalive(client) for client in ("ann", "bob", "bob", "cyd")]
+    assert replies == [Renewed(0), LeaseLost(()), LeaseLost(()), Renewed(0)]
+    restored.advance_ms(RETAIN_MS)
+    assert restored.keepalive("bob") == Renewed(0)
 
 
 def test_tokens_exceed_those_issued_after_backup_and_by_earlier_restores(

@@ -14,6 +14,9 @@ files.
 `third-format.zip` contains a single node that restored `backup-format-1.json`. Its snapshot has a
 waiter with a value, and its log has a hold with a minimum hold time.
 
+`fourth-format.zip` contains a single node whose tokens were raised. Its snapshot records that ann
+has released a lock since. Its log revokes a hold of bob.
+
 Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
@@ -31,13 +34,14 @@ from lock_manager.core.locks import snapshot, views
 from lock_manager.core.locks.commands import (
     Acquire,
     Batch,
+    Keepalive,
     LockRequest,
     LockType,
     decode_batch,
     fingerprint,
 )
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.replies import Acquired, Queued
+from lock_manager.core.locks.replies import Acquired, LeaseLost, Queued, Renewed
 from lock_manager.core.raft import EntryKind, RaftConfig, RaftCore, RestoredState
 from lock_manager.core.raft.messages import Configuration
 from lock_manager.storage import Owner, Store
@@ -223,3 +227,16 @@ def describe_holds(machine: LockMachine) -> list[tuple[str, str, str, bool]]:
         for name in machine.table.locks
         for holder in views.lock_view(machine, name, machine.now_ms).holders
     )
+
+
+async def test_fourth_format_is_readable(tmp_path: Path) -> None:
+    shutil.unpack_archive(FIXTURES / "fourth-format.zip", tmp_path)
+    store = open_store(tmp_path / "node1")
+    machine = snapshot.restore(store.restored.snapshot.data)
+    assert machine.data_loss is not None
+    for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
+        machine.apply(index, batch)
+    await store.close()
+    keepalives = [Keepalive(client) for client in ("ann", "bob", "cid")]
+    outcomes = machine.apply(machine.applied_index + 1, Batch(machine.now_ms, keepalives))
+    assert outcomes.replies == [Renewed(0), Renewed(0, ("revoked",)), LeaseLost(())]

@@ -94,6 +94,10 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
     fingerprint: bytes = b""
 
 
+class Revoke(Release, frozen=True, tag=12):
+    """A `Release` that does not come from the holder, whose keepalives must report the loss."""
+
+
 class ReleaseAll(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """A command to release all locks of a client."""
 
@@ -191,6 +195,7 @@ Command = (
     Acquire
     | AcquireWithOptions
     | Release
+    | Revoke
     | ReleaseAll
     | Keepalive
     | Cancel
@@ -202,17 +207,25 @@ Command = (
 )
 
 
-RULES_VERSION = 2
+RULES_VERSION = 3
 """The newest version of the state machine's behavior.
 
 The leader records in each batch the newest version that all members support. Any change in the
 behavior of an existing command must be conditional on that number, so that replaying an old log
 still produces the same state.
 
-Version 2 added the commands in `VERSION_2_COMMANDS`.
+`COMMAND_RULES` lists the commands that each version added. Since version 3, the
+`DATA_LOSS_COMMANDS` also make the keepalives of unknown clients fail.
 """
 BASE_RULES_VERSION = 1  # The version that every node supports.
-VERSION_2_COMMANDS = frozenset({AcquireWithOptions, RaiseTokens, Restore})
+COMMAND_RULES: dict[type[Command], int] = {
+    AcquireWithOptions: 2,
+    RaiseTokens: 2,
+    Restore: 2,
+    Revoke: 3,
+}
+DATA_LOSS_COMMANDS = (RaiseTokens, Restore)
+DATA_LOSS_RULES = 3
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):

@@ -24,7 +24,8 @@ from typing import assert_never
 from lock_manager.core.locks import restore
 from lock_manager.core.locks.commands import (
     BASE_RULES_VERSION,
-    RULES_VERSION,
+    COMMAND_RULES,
+    DATA_LOSS_RULES,
     Acquire,
     AcquireWithOptions,
     Batch,
@@ -38,9 +39,11 @@ from lock_manager.core.locks.commands import (
     Release,
     ReleaseAll,
     Restore,
+    Revoke,
     Undelivered,
     validation_error,
 )
+from lock_manager.core.locks.data_loss import DataLoss
 from lock_manager.core.locks.deadlock import find_cycle
 from lock_manager.core.locks.dedup import RETAIN_MS, CachedReply, ReplyCache, request_key
 from lock_manager.core.locks.replies import (
@@ -96,6 +99,7 @@ class LockMachine:
         self.sweeps: deque[tuple[int, int]] = deque()
         # (expiry time, client, lock) for each lost hold that keepalives report, oldest first.
         self.lost_holds: deque[tuple[int, str, str]] = deque()
+        self.data_loss: DataLoss | None = None  # Set for a while after a restore or a recovery.
         self.partial_backup_id = ""  # The backup that is partly loaded, if any.
         # The newest rules version that all members have supported at some time.
         self.supported_rules = BASE_RULES_VERSION
@@ -147,6 +151,9 @@ class LockMachine:
         self.applied_index = index
         return outcomes
 
+    def _require_rules(self, rules: int) -> None:
+        self.required_rules = max(self.required_rules, rules)
+
     def _dispatch(self, command: Command) -> Reply | Queued:
         if self.partial_backup_id and isinstance(command, _CLIENT_COMMANDS):
             return RestoreInProgress()
@@ -194,6 +201,8 @@ class LockMachine:
         now_ms = table.now_ms
         self.reply_cache.evict_expired(now_ms, MAX_EVICTIONS_PER_BATCH)
         self._evict_lost_records(now_ms, MAX_EVICTIONS_PER_BATCH)
+        if self.data_loss is not None and self.data_loss.until_ms <= now_ms:
+            self.data_loss = None
         for ticket in self.deadlines.take_due(now_ms):
             waiter = table.waiters[ticket.waiter_id]
             self._end_ticket(ticket, TimedOut(waiter.lock_requests[0].lock_name))
@@ -294,7 +303,7 @@ class LockMachine:
         options = None
         if type(command) is AcquireWithOptions:
             options = command.options
-            self.required_rules = RULES_VERSION
+            self._require_rules(COMMAND_RULES[AcquireWithOptions])
         cache_key = request_key(command.client_id, command.request_id)
         if cache_key:
             cached = self.reply_cache.get(cache_key)
@@ -310,6 +319,8 @@ class LockMachine:
             # Keepalives report only the losses since the client's last acquire.
             client.lost = None
             self.table.remove_client_if_idle(command.client_id)
+        if self.data_loss is not None:
+            self.data_loss.clear_client(command.client_id)
         result = self._grant_or_wait(command, options, cache_key)
         if cache_key:
             if isinstance(result, Queued):
@@ -516,6 +527,9 @@ class LockMachine:
     # Other commands
 
     def _release(self, command: Release) -> Reply:
+        is_revoked = type(command) is Revoke
+        if is_revoked:
+            self._require_rules(COMMAND_RULES[Revoke])
         cache_key = request_key(command.client_id, command.request_id)
         if cache_key:
             cached = self.reply_cache.get(cache_key)
@@ -531,7 +545,12 @@ class LockMachine:
             reply = NotHeld(command.lock_name, command.client_id)
         else:
             self._reserve_if_early(hold)
-            self._drop_hold(hold)
+            if is_revoked:
+                self._revoke(hold)
+            else:
+                self._drop_hold(hold)
+                if self.data_loss is not None:
+                    self.data_loss.clear_client(command.client_id)
             reply = Released(command.lock_name, command.client_id)
         if cache_key:
             self.reply_cache.add_reply(cache_key, command.fingerprint, reply, self.now_ms)
@@ -544,6 +563,8 @@ class LockMachine:
         for hold in holds:
             self._reserve_if_early(hold)
             self._drop_hold(hold)
+        if self.data_loss is not None:
+            self.data_loss.clear_client(command.client_id)
         return ReleasedMany(len(holds))
 
     def _keepalive(self, command: Keepalive) -> Reply:
@@ -555,6 +576,8 @@ class LockMachine:
             return self._renew_listed(command)
         client = self.table.clients.get(command.client_id)
         if client is None:
+            if self.data_loss and command.client_id not in self.data_loss.cleared_clients:
+                return LeaseLost(())  # The names of the locks are unknown.
             return Renewed(0)
         renewed_count = self.table.renew(client.iter_holds(), command.ttl_ms)
         return Renewed(renewed_count, tuple(client.lost or ()))
@@ -612,14 +635,20 @@ class LockMachine:
     # Restore and recovery
 
     def _raise_tokens(self, command: RaiseTokens) -> Reply:
-        self.required_rules = RULES_VERSION
+        self._require_rules(COMMAND_RULES[RaiseTokens])
         if command.token_floor > self.table.token_floor:
             self.table.raise_tokens(command.token_floor)
+        self._record_data_loss()
         return Done()
+
+    def _record_data_loss(self) -> None:
+        if self._rules_version >= DATA_LOSS_RULES:
+            self._require_rules(DATA_LOSS_RULES)
+            self.data_loss = DataLoss.starting_at(self.now_ms)
 
     def _restore(self, command: Restore) -> Reply:
         """Load one part of a backup into a cluster whose locks are not in use."""
-        self.required_rules = RULES_VERSION
+        self._require_rules(COMMAND_RULES[Restore])
         table = self.table
         # No client has an empty ID, so these keys cannot collide with those of clients.
         cache_key = request_key("", command.request_id)
@@ -636,6 +665,7 @@ class LockMachine:
         if problem:
             return Malformed(problem)
         table.raise_tokens(command.token_floor)
+        self._record_data_loss()
         self.partial_backup_id = "" if command.is_last else command.backup_id
         reply = Restored(table.last_token + 1)
         if cache_key:

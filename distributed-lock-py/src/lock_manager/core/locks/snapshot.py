@@ -11,9 +11,9 @@ Rows refer to each other by name or ID. Derived data, such as client indexes, to
 timers, is not stored. The order of rows is significant: holders are in grant order, waiters in
 queue order and tickets in epoch order.
 
-A snapshot's format number is the rules version that is needed to read it. Format 2 uses optional
-fields at the end of some rows, which an earlier release would ignore. A cluster that has never used
-a command of version 2 still writes format 1, so nodes of the earlier release can receive it.
+A snapshot's format number is the rules version that is needed to read it. Later formats use
+optional fields at the end of some rows, which an earlier release would ignore. A cluster keeps
+writing a format until it uses a later version, so nodes of an earlier release can receive it.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from lock_manager.core.locks.commands import (
     LockRequest,
     RestoredHold,
 )
+from lock_manager.core.locks.data_loss import DataLoss
 from lock_manager.core.locks.dedup import CacheRow
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import (
@@ -104,6 +105,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     supported_rules: int = BASE_RULES_VERSION
     token_floor: int = 0
     partial_backup_id: str = ""
+    data_loss: DataLoss | None = None
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -173,6 +175,7 @@ class SnapshotWriter:
             machine.supported_rules,
             table.token_floor,
             machine.partial_backup_id,
+            machine.data_loss and machine.data_loss.copy(),
         )
         self._offset = 0
         # The `(ttl_ms, expires_ms)` of holds before their first renewal. Leases are preserved
@@ -290,6 +293,7 @@ class SnapshotReader:
         machine.required_rules, machine.supported_rules = snapshot.format, snapshot.supported_rules
         table.token_floor = snapshot.token_floor
         machine.partial_backup_id = snapshot.partial_backup_id
+        machine.data_loss = snapshot.data_loss
         for waiter_row in snapshot.waiters:
             table.waiters[waiter_row.waiter_id] = Waiter(
                 waiter_row.waiter_id,
