@@ -4,8 +4,8 @@ from secure_store.vendor.nodekit.compat import alias_modules
 
 MOVED_MODULES = {
     "command": ["cli.main"],
-    "outcomes": ["client.errors", "client.models"],
-    "trust": ["client.trust"],
+    "outcomes": ["client.errors", "client.models", "client._compat"],
+    "trust": ["client.trust", "client._compat"],
 }
 
 alias_modules("secure_store", MOVED_MODULES)
