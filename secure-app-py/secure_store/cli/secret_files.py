@@ -17,6 +17,8 @@ from dotenv.parser import Binding, parse_stream
 from secure_store.vendor.nodekit.formats import encoding
 
 _PLAIN_NAME = re.compile(r"[\w./:@+-]+")
+# What python-dotenv expands, even in single quotes. The name may be empty.
+_DOTENV_VARIABLE = re.compile(r"\$\{[^}:]*(:-[^}]*)?\}")
 _JSON_TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")(\s*:)?|[{}\[\]\n]')
 _REFERENCE = re.compile(r"\$\{\w[^}]*\}")
 # In double quotes, the `\t` of `C:\temp` is a tab.
@@ -147,12 +149,17 @@ def format_dotenv_line(name: str, value: str) -> str:
         raise FileError("a .env file cannot hold this name or value")
     if not _PLAIN_NAME.fullmatch(name):
         name = f"'{name}'"
-    # Single quotes mean the same to dotenv parsers and to shells, as long as nothing is escaped.
+    # Dotenv parsers and shells agree on single quotes, apart from escapes and `${...}`.
     if not re.search(r"['\r\ufeff]|\\(\\|\Z)", value):
         return f"{name}='{value}'\n"
     escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\r", "\\r")
     # `parse` would drop a byte order mark at the start of a line.
     return '{}="{}"\n'.format(name, escaped.replace("\n\ufeff", "\\n\ufeff"))
+
+
+def is_expanded_by_dotenv(value: str) -> bool:
+    """Return whether python-dotenv would substitute part of a value, however it is quoted."""
+    return _DOTENV_VARIABLE.search(value) is not None
 
 
 def is_expanded_by_shell(line: str) -> bool:

@@ -164,10 +164,16 @@ def _format_file(secrets: Sequence[Secret], file_format: str) -> str:
 def _format_dotenv_line(secret: Secret) -> str:
     if decode_binary(secret.value) is not None:
         raise ConfigError(f"{secret.key} is binary: use --format json")
+    value = values.format_value(secret.value)
     try:
-        line = secret_files.format_dotenv_line(secret.name, values.format_value(secret.value))
+        line = secret_files.format_dotenv_line(secret.name, value)
     except FileError as e:
         raise ConfigError(f"{secret.key}: {e}: use --format json") from None
+    if secret_files.is_expanded_by_dotenv(value):
+        warn(
+            f"python-dotenv would expand ${{...}} in the value of {secret.key}: load the file with "
+            "interpolate=False, or use --format json"
+        )
     if secret_files.is_expanded_by_shell(line):
         warn(f"a shell would expand the value of {secret.key}: to source it, use --format shell")
     return line

@@ -7,9 +7,11 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from io import StringIO
 from pathlib import Path
 
 import pytest
+from dotenv import dotenv_values
 
 from secure_store.blocking import Forbidden
 from store_support.shared_pair import Store, running_store
@@ -216,6 +218,18 @@ def test_export_and_import_preserve_every_value(store: Store, tmp_path: Path) ->
     store.command("export", "--prefix", "source", "--out", tmp_path / "all.json")
     store.command("import", tmp_path / "all.json", "--prefix", "from-json")
     assert folder(store, "from-json/") == folder(store, "source/")
+
+
+def test_export_warns_about_exactly_the_values_that_dotenv_changes(store: Store) -> None:
+    samples = ("x${y}z", "${}", "${a:-b}", "${a\nb}", "it's ${y}", "${a:b}", "$y", "${y", "plain")
+    texts = {f"K{number}": sample for number, sample in enumerate(samples)}
+    put(store, {f"dollars/{name}": value for name, value in texts.items()})
+    result = store.command("export", "--prefix", "dollars")
+    assert dotenv_values(stream=StringIO(result.stdout), interpolate=False) == texts
+    loaded = dotenv_values(stream=StringIO(result.stdout))
+    warnings = [line for line in result.stderr.splitlines() if "dotenv" in line]
+    for name, value in texts.items():
+        assert any(f"dollars/{name}" in line for line in warnings) == (loaded[name] != value)
 
 
 @pytest.mark.skipif(shutil.which("sh") is None, reason="there is no POSIX shell")
