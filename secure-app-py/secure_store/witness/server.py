@@ -32,6 +32,7 @@ from secure_store.transport.witness_link import (
 )
 from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.health import respond_with_readiness
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
@@ -68,7 +69,7 @@ class WitnessServer:
             request.respond(b'{"status":"alive"}')
 
         def readyz(request: Request) -> None:
-            request.respond(b'{"status":"ready"}')
+            respond_with_readiness(request, None, self.links.clock_warnings())
 
         return [
             Route("GET", WITNESS_PATH, self._accept, "Connect as a node", None, streams=True),
