@@ -22,7 +22,7 @@ class WallClocks:
             self.set(index, 0)
 
     def set(self, index: int, offset_s: int) -> None:
-        """Set a node's clock ahead by `offset_s`. This also affects a running node at once."""
+        """Set a node's clock ahead by `offset_s`. This also affects a node that is running."""
         temporary = self._paths[index].with_suffix(".new")
         temporary.write_text(f"{offset_s:+d}\n")
         temporary.replace(self._paths[index])

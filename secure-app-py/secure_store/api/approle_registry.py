@@ -59,6 +59,9 @@ class AppRoleSettings(msgspec.Struct, frozen=True, kw_only=True):
     token_renewable: bool = True
     secret_id_ttl_ms: int = 0
     secret_id_uses: int = 0
+    # These have no effect. Vault's API reads them back, so that its tools see no drift.
+    is_service_type: bool = False  # Whether `token_type` was "service" rather than "default".
+    no_default_policy: bool = False
 
 
 class AppRole(msgspec.Struct, frozen=True):

@@ -22,12 +22,14 @@ from secure_store.vault.dialect import (
     read_body,
     reject_unsupported_headers,
 )
-from secure_store.vault.fields import parse_metadata, parse_policies, split_names
+from secure_store.vault.fields import parse_key_values, parse_metadata, parse_policies, split_names
 from secure_store.vault.tokens import TOKEN_TYPES, new_token_response
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 UseCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 31)] | None
 NEVER = "0001-01-01T00:00:00Z"  # Go's zero time.
+# Types that are meant for token roles. For an AppRole, Vault replaces them and warns.
+_TOKEN_TYPE_ALIASES = {"default-service": "service", "default-batch": "batch"}
 _encode = msgspec.json.Encoder().encode
 
 
@@ -43,6 +45,7 @@ class _RoleBody(msgspec.Struct, frozen=True):
     period: Duration = None  # An earlier name of `token_period`.
     token_num_uses: UseCount = None
     token_type: str | None = None
+    token_no_default_policy: bool | None = None
     secret_id_ttl: Duration = None
     secret_id_num_uses: UseCount = None
     # These are accepted only with their default value.
@@ -51,13 +54,14 @@ class _RoleBody(msgspec.Struct, frozen=True):
     token_explicit_max_ttl: Duration = None
     secret_id_bound_cidrs: NameList = None
     bound_cidr_list: NameList = None
+    token_strictly_bind_ip: bool | None = None  # Only OpenBao has this field.
     token_bound_cidrs: NameList = None
 
 
 class _SecretIdBody(msgspec.Struct, frozen=True):
     secret_id: str | None = None
     secret_id_accessor: str | None = None
-    metadata: str | dict[str, Any] | None = None  # Vault expects an object encoded as a string.
+    metadata: str | dict[str, Any] | None = None  # Vault expects a string. See `parse_key_values`.
     ttl: Duration = None
     num_uses: UseCount = None
     cidr_list: NameList = None
@@ -105,7 +109,11 @@ def _reject_cidrs(body: object, *names: str) -> None:
     """Raise ApiError 400 for an address restriction, which would be unsafe to ignore."""
     for name in names:
         if split_names(getattr(body, name)):
-            raise ApiError(400, f"{name} is not supported: restrict addresses with a firewall")
+            raise _address_restriction_error(name)
+
+
+def _address_restriction_error(name: str) -> ApiError:
+    return ApiError(400, f"{name} is not supported: restrict addresses with a firewall")
 
 
 # --- AppRoles
@@ -120,6 +128,7 @@ def list_roles(request: RequestContext) -> Response:
 def read_role(request: RequestContext) -> Response:
     """Return an AppRole's settings."""
     settings = _read_approle(request).settings
+    renewable_type = "service" if settings.is_service_type else "default"
     data: dict[str, object] = {
         "bind_secret_id": True,
         "local_secret_ids": False,
@@ -129,12 +138,12 @@ def read_role(request: RequestContext) -> Response:
         "token_bound_cidrs": [],
         "token_explicit_max_ttl": 0,
         "token_max_ttl": settings.token_max_ttl_ms // 1000,
-        "token_no_default_policy": False,
+        "token_no_default_policy": settings.no_default_policy,
         "token_num_uses": settings.token_uses,
         "token_period": settings.token_period_ms // 1000,
         "token_policies": settings.roles,
         "token_ttl": settings.token_ttl_ms // 1000,
-        "token_type": "default" if settings.token_renewable else "batch",
+        "token_type": renewable_type if settings.token_renewable else "batch",
     }
     return _respond(request, data)
 
@@ -150,22 +159,27 @@ async def write_role(request: RequestContext) -> Response:
 
     approle, headers = await registry.put(request, name, update, body.role_id or None)
     undefined_roles = token_lifecycle.undefined_roles(request, approle.settings.roles)
-    if not undefined_roles:
-        return no_content(headers)
     warnings = [f'Policy "{role}" does not exist' for role in undefined_roles]
+    if token_type := _TOKEN_TYPE_ALIASES.get(body.token_type or ""):
+        warnings.append(f'The token type "{body.token_type}" is stored as "{token_type}"')
+    if not warnings:
+        return no_content(headers)
     return envelope(request, b"null", headers=headers, mount_type="approle", warnings=warnings)
 
 
 def _requested_settings(request: RequestContext, body: _RoleBody) -> dict[str, object]:
     """Return the fields of `AppRoleSettings` that a request sets. Raise ApiError 400."""
     _reject_cidrs(body, "secret_id_bound_cidrs", "bound_cidr_list", "token_bound_cidrs")
+    if body.token_strictly_bind_ip:
+        raise _address_restriction_error("token_strictly_bind_ip")
     if body.bind_secret_id is False:
         raise ApiError(400, "bind_secret_id=false is not supported: a login needs a secret ID")
     if body.local_secret_ids:
         raise ApiError(400, "local_secret_ids is not supported: all data is replicated")
     if parse_duration(body.token_explicit_max_ttl):
         raise ApiError(400, "token_explicit_max_ttl is not supported: use token_max_ttl")
-    if (body.token_type or "") not in TOKEN_TYPES:
+    token_type = _TOKEN_TYPE_ALIASES.get(body.token_type or "", body.token_type)
+    if (token_type or "") not in TOKEN_TYPES:
         raise ApiError(400, f"invalid 'token_type' value {body.token_type!r}")
     policies = body.policies if body.token_policies is None else body.token_policies
     durations = {
@@ -177,7 +191,9 @@ def _requested_settings(request: RequestContext, body: _RoleBody) -> dict[str, o
     changes = {
         "roles": None if policies is None else parse_policies(request, policies),
         "token_uses": body.token_num_uses,
-        "token_renewable": None if body.token_type is None else body.token_type != "batch",
+        "token_renewable": None if token_type is None else token_type != "batch",
+        "is_service_type": None if token_type is None else token_type == "service",
+        "no_default_policy": body.token_no_default_policy,
         "secret_id_uses": body.secret_id_num_uses,
         **{name: parse_duration(value) for name, value in durations.items() if value is not None},
     }
@@ -247,12 +263,8 @@ async def _issue_secret_id(
 
 
 def _parse_secret_id_metadata(metadata: str | dict[str, Any] | None) -> dict[str, str]:
-    if metadata and isinstance(metadata, str):
-        try:
-            metadata = msgspec.json.decode(metadata, type=dict[str, Any] | None)
-        except (msgspec.DecodeError, RecursionError):
-            raise ApiError(400, "failed to parse metadata: expected a JSON object") from None
-    return parse_metadata(metadata if isinstance(metadata, dict) else {}, "metadata")
+    entries = parse_key_values(metadata, "metadata") if isinstance(metadata, str) else metadata
+    return parse_metadata(entries or {}, "metadata")
 
 
 def _ttl_s(secret_id: registry.SecretId) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -36,6 +38,25 @@ def parse_policies(request: RequestContext, policies: NameList) -> tuple[str, ..
     if len(roles) > MAX_ROLES:
         raise ApiError(400, f"a token can have at most {MAX_ROLES} policies")
     return tuple(sorted(roles))
+
+
+def parse_key_values(text: str, field: str) -> dict[str, Any]:
+    """Parse a JSON object or comma-separated `key=value` pairs. Either may be in base64.
+
+    Like Vault, this converts the pairs to lowercase.
+
+    Raises:
+        ApiError: 400 if the text has none of these forms.
+    """
+    text = text.strip()
+    with suppress(ValueError):  # The text is not base64.
+        text = base64.b64decode(text, validate=True).decode().strip()
+    with suppress(msgspec.DecodeError, RecursionError):
+        return msgspec.json.decode(text, type=dict[str, Any] | None) or {}
+    pairs = [[part.strip() for part in item.split("=")] for item in split_names(text.lower())]
+    if text.startswith("{") or not all(len(pair) == 2 and all(pair) for pair in pairs):
+        raise ApiError(400, f"failed to parse {field}: expected a JSON object or key=value pairs")
+    return {pair[0]: pair[1] for pair in sorted(pairs)}
 
 
 def parse_metadata(entries: dict[str, Any], field: str) -> dict[str, str]:

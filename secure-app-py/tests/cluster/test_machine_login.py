@@ -251,6 +251,55 @@ def test_mistyped_role_prints_a_warning(store: Store) -> None:
     assert ("'usr'" in result.stderr, "'user'" in result.stderr) == (True, False)
 
 
+@pytest.mark.parametrize(
+    "written", ["default", "service", "batch", "default-service", "default-batch"]
+)
+def test_vault_settings_are_read_back_as_written(store: Store, written: str) -> None:
+    path = "/v1/auth/approle/role/drift"
+    reply = store.send("POST", path, {"token_type": written, "token_no_default_policy": True})
+    assert bool(reply.json and reply.json["warnings"]) == ("-" in written)
+    assert store.send("POST", path, {"token_ttl": 60}).status == 204
+    data = store.send("GET", path).json["data"]
+    assert data["token_type"] == written.removeprefix("default-")
+    assert data["token_no_default_policy"] is True
+
+
+def test_binding_tokens_to_an_address_is_rejected(store: Store) -> None:
+    path = "/v1/auth/approle/role/bound"
+    for value, status in ((True, 400), ("true", 400), (False, 204)):
+        assert store.send("POST", path, {"token_strictly_bind_ip": value}).status == status
+
+
+@pytest.mark.parametrize(
+    ("metadata", "expected"),
+    [
+        ("env=prod", {"env": "prod"}),
+        (" Env = Prod, team=a,", {"env": "prod", "team": "a"}),
+        ('{"Env": "a=b,c"}', {"Env": "a=b,c"}),
+        ("ZW52PXByb2Q=", {"env": "prod"}),
+        ("eyJlbnYiOiJwcm9kIn0=", {"env": "prod"}),
+        ("", {}),
+        ("null", {}),
+        ("env", None),
+        ("env=", None),
+        ("a=b=c", None),
+        ('{"env": "a=b"', None),
+        ("[1]", None),
+    ],
+)
+def test_secret_id_metadata_accepts_vaults_forms(
+    store: Store, metadata: str, expected: dict[str, str] | None
+) -> None:
+    path = "/v1/auth/approle/role/labeled"
+    store.send("POST", path, {})
+    reply = store.send("POST", f"{path}/secret-id", {"metadata": metadata})
+    assert reply.status == (400 if expected is None else 200)
+    if expected is not None:
+        lookup = {"secret_id": reply.json["data"]["secret_id"]}
+        found = store.send("POST", f"{path}/secret-id/lookup", lookup)
+        assert found.json["data"]["metadata"] == expected
+
+
 def test_jwt_login_is_refused_by_name(store: Store) -> None:
     result = store.send("POST", "/login", {"role": "web", "jwt": "a.b.c"}, token="")
     assert result.status == 400

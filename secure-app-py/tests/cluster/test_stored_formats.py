@@ -16,6 +16,8 @@ from secure_store.core.changes import KeySettings
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.view import StoreView
+from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
+from secure_store.vendor.nodekit.system.files import write_durably
 from store_support.cluster import http_get, http_request, make_pair, run_command
 
 pytestmark = pytest.mark.cluster
@@ -133,3 +135,22 @@ async def test_mount_table_is_readable(tmp_path: Path) -> None:
         assert mounts["team/data/prod/"]["description"] == "Production"
         secret = (await http_get(replica, "/v1/team/data/prod/data/db")).json["data"]
         assert secret["data"] == {"password": "x"}
+
+
+@pytest.mark.full
+async def test_clock_and_approle_with_a_static_creator_are_readable(tmp_path: Path) -> None:
+    unpack("sixth.tar.xz", tmp_path)
+    assert load_clock_record(tmp_path / "data" / "nodeA") is not None
+    (lead,) = json.loads((tmp_path / "tokens.json").read_text())
+    ops = {"name": "ops", "token": "ops-0123456789abcdefghijklmn", "roles": ["admin"]}
+    tokens = [ops, {**lead, "roles": ["user"]}]
+    write_durably(tmp_path / "tokens.json", json.dumps(tokens).encode(), is_secret=True)
+    headers = {"Authorization": f"Bearer {ops['token']}"}
+    cluster = make_pair(tmp_path, "--tokens_file=tokens.json", headers=headers)
+    async with cluster, cluster.client(0) as admin:
+        settings = (await http_get(admin, "/v1/auth/approle/role/web")).json["data"]
+        assert (settings["token_type"], settings["token_no_default_policy"]) == ("service", True)
+        login = json.loads((tmp_path / "login.json").read_text())
+        token = (await http_request(admin, "POST", "/login", login)).json["token"]
+        async with cluster.client(0, {"Authorization": f"Bearer {token}"}) as client:
+            assert (await http_get(client, "/capabilities?key=k")).json["verbs"] == ["read", "list"]
