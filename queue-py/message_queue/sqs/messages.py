@@ -71,6 +71,8 @@ class QueueOptions(Struct, frozen=True):
     dedupe_by_content: bool = False
     dedupe_per_group: bool = False
     visibility_ms: int = DEFAULT_VISIBILITY_MS
+    allows_any_character: bool = False
+    """Whether a body may contain control characters, as in SNS."""
 
 
 def queue_options(queue: str, settings: Settings) -> QueueOptions:
@@ -105,7 +107,8 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
     body = text.encode()
     if not text:
         raise missing_parameter("MessageBody")
-    _check_characters(body)
+    if not options.allows_any_character:
+        _check_characters(body)
     size, delay_ms = len(body), options.delay_ms
     if params.DelaySeconds is not None:
         delay_ms = _resolve_delay_ms(params.DelaySeconds, options)

@@ -219,6 +219,36 @@ def test_restore_of_an_earlier_backup_creates_the_subscribed_queue(
     assert receive(sqs, "forgotten", 1)[0]["Body"] == "order 17"
 
 
+def test_subjects_and_messages_follow_the_rules_of_sns(sns: Any, sqs: Any) -> None:
+    topic = sns.create_topic(Name="typography")["TopicArn"]
+    subscribe(sns, sqs, topic, "typography")
+    subscribe(sns, sqs, topic, "typography-raw", RawMessageDelivery="true")
+    subject, text = "a\u3000b\u00a0c\u202fd\u200ce\U0001f469\u200d\U0001f4bb", "\x1b[1m\f\uffff"
+    sns.publish(TopicArn=topic, Subject=subject, Message=text)
+    envelope = json.loads(receive(sqs, "typography", 1)[0]["Body"])
+    assert (envelope["Subject"], envelope["Message"]) == (subject, text)
+    assert receive(sqs, "typography-raw", 1)[0]["Body"] == text
+    for character in "\n\t\x7f\x85\u2028":
+        with pytest.raises(sns.exceptions.InvalidParameterException, match="Subject"):
+            sns.publish(TopicArn=topic, Subject=f"a{character}b", Message="a")
+
+
+def test_topic_limits_its_message_size_and_tags(sns: Any) -> None:
+    attributes = {"MaximumMessageSize": "1024", "TracingConfig": "PassThrough"}
+    tags = [{"Key": str(number), "Value": ""} for number in range(51)]
+    topic = sns.create_topic(Name="limits", Attributes=attributes, Tags=tags[:50])["TopicArn"]
+    assert sns.create_topic(Name="limits", Attributes=attributes)["TopicArn"] == topic
+    assert attributes.items() <= sns.get_topic_attributes(TopicArn=topic)["Attributes"].items()
+    sns.publish(TopicArn=topic, Message="x" * 1024)
+    with pytest.raises(sns.exceptions.InvalidParameterException, match="1024"):
+        sns.publish(TopicArn=topic, Message="x" * 1025)
+    for size in ("1023", "1048577", "many"):
+        with pytest.raises(sns.exceptions.InvalidParameterException, match="MaximumMessageSize"):
+            sns.create_topic(Name="invalid", Attributes={"MaximumMessageSize": size})
+    with pytest.raises(sns.exceptions.TagLimitExceededException):
+        sns.tag_resource(ResourceArn=topic, Tags=tags[50:])
+
+
 def test_everything_else_is_refused_by_name(sns: Any, sqs: Any) -> None:
     for action in set(sns.meta.service_model.operation_names) - set(SUPPORTED_ACTIONS.split()):
         with pytest.raises(ClientError, match=f"SNS action {action} is not supported"):

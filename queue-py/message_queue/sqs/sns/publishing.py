@@ -6,6 +6,8 @@ attributes as if it had been sent to the queue. Any other subscription receives 
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from time import time
 from typing import Any, Final
 from uuid import uuid4
@@ -18,13 +20,19 @@ from message_queue.api.service import Service
 from message_queue.core.operations import Publication, Publish, ShowTopic
 from message_queue.sqs.batches import BatchResult, check_entries, check_total_size, error_entry
 from message_queue.sqs.errors import SqsError, missing_parameter
-from message_queue.sqs.messages import QueueOptions, attributes_size, prepare_message
+from message_queue.sqs.messages import (
+    MAX_MESSAGE_BYTES,
+    QueueOptions,
+    attributes_size,
+    prepare_message,
+)
 from message_queue.sqs.schemas import AttributeValue, SendMessage
 from message_queue.sqs.sns.protocol import SnsRequest, invalid, sns_code
 from message_queue.sqs.sns.schemas import Notification, PublishBatch, PublishParams
-from message_queue.sqs.sns.topics import execute
+from message_queue.sqs.sns.topics import MIN_MESSAGE_LIMIT_BYTES, execute
 
 MAX_SUBJECT_CHARS: Final = 100
+_CONTROL_OR_LINE_BREAK: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -47,7 +55,7 @@ class PublishActions:
             raise invalid("PhoneNumber", "SMS is not supported. Publish to a topic.")
         topic = request.topic_name(params.TopicArn or params.TargetArn)
         message_id = str(uuid4())
-        options = await self._load_options(topic)
+        options = await self._load_options(topic, [params])
         publication = _prepare(params, options, request.topic_arn(topic), message_id)
         await execute(self._service, Publish(topic, (publication,)))
         request.respond({"MessageId": message_id})
@@ -56,11 +64,8 @@ class PublishActions:
         """Handle `PublishBatch`. The valid entries are stored atomically."""
         topic, entries = request.topic_name(params.TopicArn), params.PublishBatchRequestEntries
         check_entries(entries, "Publish")
-        check_total_size(
-            len(entry.Message.encode()) + attributes_size(entry.MessageAttributes)
-            for entry in entries
-        )
-        options, topic_arn = await self._load_options(topic), request.topic_arn(topic)
+        check_total_size(map(_size_bytes, entries))
+        options, topic_arn = await self._load_options(topic, entries), request.topic_arn(topic)
         if options.is_fifo and not all(entry.MessageGroupId for entry in entries):
             raise missing_parameter("MessageGroupId")  # This fails the whole batch.
         publications, successes, failures = [], [], []
@@ -76,13 +81,23 @@ class PublishActions:
             await execute(self._service, Publish(topic, tuple(publications)))
         request.respond(BatchResult(successes, failures))
 
-    async def _load_options(self, topic: str) -> QueueOptions:
-        """Return a topic's rules for groups and deduplication, which are those of a queue."""
-        if not topic.endswith(".fifo"):
-            return QueueOptions()
-        attributes = (await execute(self._service, ShowTopic(topic)))["attributes"]
-        by_content = attributes.get("ContentBasedDeduplication") == "true"
-        return QueueOptions(is_fifo=True, dedupe_by_content=by_content)
+    async def _load_options(self, topic: str, messages: Sequence[Notification]) -> QueueOptions:
+        """Return a topic's rules for sizes, groups and deduplication."""
+        is_fifo = topic.endswith(".fifo")
+        attributes = {}
+        # No attribute affects a small message to a standard topic, which saves a round trip.
+        if is_fifo or max(map(_size_bytes, messages)) > MIN_MESSAGE_LIMIT_BYTES:
+            attributes = (await execute(self._service, ShowTopic(topic)))["attributes"]
+        return QueueOptions(
+            is_fifo,
+            max_bytes=int(attributes.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
+            dedupe_by_content=attributes.get("ContentBasedDeduplication") == "true",
+            allows_any_character=True,
+        )
+
+
+def _size_bytes(message: Notification) -> int:
+    return len(message.Message.encode()) + attributes_size(message.MessageAttributes)
 
 
 def _prepare(
@@ -93,9 +108,11 @@ def _prepare(
     if not text:
         raise invalid("Message", "Empty message")
     if params.Subject is not None and not (
-        0 < len(params.Subject) <= MAX_SUBJECT_CHARS and params.Subject.isprintable()
+        0 < len(params.Subject) <= MAX_SUBJECT_CHARS
+        and _CONTROL_OR_LINE_BREAK.search(params.Subject) is None
     ):
-        raise invalid("Subject", f"It must be one line of 1 to {MAX_SUBJECT_CHARS} characters.")
+        reason = f"It must be one line of 1 to {MAX_SUBJECT_CHARS} characters."
+        raise invalid("Subject", f"{reason} Control characters are not allowed.")
     send = SendMessage(
         MessageBody=text,
         MessageAttributes=params.MessageAttributes,

@@ -16,9 +16,15 @@ from message_queue.core.operations import (
     ShowTopic,
     TopicOperation,
 )
-from message_queue.sqs.attributes import MAX_VALUE_CHARS, TAG_PREFIX, prepare_tags, tags_in
+from message_queue.sqs.attributes import (
+    MAX_TAGS,
+    MAX_VALUE_CHARS,
+    TAG_PREFIX,
+    prepare_tags,
+    tags_in,
+)
 from message_queue.sqs.errors import SqsError, to_sqs_error
-from message_queue.sqs.messages import ACCOUNT
+from message_queue.sqs.messages import ACCOUNT, MAX_MESSAGE_BYTES
 from message_queue.sqs.paging import split_page
 from message_queue.sqs.sns.protocol import SnsRequest, invalid
 from message_queue.sqs.sns.schemas import (
@@ -31,6 +37,8 @@ from message_queue.sqs.sns.schemas import (
 )
 
 PAGE_SIZE: Final = 100
+MIN_MESSAGE_LIMIT_BYTES: Final = 1024
+"""The lowest value of `MaximumMessageSize`."""
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}|[A-Za-z0-9_-]{1,251}\.fifo", re.ASCII)
 _TEXT_ATTRIBUTES: Final = ("DisplayName", "Policy")
 """Attributes that are stored but have no effect."""
@@ -106,6 +114,7 @@ class TopicActions:
             "TopicArn": request.topic_arn(topic),
             "Owner": ACCOUNT,
             "DisplayName": "",
+            "TracingConfig": "PassThrough",
             "SubscriptionsConfirmed": str(len(description["subscriptions"])),
             "SubscriptionsPending": "0",
             "SubscriptionsDeleted": "0",
@@ -159,7 +168,21 @@ class TopicActions:
 
 
 def _prepare_tags(topic: str, tags: Sequence[Tag]) -> dict[str, str]:
-    return prepare_tags(f"topic {topic}", {tag.Key: tag.Value for tag in tags})
+    values = {tag.Key: tag.Value for tag in tags}
+    if len(values) > MAX_TAGS:
+        raise SqsError("TagLimitExceeded", f"A topic can have at most {MAX_TAGS} tags.")
+    return prepare_tags(f"topic {topic}", values)
+
+
+def _parse_message_limit(value: str) -> str | None:
+    """Return `MaximumMessageSize` in stored form, or raise `SqsError`."""
+    if value in ("", "0"):
+        return None
+    size = int(value) if re.fullmatch(r"[0-9]{1,9}", value) else 0
+    if not MIN_MESSAGE_LIMIT_BYTES <= size <= MAX_MESSAGE_BYTES:
+        reason = f"It must be between {MIN_MESSAGE_LIMIT_BYTES} and {MAX_MESSAGE_BYTES}."
+        raise invalid("MaximumMessageSize", reason)
+    return str(size)
 
 
 def _to_changes(topic: str, attributes: Mapping[str, str]) -> dict[str, str | None]:
@@ -172,6 +195,10 @@ def _to_changes(topic: str, attributes: Mapping[str, str]) -> dict[str, str | No
             changes[name] = "true" if value.lower() == "true" else None
         elif name in _TEXT_ATTRIBUTES and len(value) <= MAX_VALUE_CHARS:
             changes[name] = value or None
+        elif name == "MaximumMessageSize":
+            changes[name] = _parse_message_limit(value)
+        elif name == "TracingConfig" and value == "PassThrough":
+            continue  # This is the default, and turns tracing off.
         elif name in ("ContentBasedDeduplication", *_TEXT_ATTRIBUTES):
             raise invalid(name, "The value is not valid.")
         elif value not in ("", "0"):  # Tools send these values for the features that are off.
