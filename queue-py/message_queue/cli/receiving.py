@@ -25,6 +25,8 @@ from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.errors import NodeError
 
 MAX_PREFETCH = 100
+# Windows and Linux limit each environment variable, and macOS limits their total size.
+MAX_VARIABLE_BYTES = {"win32": 32_767, "darwin": 900 << 10}.get(sys.platform, 128 << 10)
 MAX_RETRY_DELAY_S = 3_600
 MAX_DOUBLINGS = 64  # Keeps the factor within the range of a float.
 FAILOVER_S = 3.0
@@ -165,6 +167,17 @@ def _print_message(message: Message, as_json: bool) -> None:
     sys.stdout.flush()  # Flush before the ack removes the message.
 
 
+def _headers_variable(message: Message) -> str:
+    """Return the value of `MESSAGE_HEADERS`, which is empty if the system would reject it."""
+    text = terminal.as_json(message.headers)
+    size = len(f"MESSAGE_HEADERS={text}".encode())
+    if size < MAX_VARIABLE_BYTES:
+        return text
+    warning = f"{message.id}: MESSAGE_HEADERS is empty, because {size} bytes do not fit a variable"
+    terminal.echo(warning, error=True)
+    return ""
+
+
 def _body_text(message: Message) -> str:
     """Return a string body without quotes, or any other body as its original JSON text."""
     text = message.text
@@ -214,7 +227,8 @@ def work(
 
     Options must come before COMMAND. Everything after the first word of COMMAND is passed to it
     unchanged. Its environment contains MESSAGE_ID, MESSAGE_QUEUE, MESSAGE_ATTEMPT and
-    MESSAGE_HEADERS (as JSON).
+    MESSAGE_HEADERS (as JSON). If the headers are too large for a variable (128 KiB on Linux), the
+    worker prints a warning and leaves MESSAGE_HEADERS empty.
 
     If COMMAND exits with 0, the message is acknowledged. Otherwise, it is retried. After the
     queue's max_deliveries (5 by default), it moves to QUEUE.dead. If COMMAND cannot be started, the
@@ -306,7 +320,7 @@ class _Worker:
             "MESSAGE_ID": message.id,
             "MESSAGE_QUEUE": message.queue,
             "MESSAGE_ATTEMPT": str(message.attempt),
-            "MESSAGE_HEADERS": terminal.as_json(message.headers),
+            "MESSAGE_HEADERS": _headers_variable(message),
         }
         async with message:
             try:

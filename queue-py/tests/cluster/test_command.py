@@ -146,6 +146,17 @@ async def test_worker_is_not_idle_while_its_commands_run(cluster: Cluster) -> No
     assert (worker.returncode, output.split()) == (0, [b"1", b"2", b"3"])
 
 
+async def test_worker_runs_a_message_whose_headers_exceed_a_variable(cluster: Cluster) -> None:
+    async with cluster.client(0) as client:
+        message = {"queue": "wide", "body": "1", "headers": {"trace": "x" * 950_000}}
+        assert (await client.post("/produce", message)).status == 201
+    job = (sys.executable, "-c", "import os; print(input(), len(os.getenv('MESSAGE_HEADERS', '')))")
+    worker = await spawn(cluster, "work", "wide", "--idle=0.1", "--", *job)
+    output, errors = await worker.communicate()
+    assert (worker.returncode, output.split()) == (0, [b"1", b"0"])
+    assert b"MESSAGE_HEADERS" in errors
+
+
 async def test_worker_continues_after_a_message_cannot_be_settled(cluster: Cluster) -> None:
     await run(cluster, "send", "purged", "fail")
     script = (
