@@ -113,6 +113,7 @@ nav:
           - deploy/README.md
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
+          - Proxies: deploy/proxies.md
       - Testing your program: testkit/README.md
   - Reference:
       - Lock manager:

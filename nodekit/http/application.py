@@ -9,22 +9,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from email.utils import formatdate
+from functools import partial
 from http import HTTPStatus
 from time import time
 from typing import Any, Protocol, cast
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 
 from . import json_body
-from .auth import Origins, Tokens
+from .auth import Tokens
 from .chunking import join_chunks
 from .errors import JSON, PROBLEM, ApiError, Headers, clean_request_id, internal_error
-from .request import Request, parse_query, unquote_utf8
+from .origins import Origins
+from .request import ENCODED_PATH_HEADER, Request, parse_query, restore_path, unquote_utf8
 from .routes import (
     BUFFERED_REQUEST,
     COMMON_HEADERS,
+    ON_TOKENS_RELOADED,
     PATH_PARAMS,
     REAUTHORIZE,
     REQUEST_ID,
@@ -43,6 +46,9 @@ _STATUS_LINES = {code: f"HTTP/1.1 {code} \r\n" for code in range(200, 600)} | {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
 }
 _ERROR_MESSAGES = {404: "Not found", 405: "Method not allowed", 413: "Request body too large"}
+_ERROR_HEADERS = ("Allow", "Location", "Retry-After", "Sec-WebSocket-Version")
+# A function of the server's, which is called when a request starts to stream or may wait.
+ON_WAIT: web.RequestKey[Callable[[], None]] = web.RequestKey("on_wait")
 
 
 class RequestCounters(Protocol):
@@ -100,7 +106,12 @@ class Api:
 
     def dispatch(self, route: Route, request: Request) -> None:
         """Run the route's handler. This never raises: exceptions become error responses."""
+        if route.waits:
+            request.check_access = partial(self._reauthorize, route, request.headers)
         run_handler(cast("MaybeAsyncHandler", route.handler), request)
+
+    def _reauthorize(self, route: Route, headers: Mapping[str, str]) -> None:
+        self.authorize(route.permission, headers.get("Authorization"))
 
     def encode_response(
         self, request_id: str, status: int, headers: Headers, content_type: str, body: bytes
@@ -146,11 +157,7 @@ class Api:
         except ApiError as exc:
             response = self.format_error(request, exc)
         except web.HTTPException as exc:  # Handlers may raise aiohttp's exceptions.
-            headers = {
-                name: value
-                for name, value in exc.headers.items()
-                if name in ("Allow", "Location", "Retry-After")
-            }
+            headers = {name: exc.headers[name] for name in _ERROR_HEADERS if name in exc.headers}
             message = _ERROR_MESSAGES.get(exc.status) or exc.text or exc.reason
             response = self.format_error(request, ApiError(exc.status, message, headers=headers))
         except web.RequestPayloadError:  # Malformed chunked encoding or compression.
@@ -183,10 +190,7 @@ class Api:
         return response
 
     async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
-        target = request.raw_path
-        # The target may be an absolute URL, as sent to a proxy (RFC 9112, section 3.2.2).
-        if not target.startswith("/"):
-            target = request.rel_url.raw_path_qs
+        target = request_target(request)
         path, _, query = target.partition("?")
         # Reject invalid UTF-8 and duplicate parameters, even if the handler ignores the query.
         unquote_utf8(query)
@@ -195,19 +199,22 @@ class Api:
         route, path_params = self.route_table.find(request.method, path)
         self.authorize(route.permission, request.headers.get("Authorization"))
         if self._origins is not None:
-            self._origins.check(request.method, request.headers)
+            has_token = self.tokens is not None and route.permission is not None
+            self._origins.check(request.method, request.headers, has_token=has_token)
         max_body_bytes = max(self.max_body_bytes, route.max_body_bytes)
         if (request.content_length or 0) > max_body_bytes:
             raise ApiError(413, "Request body too large", limit=max_body_bytes)
         await _handle_expect_header(request)
         request[PATH_PARAMS] = path_params
         if route.streams:
-            authorization = request.headers.get("Authorization")
-            request[REAUTHORIZE] = lambda: self.authorize(route.permission, authorization)
+            request[REAUTHORIZE] = lambda: self._reauthorize(route, request.headers)
+            request.get(ON_WAIT, lambda: None)()
             return await cast("StreamHandler", route.handler)(request)
         body = json_body.transcode_to_utf8(
             await read_body(request, max_body_bytes), request.charset
         )
+        # The token may have been revoked while the body was arriving.
+        self._reauthorize(route, request.headers)
         response_future: asyncio.Future[web.Response] = asyncio.get_running_loop().create_future()
 
         def write_response(status: int, headers: Headers, content_type: str, body: bytes) -> None:
@@ -227,6 +234,9 @@ class Api:
         )
         request[BUFFERED_REQUEST] = buffered_request
         self.dispatch(route, buffered_request)
+        if buffered_request.check_access is not None and buffered_request.is_open:
+            request[ON_TOKENS_RELOADED] = buffered_request.cancel_if_revoked
+            request.get(ON_WAIT, lambda: None)()
         try:
             response = await response_future
         except asyncio.CancelledError:  # aiohttp cancels this task if the client disconnects.
@@ -238,6 +248,16 @@ class Api:
         if request.transport is None or request.transport.is_closing():
             notify_disconnect(buffered_request)
         return response
+
+
+def request_target(request: web.BaseRequest) -> str:
+    """Return a request's path and query as the client encoded them, or raise `ApiError` (400)."""
+    target = request.raw_path
+    # The target may be an absolute URL, as sent to a proxy (RFC 9112, section 3.2.2).
+    if not target.startswith("/"):
+        target = request.rel_url.raw_path_qs
+    encoded_path = request.headers.get(ENCODED_PATH_HEADER)
+    return target if encoded_path is None else restore_path(target, encoded_path)
 
 
 def run_handler(handler: MaybeAsyncHandler, request: Request) -> None:
@@ -325,7 +345,7 @@ async def read_body(request: web.BaseRequest, limit: int) -> bytes:
 async def _handle_expect_header(request: web.BaseRequest) -> None:
     """Acknowledge `Expect: 100-continue`, and reject any other expectation."""
     expected = request.headers.get("Expect")
-    if expected is None:
+    if expected is None or request.version < HttpVersion11:  # RFC 9110, section 10.1.1.
         return
     if expected.lower() != "100-continue":
         raise ApiError(417, "Only 100-continue can be expected")

@@ -1,9 +1,4 @@
-"""Access control: origin checks for browsers, and bearer tokens.
-
-A web page on another site must not be able to control a node on localhost. A browser request that
-changes state or upgrades the connection must therefore come from one of the origins that the node
-was started with. The `Host` header cannot be trusted for this, because DNS rebinding lets an
-attacker choose it.
+"""Bearer tokens and signing keys.
 
 The tokens file stores only the hashes of the tokens:
 
@@ -30,7 +25,6 @@ from pathlib import Path
 
 import msgspec
 
-from ..config.addresses import Address
 from ..config.reloading import Reloadable
 from ..config.settings import ConfigError
 from ..formats import strict_json
@@ -39,36 +33,9 @@ from .routes import Permission
 
 UNAUTHORIZED = "Authorization token required or invalid"
 FORBIDDEN = "Insufficient permissions"
-_SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _FNMATCH_SPECIAL = re.compile(r"[?\[]")  # Only `*` is a wildcard in a token's patterns.
 # Each permission includes the ones before it.
 _PERMISSIONS: tuple[Permission, ...] = ("read", "write", "admin")
-
-
-class Origins:
-    """The origins that belong to this node, such as `http://127.0.0.1:8000`."""
-
-    def __init__(self, scheme: str, *addresses: Address) -> None:
-        self._allowed = frozenset(
-            f"{scheme}://{Address(host, address.port)}"
-            for address in addresses
-            for host in _host_aliases(address)
-        )
-
-    def check(self, method: str, headers: Mapping[str, str]) -> None:
-        """Raise `ApiError` with status 403 for a cross-origin request that could change state."""
-        origin = headers.get("Origin")
-        if origin is None or origin in self._allowed:
-            return
-        if method not in _SAFE_METHODS or "Upgrade" in headers:
-            raise ApiError(403, "Cross-origin request refused", origin=origin[:256])
-
-
-def _host_aliases(address: Address) -> set[str]:
-    """Return the host, plus all names for loopback if the address accepts loopback connections."""
-    if address.is_loopback or address.is_wildcard:
-        return {address.host, "localhost", "127.0.0.1", "::1"}
-    return {address.host}
 
 
 class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -131,6 +98,7 @@ class Tokens:
         self._tokens = tokens
         self.keys = keys or {}
         self._file: Reloadable[None] | None = None
+        self.version = 0  # Increases each time the file is loaded.
 
     @classmethod
     def load(cls, path: Path, realm: str, *, supports_names: bool = False) -> Tokens:
@@ -151,6 +119,7 @@ class Tokens:
     def _replace(self, entries: Sequence[Token]) -> None:
         self._tokens = {bytes.fromhex(entry.sha256): entry for entry in entries if entry.sha256}
         self.keys = {entry.access_key: entry for entry in entries if entry.access_key}
+        self.version += 1
 
     def check(self, authorization: str | None, permission: Permission) -> Token:
         """Return the token in an `Authorization` header if it has the permission.

@@ -23,8 +23,9 @@ from nodekit.config.settings import setting
 from nodekit.config.tls import TlsContexts
 from nodekit.http import health, json_body
 from nodekit.http.application import Api
-from nodekit.http.auth import Origins, Tokens
+from nodekit.http.auth import Tokens
 from nodekit.http.events import EventHub
+from nodekit.http.origins import Origins
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
 from nodekit.http.server import HttpServer

@@ -97,6 +97,7 @@ class FakeNode:
             Route("GET", "/read", read, ""),
             Route("GET", "/locks/{name}", lock, ""),
             Route("GET", "/slow", slow, "", None),
+            Route("GET", "/wait", slow, "", waits=True),
             Route("GET", "/broken", broken, ""),
             Route("GET", "/no_content", no_content, "", is_safe=False),
             Route("GET", "/coroutine", coroutine_handler, "", None),

@@ -15,10 +15,11 @@ from nodekit.config.addresses import Address
 from nodekit.config.settings import ConfigError
 from nodekit.http import health
 from nodekit.http.application import Api
-from nodekit.http.auth import Origins, Tokens
+from nodekit.http.auth import Tokens
 from nodekit.http.errors import ApiError
 from nodekit.http.events import EventHub
 from nodekit.http.openapi import openapi_document
+from nodekit.http.origins import Origins
 from nodekit.http.request import Request, parse_query
 from nodekit.http.routes import Route, RouteTable
 from nodekit.http.static import StaticFiles

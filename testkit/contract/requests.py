@@ -190,7 +190,7 @@ async def wrong_method_is_405(target: Target) -> None:
 
 
 async def cross_origin_write_is_403(target: Target) -> None:
-    """Check that a write is accepted only from the node's own origin."""
+    """Check that a write is accepted only from the origin that served the page."""
     body = json.dumps(_valid_body(target)).encode()
     port = target.origin.rpartition(":")[2]
     for origin in (
@@ -200,8 +200,9 @@ async def cross_origin_write_is_403(target: Target) -> None:
         "http://127.0.0.1:1",
     ):
         _assert_error(await target.post(body, {"Origin": origin}), 403)
-        # A matching Host header proves nothing, because DNS rebinding lets an attacker choose it.
-        host = origin.removeprefix("http://")
+    # With DNS rebinding, an attacker's page can make the Host header match its name.
+    for host in ("evil.example", f"evil.example:{port}", "null"):
+        origin = host if host == "null" else f"http://{host}"
         reply = await target.post(body, {"Origin": origin, "Host": host, "X-Forwarded-Host": host})
         _assert_error(reply, 403)
     # The writer is the node that currently accepts writes. It must accept its own origin.

@@ -26,8 +26,9 @@ from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health
 from mesi_cache.vendor.nodekit.http.application import Api
-from mesi_cache.vendor.nodekit.http.auth import Origins, Tokens
+from mesi_cache.vendor.nodekit.http.auth import Tokens
 from mesi_cache.vendor.nodekit.http.events import EventHub
+from mesi_cache.vendor.nodekit.http.origins import Origins
 from mesi_cache.vendor.nodekit.http.routes import Route
 from mesi_cache.vendor.nodekit.http.server import HttpServer
 from mesi_cache.vendor.nodekit.http.static import StaticFiles

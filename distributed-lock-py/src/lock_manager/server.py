@@ -28,9 +28,10 @@ from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.config.tls import TlsContexts
 from lock_manager.vendor.nodekit.http import health
 from lock_manager.vendor.nodekit.http.application import Api
-from lock_manager.vendor.nodekit.http.auth import Origins, Tokens
+from lock_manager.vendor.nodekit.http.auth import Tokens
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
+from lock_manager.vendor.nodekit.http.origins import Origins
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.static import StaticFiles

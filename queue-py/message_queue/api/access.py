@@ -62,6 +62,11 @@ class Access:
             return UNLIMITED
         return Scope.of(self._tokens.check(headers.get("Authorization"), "read"))
 
+    def check_consumer(self, headers: Mapping[str, str], queue: str) -> None:
+        """Raise `ApiError` (401 or 403) unless a request's token may consume from `queue`."""
+        if self._tokens is not None:
+            Scope.of(self._tokens.check(headers.get("Authorization"), "write")).require(queue)
+
     def is_current(self, authorization: str | None, scope: Scope) -> bool:
         """Return whether the token of an open stream still has the same rights after a reload."""
         if self._tokens is None:

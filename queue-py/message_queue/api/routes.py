@@ -52,9 +52,10 @@ from message_queue.metrics import Metrics
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http import health
 from message_queue.vendor.nodekit.http.application import Api, run_handler
-from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Origins, Tokens
+from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.http.origins import Origins
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.static import StaticFiles
@@ -119,7 +120,11 @@ class Handlers:
         parse = _parse_consume if cacheable else _parse_consume.__wrapped__
         operation, forward = parse(request.target)
         self._access.scope(request.headers).require(operation.queue)
+        self._mark_waiting(request, operation.queue)
         return self._deliver_or_wait(operation, forward, request)
+
+    def _mark_waiting(self, request: Request, queue: str) -> None:
+        request.check_access = partial(self._access.check_consumer, request.headers, queue)
 
     def _deliver_or_wait(
         self, operation: Consume, forward: bool, request: Request
@@ -142,7 +147,7 @@ class Handlers:
         forward = read_forward(request)
         scope = self._access.scope(request.headers)
         if body.next is not None:
-            scope.require(body.next.queue)
+            self._mark_waiting(request, scope.require(body.next.queue))
         statuses: dict[int, int] = {}
 
         def on_acked(response: Response) -> None:

@@ -71,6 +71,7 @@ from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.routes import ON_TOKENS_RELOADED
 
 log = logging.getLogger(__name__)
 
@@ -245,9 +246,10 @@ class _Stream:
             self._on_frame,
             max_bytes=max_bytes,
             heartbeat_s=HEARTBEAT_S,
-            on_heartbeat=partial(self._check_token, access, request.headers.get("Authorization")),
             subprotocol=frames.SUBPROTOCOL,
         )
+        authorization = request.headers.get("Authorization")
+        request[ON_TOKENS_RELOADED] = lambda: self._check_token(access, authorization)
         try:
             if self._ws.subprotocol is not None:
                 self._streams.watch_owners(self)

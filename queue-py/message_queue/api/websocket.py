@@ -224,7 +224,9 @@ def accept_key(headers: Mapping[str, str]) -> str:
     ]:
         raise web.HTTPBadRequest(text="Expected Connection: Upgrade")
     if headers.get("Sec-WebSocket-Version", "") != "13":
-        raise web.HTTPBadRequest(text="Unsupported WebSocket version")
+        raise web.HTTPBadRequest(
+            text="Unsupported WebSocket version", headers={"Sec-WebSocket-Version": "13"}
+        )
     key = headers.get("Sec-WebSocket-Key", "")
     try:
         is_valid = len(base64.b64decode(key, validate=True)) == 16
@@ -249,9 +251,9 @@ class WebSocket(asyncio.Protocol):
     A request handler creates it, which completes the handshake. The handler then awaits
     `wait_closed()` and finally calls `end()`. Each incoming message is passed to `on_message`.
 
-    The connection responds to pings. Every `heartbeat_s` seconds, it calls `on_heartbeat` and sends
-    a ping. It is aborted if the peer sends nothing for `SILENCE_TIMEOUT_S`. `subprotocol` is
-    accepted if the client offers it.
+    The connection responds to pings. Every `heartbeat_s` seconds, it sends a ping. It is aborted if
+    the peer sends nothing for `SILENCE_TIMEOUT_S`. `subprotocol` is accepted if the client offers
+    it.
 
     Raises:
         web.HTTPBadRequest: The handshake is invalid.
@@ -265,7 +267,6 @@ class WebSocket(asyncio.Protocol):
         *,
         max_bytes: int,
         heartbeat_s: float,
-        on_heartbeat: Callable[[], None] = lambda: None,
         subprotocol: str | None = None,
     ) -> None:
         response_headers = [
@@ -286,7 +287,6 @@ class WebSocket(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(max_bytes)
         self._heartbeat_s = heartbeat_s
-        self._on_heartbeat = on_heartbeat
         self._silent_s = 0.0
         self._next_progress_s = 0.0
         self._closing = False
@@ -361,7 +361,6 @@ class WebSocket(asyncio.Protocol):
         self._silent_s += self._heartbeat_s
         self._send_control(b"", PING)
         self._timer = self._loop.call_later(self._heartbeat_s, self._on_heartbeat_timer)
-        self._on_heartbeat()
 
     def pause_reading(self) -> None:
         """Stop reading from the socket, which applies backpressure to the peer."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -61,7 +62,7 @@ class Dispatcher:
             action, decoder = entry
             if self._tokens is not None:
                 request.token = signatures.authorize(self._tokens, http_request, action.permission)
-            pending = action.handler(request, _decode_params(decoder, http_request.body))
+            pending = self._run(action, request, _decode_params(decoder, http_request.body))
         except SqsError as error:
             request.reject(error)
             return None
@@ -96,11 +97,31 @@ class Dispatcher:
                 params = msgspec.convert(request.parameters(form), action.params_type, strict=False)
             except msgspec.ValidationError as error:
                 raise validation_error(error) from None
-            pending = action.handler(request, params)
+            pending = self._run(action, request, params)
         except SqsError as error:
             request.reject(error)
             return None
         return None if pending is None else _await_action(request, pending)
+
+    def _run(self, action: Action, request: SqsRequest, params: object) -> PendingAction | None:
+        if isinstance(params, schemas.ReceiveMessage):
+            request.http_request.check_access = partial(
+                self._check_receiver, action, request, params.QueueUrl
+            )
+        return action.handler(request, params)
+
+    def _check_receiver(self, action: Action, request: SqsRequest, queue_url: str) -> None:
+        """Reject a waiting `ReceiveMessage` and raise `ApiError` if its key has lost access."""
+        if self._tokens is None:
+            return
+        try:
+            request.token = signatures.authorize(
+                self._tokens, request.http_request, action.permission
+            )
+            request.queue_name(queue_url)
+        except SqsError as error:
+            request.reject(error)  # SDKs cannot parse the native format.
+            raise ApiError(error.status, error.message) from None
 
 
 def _form_text(request: Request) -> bytes:

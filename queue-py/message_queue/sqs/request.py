@@ -22,8 +22,15 @@ log = logging.getLogger(__name__)
 JSON_CONTENT_TYPE: Final = "application/x-amz-json-1.0"
 DEFAULT_REGION: Final = "us-east-1"
 _SCOPE: Final = re.compile(r"Credential=[^/,]*/\d*/([a-z0-9-]{1,40})/", re.ASCII)
+_PATH_PREFIX: Final = re.compile(r"/[\w.~%/-]{0,255}", re.ASCII)
 _encode: Final = msgspec.json.Encoder().encode
 PendingAction = Coroutine[Any, Any, None]
+
+
+def path_prefix(request: Request) -> str:
+    """Return the prefix that a proxy has removed from the path, or an empty string."""
+    prefix = request.headers.get("X-Forwarded-Prefix")
+    return prefix.rstrip("/") if prefix and _PATH_PREFIX.fullmatch(prefix) else ""
 
 
 class SqsRequest:
@@ -100,7 +107,8 @@ class SqsRequest:
         forwarded_scheme = self.http_request.headers.get("X-Forwarded-Proto")
         scheme = forwarded_scheme if forwarded_scheme in ("http", "https") else self.scheme
         host = self.http_request.headers.get("Host", "")
-        return f"{scheme}://{host}/{ACCOUNT}/{quote(queue, safe='')}"
+        prefix = path_prefix(self.http_request)
+        return f"{scheme}://{host}{prefix}/{ACCOUNT}/{quote(queue, safe='')}"
 
     @property
     def region(self) -> str:

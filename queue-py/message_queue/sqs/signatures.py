@@ -16,6 +16,7 @@ from typing import Final
 from urllib.parse import quote
 
 from message_queue.sqs.errors import SqsError
+from message_queue.sqs.request import path_prefix
 from message_queue.vendor.nodekit.http.auth import Token, Tokens
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Permission
@@ -102,7 +103,7 @@ def canonical_request(request: Request, names: list[str]) -> str:
         raise SqsError("IncompleteSignature", "The X-Amz-Target header is not signed.", 403)
     header_lines = "".join([f"{name}:{' '.join(get_header(name, '').split())}\n" for name in names])
     body_hash = sha256(request.body).hexdigest()
-    target = _canonical_target(request.target)
+    target = _canonical_target(path_prefix(request) + request.target)
     return f"{request.method}\n{target}\n{header_lines}\n{';'.join(names)}\n{body_hash}"
 
 

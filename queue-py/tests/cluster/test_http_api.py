@@ -499,6 +499,12 @@ async def test_server_header_does_not_reveal_implementation(cluster: Cluster) ->
                 assert response.headers["Server"] == "message-queue", path
 
 
+async def test_rejected_websocket_version_names_the_supported_one(cluster: Cluster) -> None:
+    headers = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "8"}
+    async with aiohttp.request("GET", cluster.url(0, "/stream"), headers=headers) as response:
+        assert (response.status, response.headers["Sec-WebSocket-Version"]) == (400, "13")
+
+
 async def test_queue_list_shows_waiting_consumers(cluster: Cluster, client: HttpClient) -> None:
     await put(client, "/queues/polled", {"visibility_ms": 30_000})
     async with cluster.client(0) as poll_client:

@@ -174,6 +174,17 @@ async def test_open_stream_loses_a_name_when_the_tokens_file_changes(
             await anext(messages)
 
 
+def test_signature_covers_the_prefix_that_a_proxy_has_removed(cluster: Cluster) -> None:
+    def remove_prefix(request: Any, **_: object) -> None:
+        request.url = request.url.replace("/mq/", "/")
+        request.headers["X-Forwarded-Prefix"] = "/mq"
+
+    sqs = sqs_client(f"{cluster.urls[0]}/mq/")
+    sqs.meta.events.register("before-send", remove_prefix)
+    url = sqs.get_queue_url(QueueName="shop-a")["QueueUrl"]
+    assert url == f"{cluster.urls[0]}/mq/000000000000/shop-a"
+
+
 def test_sqs_and_sns_reject_other_names(cluster: Cluster) -> None:
     sqs, sns = sqs_client(cluster.urls[0]), boto3.client("sns", endpoint_url=cluster.urls[0])
     policy = json.dumps({"deadLetterTargetArn": queue_arn("bank")})

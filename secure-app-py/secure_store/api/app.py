@@ -22,14 +22,15 @@ from aiohttp import web
 from secure_store.api import access, availability, forwarding
 from secure_store.api.error_mapping import to_api_error
 from secure_store.api.openapi import Route
-from secure_store.api.origins import StoreOrigins
 from secure_store.api.request import Handler, RequestContext, Response, Stream
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
 from secure_store.config import Config
+from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.http import routes
-from secure_store.vendor.nodekit.http.application import Api, make_response
+from secure_store.vendor.nodekit.http.application import Api, make_response, request_target
 from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
+from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.request import Request
 
 log = logging.getLogger(__name__)
@@ -53,7 +54,12 @@ class SecureApi(Api):
             "secure-store",
             [self._to_nodekit_route(route) for route in all_routes],
             service.metrics,
-            origins=StoreOrigins(config),
+            origins=Origins(
+                "https",
+                config.addr,
+                parse_address(config.url.removeprefix("https://")),
+                has_secret_tokens=not config.demo_tokens,
+            ),
             max_body_bytes=config.max_body_bytes,
             headers=SECURITY_HEADERS,
         )
@@ -222,8 +228,8 @@ class SecureApi(Api):
             if routes.BUFFERED_REQUEST not in request:
                 access.audit_disconnect(context)
             raise
-        if route.dialect is not None and not response.prepared:
-            # The next request may use Vault's LIST method, which aiohttp cannot parse.
+        if "Upgrade" in request.headers and not response.prepared:
+            # After this header, the server can no longer recognize Vault's LIST method.
             response.force_close()
         # A buffered request was passed on to `_handle`, which writes its audit entry.
         if routes.BUFFERED_REQUEST in request or context.is_audited or route.is_probe:
@@ -252,7 +258,8 @@ class SecureApi(Api):
 
     def _find_route(self, request: web.BaseRequest) -> Route:
         try:
-            match, _ = self.route_table.find(request.method, request.raw_path.partition("?")[0])
+            path = request_target(request).partition("?")[0]
+            match, _ = self.route_table.find(request.method, path)
         except ApiError:
             return _UNKNOWN_ROUTE
         return self._routes[match.method, match.path]

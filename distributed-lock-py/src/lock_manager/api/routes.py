@@ -89,6 +89,7 @@ def routes(
             handlers.acquire,
             "Acquire one lock, or several atomically",
             "write",
+            waits=True,
             body=AcquireBody,
             description="Waits in the lock's queue for up to `wait_ms`. If the client already "
             "holds the lock, the request renews the lease, replaces the value, or converts the "
@@ -186,6 +187,7 @@ def routes(
             "/watch",
             router.wrap(handlers.watch),
             "Get the holders of a lock, optionally waiting until they change",
+            waits=True,
             query=WatchQuery,
             response_types=(HoldersView,),
             description="To follow a leader election, repeat this request with the last "

@@ -1,0 +1,48 @@
+"""Tests that waiting requests end when their token is revoked."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lock_support.cluster import DEADLINE_S, make_cluster, until
+from testkit.browser import tokens_file
+from testkit.cluster import Reply
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+
+async def test_revoked_waiters_leave_the_queue(tmp_path: Path) -> None:
+    flags = (tokens_file(tmp_path, operator="admin", revoked="write"),)
+    async with make_cluster(tmp_path, extra_flags=flags, token="operator") as cluster:
+        leader = await cluster.leader()
+
+        async def wait(node: int, path: str, body: Any = None) -> int:
+            headers = {"Authorization": "Bearer revoked", "X-Forward": "true"}
+            async with cluster.client(node % cluster.size, headers) as client:
+                reply = await (
+                    client.get(path, timeout_s=DEADLINE_S)
+                    if body is None
+                    else client.post(path, body, timeout_s=DEADLINE_S)
+                )
+            assert isinstance(reply, Reply), reply
+            return reply.status
+
+        async def has_waiters(count: int) -> bool:
+            return (await cluster.status(leader)).get("waiters") == count
+
+        await cluster.request(leader, "/acquire", {"lock_name": "a", "client_id": "ann"})
+        version = (await cluster.request(leader, "/watch?lock_name=a")).json["version"]
+        acquire = {"lock_name": "a", "wait_ms": 600_000}
+        statuses = asyncio.gather(
+            wait(leader, f"/watch?lock_name=a&version={version}&wait_ms=60000"),
+            wait(leader, "/acquire", acquire | {"client_id": "direct"}),
+            wait(leader + 1, "/acquire", acquire | {"client_id": "forwarded"}),
+        )
+        await until(lambda: has_waiters(2))
+        tokens_file(tmp_path, operator="admin")
+        assert await statuses == [401, 401, 401]
+        await until(lambda: has_waiters(0))
