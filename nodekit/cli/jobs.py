@@ -87,7 +87,7 @@ class Job(Protocol):
         """Send a signal to the command, but not to its descendants."""
 
     def stop(self, signum: int) -> None:
-        """Send a signal to the whole job, and terminate what remains after the command exits.
+        """Send a signal to the command, and terminate what remains after it exits.
 
         A `signum` of 0 means that the terminal has already delivered the signal.
         """
@@ -249,7 +249,7 @@ if sys.platform != "win32":
             self._request("signal", int(signum))
 
         def stop(self, signum: int) -> None:
-            """Send a signal to the whole job, and terminate what remains after the command."""
+            """Send a signal to the command, and terminate what remains after it exits."""
             self._request("stop", int(signum))
 
         def terminate(self) -> None:

@@ -46,8 +46,8 @@ __all__ = [
 GRACE_S = 5.0  # The default time between SIGTERM and SIGKILL.
 EXIT_SIGNAL_BASE = 128  # Added to the signal number.
 
-# A stop signal goes to the whole job. The other signals go only to the command, because they would
-# kill descendants that do not expect them.
+# Signals go only to the command, because they would kill descendants that do not expect them. After
+# a stop signal, the descendants that outlive the command are terminated.
 if sys.platform == "win32":
     from .windows_jobs import WindowsLauncher as _PlatformLauncher
 

@@ -244,6 +244,29 @@ def test_other_signals_reach_only_the_command(sandbox: Sandbox) -> None:
     assert wrapper.poll() is None
 
 
+@pytest.mark.parametrize("name", ["HUP", "TERM"])
+def test_command_manages_its_children_after_a_signal(sandbox: Sandbox, name: str) -> None:
+    worker = "echo $$ > worker; until [ -e proceed ]; do sleep 0.02; done; echo yes > finished"
+    (sandbox.directory / "worker.sh").write_text(worker)
+    script = f"trap 'echo yes > got' {name}; sh worker.sh & echo yes > up; wait; wait"
+    wrapper = sandbox.wrap(script)
+    sandbox.read("worker")
+    sandbox.read("up")
+    wrapper.send_signal(signal.Signals[f"SIG{name}"])
+    sandbox.read("got")
+    sandbox.touch("proceed")
+    assert sandbox.read("finished")
+    assert wrapper.wait(TIMEOUT_S) == 0
+
+
+def test_children_are_terminated_when_sighup_kills_the_command(sandbox: Sandbox) -> None:
+    wrapper = sandbox.wrap("sh worker.sh; echo done", GRACE_S="0.1")
+    worker = int(sandbox.read("worker"))
+    wrapper.send_signal(signal.SIGHUP)
+    assert wrapper.wait(TIMEOUT_S) == 128 + signal.SIGHUP
+    assert not is_running(worker)
+
+
 def test_command_inherits_descriptors_and_default_signal_actions(sandbox: Sandbox) -> None:
     script = f"{WRAP} cat <(echo hi) > copy; {WRAP} sh -c 'kill -PIPE $$'; echo $? > code"
     sandbox.start("bash", "-c", script)

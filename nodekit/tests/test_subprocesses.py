@@ -63,7 +63,7 @@ def test_unrunnable_and_missing_commands_exit_with_126_and_127(
 
 
 @posix_only
-def test_signal_reaches_command_and_descendants(tmp_path: Path) -> None:
+def test_descendants_are_terminated_after_a_signal_ends_the_command(tmp_path: Path) -> None:
     subshell_setup = f"trap 'echo got > {tmp_path}/inner; exit' TERM; echo up > {tmp_path}/up"
     script = f"({subshell_setup}; for i in $(seq 500); do sleep 0.01; done) & wait"
 
