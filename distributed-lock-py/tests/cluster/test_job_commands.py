@@ -86,6 +86,14 @@ async def test_same_line_on_three_machines_runs_job_once(cluster: LockCluster) -
     assert sorted(result.code for result in (*results, late_result)) == [0, 75, 75]
 
 
+async def test_conflict_exit_code_skips_only_a_held_lock_quietly(cluster: LockCluster) -> None:
+    run = ("run", "quiet", "--min_hold=10m")
+    assert (await lock_manager(cluster.urls, *run, "-E", 0, "false")).code == 1
+    assert await lock_manager(cluster.urls, *run, "-E", 0, "false") == (0, "", "")
+    options = ("--wait=50ms", "--conflict-exit-code=9")
+    assert await lock_manager(cluster.urls, *run, *options, "false") == (9, "", "")
+
+
 async def test_semaphore_admits_jobs_up_to_limit(cluster: LockCluster) -> None:
     run = ("run", "pool", "--limit=3", "--wait=0")
     async with started(cluster.urls, *run, "--permits=2", "sh", "-c", "echo up; sleep 60") as first:

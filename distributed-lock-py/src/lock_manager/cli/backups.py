@@ -39,6 +39,7 @@ def backup(connection: Connection, file: str) -> None:
     """Save all held locks and the last fencing token to FILE, or to standard output with -.
 
     The cluster keeps serving clients. An existing FILE is replaced only by a complete backup.
+    FILE may also be a pipe or a device.
     """
     response = connection.request("GET", "/admin/backup", wait_s=BACKUP_TIMEOUT_S)
     data = json_codec.encode(response) + b"\n"
@@ -46,8 +47,12 @@ def backup(connection: Connection, file: str) -> None:
     if file == "-":
         click.echo(data, nl=False)
         return
+    path = Path(file)
     try:
-        files.write_durably(Path(file), data)
+        if path.exists() and not path.is_file():  # A pipe or a device must not be replaced.
+            path.write_bytes(data)
+            return  # It may be standard output, so print nothing.
+        files.write_durably(path, data)
     except OSError as error:
         commands.fail(f"cannot write {file}: {error.strerror}", 1)
     terminal.echo(f"saved {_count_holds(document)} to {terminal.escape(file)}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -40,7 +41,10 @@ WATCH_RETRY_S = 1.0
 
 @dataclass(frozen=True, kw_only=True)
 class LockOptions:
-    """The lock that a subcommand requests. A `wait_s` of `None` waits without a limit."""
+    """The lock that a subcommand requests. A `wait_s` of `None` waits without a limit.
+
+    With a `conflict_exit_code`, a lock that is not available is not reported as an error.
+    """
 
     name: str
     wait_s: float | None
@@ -50,6 +54,7 @@ class LockOptions:
     limit: int | None = None
     value: str | None = None
     min_hold_s: float | None = None
+    conflict_exit_code: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,11 +173,9 @@ def hold_and_exit(
         )
     except LockHeld as error:
         state = f"held by {describe_holders(error.holders)}" if error.holders else "not available"
-        commands.fail(f"{name} is {state}", commands.EXIT_TEMPFAIL)
+        _exit_on_conflict(options, f"{name} is {state}")
     except LockTimeout:
-        commands.fail(
-            f"timed out after {options.wait_s:g} s waiting for {name}", commands.EXIT_TEMPFAIL
-        )
+        _exit_on_conflict(options, f"timed out after {options.wait_s:g} s waiting for {name}")
     except (LeaseLost, subprocesses.LeaseExpiring):
         commands.fail(
             f"{name} was lost: its lease could not be renewed in time, or it was released by "
@@ -187,6 +190,12 @@ def hold_and_exit(
             )
         fail_with(f"acquire {name!r}", error)
     subprocesses.exit_with(exit_code)
+
+
+def _exit_on_conflict(options: LockOptions, message: str) -> NoReturn:
+    if options.conflict_exit_code is not None:
+        sys.exit(options.conflict_exit_code)
+    commands.fail(message, commands.EXIT_TEMPFAIL)
 
 
 @asynccontextmanager

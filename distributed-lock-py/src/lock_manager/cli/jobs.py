@@ -75,6 +75,14 @@ def _choose_lock_type(shared: bool, limit: int | None, permits: int | None) -> s
     "Other machines then skip the same scheduled job.",
 )
 @click.option(
+    "-E",
+    "--conflict_exit_code",
+    type=click.IntRange(0, 255),
+    metavar="CODE",
+    help="If the lock is held or --wait has passed, print nothing and exit with this code instead "
+    "of 75. Use 0 in a crontab.",
+)
+@click.option(
     "--max_time",
     "max_time_s",
     type=duration_type(0.001),
@@ -109,6 +117,7 @@ def run(
     *,
     wait_s: float | None,
     min_hold_s: float | None,
+    conflict_exit_code: int | None,
     max_time_s: float | None,
     ttl_s: float | None,
     grace_s: float | None,
@@ -143,6 +152,7 @@ def run(
         permits=permits,
         limit=limit,
         min_hold_s=min_hold_s,
+        conflict_exit_code=conflict_exit_code,
     )
     if min_hold_s and shutil.which(command[0]) is None:
         # Acquiring the lock would keep the other machines from running the job.
