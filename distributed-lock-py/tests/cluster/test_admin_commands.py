@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from lock_support.cluster import LockCluster, make_cluster, until
-from lock_support.command_line import lock_manager
+from lock_support.command_line import lock_manager, started
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -116,11 +118,58 @@ async def _responds(cluster: LockCluster, index: int) -> bool:
     return bool(await cluster.status(index))
 
 
-async def test_transfer_and_removal_that_would_lose_majority(tmp_path: Path) -> None:
-    async def roles() -> dict[str, str]:
-        result = await lock_manager(cluster.urls, "members", "list", "--json")
-        return {row["id"]: row["role"] for row in map(json.loads, result.stdout.splitlines())}
+async def roles(urls: list[str]) -> dict[str, str]:
+    result = await lock_manager(urls, "members", "list", "--json")
+    return {row["id"]: row["role"] for row in map(json.loads, result.stdout.splitlines())}
 
+
+async def test_node_that_lost_its_disk_does_not_count_toward_a_majority(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path) as cluster:
+        assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
+        cluster.kill(0)
+        shutil.rmtree(cluster.views[0].data_dir)
+        cluster.start(0)
+        await until(lambda: _responds(cluster, 0))
+        for urls in (cluster.urls[:1], cluster.urls[1:]):
+            assert await roles(urls) == {
+                "node1": "rejected",
+                "node2": "leader",
+                "node3": "follower",
+            }
+        assert (await lock_manager(cluster.urls, "members", "remove", "node3")).code == 1
+        reply = await cluster.request(1, "/admin/members", {"action": "remove", "id": "node3"})
+        assert (reply.status, reply.json["nodes"]) == (409, ["node1"])
+        assert (await lock_manager(cluster.urls, "members", "remove", "node1")).code == 0
+        assert (await acquire(cluster, "a"))["status"] == "acquired"
+
+
+async def test_forced_removal_completes_when_the_majority_returns(tmp_path: Path) -> None:
+    async def is_proposed() -> bool:
+        return len((await cluster.status(1))["peers"]) == 2
+
+    async with make_cluster(tmp_path) as cluster:
+        assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
+        cluster.kill(0)
+        async with started(cluster.urls, "members", "remove", "node3", "--force"):
+            await until(is_proposed)
+        cluster.start(0)
+        await cluster.ready(0)
+        assert (await roles(cluster.urls[:2])).keys() == {"node1", "node2"}
+
+
+@pytest.mark.skipif(os.name != "posix", reason="requires a named pipe")
+async def test_backup_is_written_into_a_named_pipe(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    async with make_cluster(tmp_path, size=1) as cluster:
+        await acquire(cluster, "a")
+        with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+            assert (await lock_manager(cluster.urls, "backup", pipe)).code == 0
+            assert len(json.load(reader)["holds"]) == 1
+        result = await lock_manager(cluster.urls, "backup", "/dev/stdout")
+        assert len(json.loads(result.stdout)["holds"]) == 1
+
+
+async def test_transfer_and_removal_that_would_lose_majority(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         for _ in range(2):  # The second transfer has nothing to do.
             assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
@@ -133,11 +182,15 @@ async def test_transfer_and_removal_that_would_lose_majority(tmp_path: Path) -> 
         result = await lock_manager([address], "locks")
         assert (result.code, "--http_addr" in result.stderr) == (1, True)
         cluster.kill(0)
-        assert await roles() == {"node1": "unreachable", "node2": "leader", "node3": "follower"}
+        assert await roles(cluster.urls) == {
+            "node1": "unreachable",
+            "node2": "leader",
+            "node3": "follower",
+        }
         result = await lock_manager(cluster.urls, "members", "remove", "node3")
         assert (result.code, "node1" in result.stderr) == (1, True)
         assert (await lock_manager(cluster.urls, "members", "remove", "node1")).code == 0
-        assert await roles() == {"node2": "leader", "node3": "follower"}
+        assert await roles(cluster.urls) == {"node2": "leader", "node3": "follower"}
 
 
 async def test_release_needs_hold_to_be_selected(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from lock_manager.api.upgrade_gate import UpgradeGate
 from lock_manager.core.locks.commands import COMMAND_RULES, RaiseTokens
 from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
+from lock_manager.core.raft.tracker import PeerState
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
@@ -48,6 +49,7 @@ class AdminOperations:
         wake: Schedules the node to carry out the core's effects.
         no_leader_reason: Returns why there is no leader, or an empty string if that is unknown.
         connected_peers: Returns the positions of the peers that are reachable.
+        max_silence_ms: How long a peer may have been silent and still count as available.
         upgrade_gate: Decides whether all members can apply the command that a recovery needs.
         last_token: Returns the last fencing token in the node's state.
         highest_known_token: Also considers the snapshot and the entries that are not applied yet.
@@ -66,6 +68,7 @@ class AdminOperations:
         no_leader_reason: Callable[[], str],
         connected_peers: Callable[[], frozenset[int]],
         *,
+        max_silence_ms: int,
         upgrade_gate: UpgradeGate,
         last_token: Callable[[], int],
         highest_known_token: Callable[[], Awaitable[int]],
@@ -76,6 +79,7 @@ class AdminOperations:
         self._wake = wake
         self._no_leader_reason = no_leader_reason
         self._connected_peers = connected_peers
+        self._max_silence_ms = max_silence_ms
         self._upgrade_gate = upgrade_gate
         self._last_token = last_token
         self._highest_known_token = highest_known_token
@@ -133,14 +137,52 @@ class AdminOperations:
         await self._commit_change(lambda: self._core.add(member))
         return position
 
-    async def remove(self, name: str) -> int:
-        """Remove a node, and return its former position once the change is committed."""
+    async def remove(self, name: str, *, force: bool = False) -> int:
+        """Remove a node, and return its former position once the change is committed.
+
+        Raises:
+            ApiError: Status 409, if the remaining voters lack a majority and `force` is false.
+        """
         self._require_leader()
         member = self._directory.find(self._core.configuration, name)
         if member is None:
             raise ApiError(409, "Not a member", id=name)
-        await self._commit_change(lambda: self._core.remove(member.node_id))
-        return member.node_id
+        position = member.node_id
+
+        def propose() -> Accepted | Rejected:
+            if not force and (missing := self._missing_majority(position)):
+                raise ApiError(
+                    409,
+                    "Removal would lose the majority",
+                    status="majority",
+                    nodes=[self._directory.name(each) or f"node {each}" for each in missing],
+                    detail="Start or remove the listed nodes first, or force the removal",
+                )
+            return self._core.remove(position)
+
+        if not force:  # A new leader may not have heard from its followers yet.
+            await self._wait_until(
+                lambda: not self._core.is_leader or not self._missing_majority(position),
+                CHANGE_RETRY_TIMEOUT_S,
+            )
+            self._require_leader()
+        await self._commit_change(propose)
+        return position
+
+    def _missing_majority(self, removed: int) -> list[int]:
+        """Return the unavailable voters if they would block commits without `removed`."""
+        voters, connected = self._core.configuration.voters, self._connected_peers()
+        unavailable = [
+            peer.node_id
+            for peer in self._core.progress()
+            if peer.node_id in voters - {removed}
+            and (
+                peer.node_id not in connected
+                or peer.silent_ms > self._max_silence_ms
+                or peer.state is PeerState.PROBE  # A peer that has lost entries stays in it.
+            )
+        ]
+        return unavailable if removed in voters and 2 * len(unavailable) >= len(voters) - 1 else []
 
     async def recover(
         self, lost: list[str], min_fencing_token: int | None

@@ -375,7 +375,7 @@ class Handlers:
         body = json_body.decode(request.body, _members_decoder)
         admin = self._service.admin
         if body.action == "remove":
-            status, position = "removed", await admin.remove(body.id)
+            status, position = "removed", await admin.remove(body.id, force=body.force)
         else:
             name = _parse_field("id", node_name, body.id)
             raft_addr = _parse_field("raft_addr", parse_address, body.raft_addr)

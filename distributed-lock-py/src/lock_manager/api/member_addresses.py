@@ -35,15 +35,15 @@ class MemberDirectory:
             (member for member in configuration.members if self.name(member.node_id) == name), None
         )
 
-    def raft_addresses(self, configuration: Configuration) -> dict[int, tuple[str, ...]]:
-        """Return the candidate addresses of every other member, most likely first.
-
-        Until there is a configuration, the members are taken from `--peers`.
-        """
+    def known_members(self, configuration: Configuration) -> tuple[Member, ...]:
+        """Return the members. Until there is a configuration, they are taken from `--peers`."""
         positions = range(1, len(self._config.peers) + 1)
-        members = configuration.members or tuple(Member(node_id=position) for position in positions)
+        return configuration.members or tuple(Member(node_id=position) for position in positions)
+
+    def raft_addresses(self, configuration: Configuration) -> dict[int, tuple[str, ...]]:
+        """Return the candidate addresses of every other member, most likely first."""
         addresses_by_position: dict[int, tuple[str, ...]] = {}
-        for member in members:
+        for member in self.known_members(configuration):
             addresses = (
                 self._registry.announced_addresses(member.node_id)[0],
                 member.raft_addr,

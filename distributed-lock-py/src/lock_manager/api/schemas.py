@@ -173,12 +173,14 @@ class MembersBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "127.0.0.1:7003"
         http_addr: The address at which clients reach it. Required for `add`. Example:
             "127.0.0.1:8003"
+        force: Whether to remove a node even if the available nodes then lack a majority.
     """
 
     action: Literal["add", "remove"]
     id: Name
     raft_addr: Name | None = None
     http_addr: Name | None = None
+    force: bool = False
 
 
 class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import click
@@ -10,24 +11,32 @@ from lock_manager.cli.program import Connection, check_utf8, connection_options,
 from lock_manager.vendor.nodekit.cli import commands, terminal
 
 _MEMBER_COLUMNS = ("id", "position", "role", "raft_addr", "http_addr", "applied_index")
+_UNAVAILABLE_ROLES = ("unreachable", "rejected", "disconnected")
 
 
 def _fetch_members(connection: Connection) -> list[dict[str, Any]]:
     """Return one row for each member, preferably from the leader's configuration."""
     nodes = connection.request("GET", "/nodes")["nodes"]
-    statuses = {node["id"]: node["status"] for node in nodes if "status" in node}
+    statuses = {node["status"]["id"]: node["status"] for node in nodes if "status" in node}
     newest_status = max(
         statuses.values(), key=lambda status: (status["term"], status["state"] == "LEADER")
     )
+    if not newest_status["peers"]:
+        if len(connection.urls) > 1:
+            return _fetch_members(connection._replace(urls=connection.urls[1:]))
+        commands.fail(
+            f"{newest_status['id']} is not a member of a cluster, and cannot reach one. Pass the "
+            "URL of another node.",
+            commands.EXIT_UNAVAILABLE,
+        )
     rows = []
     for peer in newest_status["peers"]:
         status = statuses.get(peer["id"])
-        role = "learner" if not peer["voter"] else status and status["state"].lower()
         rows.append(
             {
                 "id": peer["id"],
                 "position": peer["position"],
-                "role": role if status else "unreachable",
+                "role": _role(peer, status),
                 "voter": peer["voter"],
                 "raft_addr": peer.get("raft_addr"),
                 "http_addr": peer["http_addr"],
@@ -35,6 +44,15 @@ def _fetch_members(connection: Connection) -> list[dict[str, Any]]:
             }
         )
     return rows
+
+
+def _role(peer: dict[str, Any], status: dict[str, Any] | None) -> str:
+    """Return a member's role. A response over HTTP does not prove that it can vote."""
+    if status is None:
+        return "unreachable"
+    if not peer["connected"]:
+        return "rejected" if peer["voter"] and not status["last_index"] else "disconnected"
+    return str(status["state"]).lower() if peer["voter"] else "learner"
 
 
 @click.group(short_help="List, add and remove the members of the cluster.")
@@ -48,7 +66,9 @@ def members() -> None:
 def list_members(connection: Connection, as_json: bool) -> None:
     """List the members with their roles and addresses.
 
-    A learner is a new member that is still catching up, and does not vote yet.
+    A learner is a new member that is still catching up, and does not vote yet. A rejected node has
+    lost its disk, and must be removed and added again. A disconnected node is running, but has no
+    connection to the leader.
     """
     terminal.print_table(_MEMBER_COLUMNS, _fetch_members(connection), always_json=as_json)
 
@@ -77,17 +97,22 @@ def add_member(connection: Connection, node_id: str, raft_addr: str, http_addr: 
 )
 def remove_member(connection: Connection, node_id: str, force: bool) -> None:
     """Remove the node ID from the cluster. If the node is running, it exits."""
+    # The leader checks this too, unless it runs an earlier release.
     voters = [row for row in _fetch_members(connection) if row["voter"]]
     remaining = [row for row in voters if row["id"] != node_id]
-    unreachable = [str(row["id"]) for row in remaining if row["role"] == "unreachable"]
+    unreachable = [str(row["id"]) for row in remaining if row["role"] in _UNAVAILABLE_ROLES]
     if len(remaining) < len(voters) and 2 * len(unreachable) >= len(remaining) > 0 and not force:
         commands.fail(
             f"removing {node_id} would leave the cluster without a majority, because of these "
-            f"unreachable nodes: {', '.join(unreachable)}. Start or remove them first, or pass "
+            f"unavailable nodes: {', '.join(unreachable)}. Start or remove them first, or pass "
             "--force.",
             1,
         )
-    connection.request("POST", "/admin/members", body={"action": "remove", "id": node_id})
+    # An earlier release rejects the field `force`, so send it only if the leader requires it.
+    send = partial(connection.request, "POST", "/admin/members")
+    body = {"action": "remove", "id": node_id}
+    if not send(body=body, tolerate=lambda error: force and error.body.get("status") == "majority"):
+        send(body={**body, "force": True})
     terminal.echo(f"removed {terminal.escape(node_id)}")
 
 

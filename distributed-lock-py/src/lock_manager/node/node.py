@@ -165,6 +165,7 @@ class LockNode:
             self._wake,
             self._no_leader_reason,
             lambda: self.links.connected if self.links is not None else frozenset(),
+            max_silence_ms=config.election_timeout_ms,
             upgrade_gate=self._upgrade_gate,
             last_token=lambda: self._machine.table.last_token,
             highest_known_token=self._highest_known_token,
@@ -705,7 +706,7 @@ class LockNode:
     def peer_urls(self) -> dict[str, str]:
         """Return the URLs of the other members, by name."""
         urls = {}
-        for member in self._core.configuration.members:
+        for member in self._directory.known_members(self._core.configuration):
             if member.node_id != self._config.position:
                 name = self._directory.name(member.node_id) or f"node {member.node_id}"
                 urls[name] = f"{self._config.scheme}://{self._directory.http_addr(member)}"
