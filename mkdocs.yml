@@ -114,6 +114,7 @@ nav:
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
           - Proxies: deploy/proxies.md
+          - Clocks: docs/clocks.md
       - Testing your program: testkit/README.md
   - Reference:
       - Lock manager:
