@@ -96,11 +96,11 @@ class FakeNode:
             Route("POST", "/echo", echo, "", "write"),
             Route("GET", "/read", read, ""),
             Route("GET", "/locks/{name}", lock, ""),
-            Route("GET", "/slow", slow, "", None),
-            Route("GET", "/wait", slow, "", waits=True),
+            Route("GET", "/slow", slow, "", None, waits=True),
+            Route("GET", "/commit", slow, ""),  # Responds later, but waits for no event.
             Route("GET", "/broken", broken, ""),
             Route("GET", "/no_content", no_content, "", is_safe=False),
-            Route("GET", "/coroutine", coroutine_handler, "", None),
+            Route("GET", "/coroutine", coroutine_handler, "", None, waits=True),
             Route("GET", "/aiohttp", streaming, "", streams=True),
         )
 

@@ -122,7 +122,7 @@ async def test_client_that_closes_its_sending_side_receives_its_responses(
     node = FakeNode()
     async with serving(node.api()) as (_, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(b"".join(head(b"GET /slow", item) for item in headers))
+        writer.write(b"".join(head(b"GET /commit", item) for item in headers))
         writer.write_eof()
         for _ in headers:
             await wait_until(lambda: node.pending)
@@ -142,8 +142,23 @@ async def test_waiting_request_is_canceled_when_its_client_stops_sending(
     node = FakeNode()
     async with serving(node.api()) as (_, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(head(b"GET /locks/a", header) + head(b"GET /wait"))
+        writer.write(head(b"GET /locks/a", header) + head(b"GET /slow"))
         writer.write_eof()
         await wait_until(lambda: node.disconnected)
         assert statuses(await reader.read()) == [200]
         writer.close()
+
+
+@both_paths
+async def test_half_closed_connection_is_closed_after_a_timeout(
+    header: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodekit.http.server.HALF_CLOSED_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("nodekit.http.server.SWEEP_INTERVAL_S", 0.01)
+    node = FakeNode()
+    async with serving(node.api()) as (_, port):
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(head(b"GET /commit", header))
+        await wait_until(lambda: node.pending)
+        writer.close()
+        await wait_until(lambda: node.disconnected)

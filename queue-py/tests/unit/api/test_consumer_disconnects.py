@@ -133,8 +133,10 @@ async def test_disconnect_during_delivery_releases_message(tmp_path: Path) -> No
 
 
 async def test_response_to_disconnected_client_is_dropped(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    for constant in ("HALF_CLOSED_TIMEOUT_S", "SWEEP_INTERVAL_S"):
+        monkeypatch.setattr(f"message_queue.vendor.nodekit.http.server.{constant}", 0.01)
     async with serving(tmp_path) as server:
         async with connected(server) as connection:
             respond = await _start_request(server, connection, produce("wait"))
