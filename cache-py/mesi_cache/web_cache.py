@@ -21,6 +21,7 @@ from mesi_cache.errors import (
     ValueTooLarge,
     VersionMismatch,
 )
+from mesi_cache.log_labels import describe_without_key, label_key
 from mesi_cache.operations import MAX_VERSION
 from mesi_cache.serializers import PickleSerializer
 from mesi_cache.validation import MAX_TTL_S, check_prefix
@@ -104,7 +105,7 @@ class WebCache:
         try:
             return self.cache.get(self._to_cache_key(key), default)
         except UnreadableValue as error:
-            log.warning("treating a value as a miss: %s", error)
+            log.warning("treating a value as a miss: %s", describe_without_key(error))
             return default
 
     def has(self, key: str) -> bool:
@@ -135,7 +136,7 @@ class WebCache:
             try:
                 self.cache.set(cache_key, value, ttl=_limit(ttl))
             except ValueTooLarge as error:
-                log.warning("not caching %r: %s", key, error)
+                log.warning("not caching %s: %s", label_key(cache_key), error)
                 self.cache.delete(cache_key)
                 return False
             return True
@@ -150,7 +151,7 @@ class WebCache:
         try:
             return self._attempt(lambda: self.cache.add(cache_key, value, ttl=_limit(ttl)), False)
         except ValueTooLarge as error:
-            log.warning("not caching %r: %s", key, error)
+            log.warning("not caching %s: %s", label_key(cache_key), error)
             return False
 
     def get_or_set(self, key: str, create_value: Callable[[], Any], ttl: float | None) -> Any:
@@ -158,7 +159,7 @@ class WebCache:
         try:
             value, write = self.cache.get(self._to_cache_key(key), _ABSENT), self.add
         except UnreadableValue as error:  # `add` would fail until the value expires.
-            log.warning("replacing a value: %s", error)
+            log.warning("replacing a value: %s", describe_without_key(error))
             value, write = _ABSENT, self.set
         if value is not _ABSENT:
             return value
@@ -194,7 +195,7 @@ class WebCache:
         except CacheUnavailable as error:
             if not self._ignores_write_errors:
                 raise
-            log.warning("ignoring a failed write to the cache: %s", error)
+            log.warning("ignoring a failed write to the cache: %s", describe_without_key(error))
             return on_outage
 
     def increment(self, key: str, delta: int, ttl: float | None) -> int:
@@ -223,7 +224,7 @@ class WebCache:
                     self.cache.cas(cache_key, MAX_VERSION, 0)
                 entry = self.cache.entry(cache_key)
         except UnreadableValue as error:
-            log.warning("treating a value as a miss: %s", error)
+            log.warning("treating a value as a miss: %s", describe_without_key(error))
             return None
         return entry
 

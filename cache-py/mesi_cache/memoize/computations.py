@@ -39,6 +39,7 @@ from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES
 from mesi_cache.errors import CacheUnavailable, ValueTooLarge
+from mesi_cache.log_labels import label_key
 from mesi_cache.memoize.cached_function import CachedFunction
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
@@ -213,10 +214,10 @@ class Computations:
             try:
                 await self._try_replace(key, version, stored, call.ttl_ms / 1000)
             except ValueTooLarge as e:  # A client is also subject to the node's --max_body_bytes.
-                log.debug("%s: %s", key, e)
+                log.debug("%s: %s", label_key(key), e)
             else:
                 return result
-        log.warning("%s: a result of %d bytes is too large to cache", key, len(stored))
+        log.warning("%s: a result of %d bytes is too large to cache", label_key(key), len(stored))
         await self._release_claim(key, version)
         return result
 

@@ -33,6 +33,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from mesi_cache.core.records import Record
+from mesi_cache.log_labels import label_key
 from mesi_cache.storage.origins import (
     Origin,
     OriginValue,
@@ -365,7 +366,9 @@ class OriginStore(FileStore):
                     )
                 )
             elif _digest_of(origin_value) != digest(pending.record.value):
-                log.warning("the store has lost the newest value of %s: writing it again", key)
+                log.warning(
+                    "the store has lost the newest value of %s: writing it again", label_key(key)
+                )
                 to_send[key] = pending
             else:
                 self._on_accepted(key, pending, result, now_ms)
@@ -532,7 +535,7 @@ class OriginStore(FileStore):
     def _log_failure(self, key: str, error: StoreUnavailableError) -> None:
         if str(error) != self._last_write_error:  # Log each reason only once in a row.
             self._last_write_error = str(error)
-            log.warning("cannot write %s to the store, will retry: %s", key, error)
+            log.warning("cannot write %s to the store, will retry: %s", label_key(key), error)
 
     async def stop(self) -> None:
         """Close the connections to the origin."""

@@ -123,3 +123,20 @@ def test_embedded_aliases_never_start_a_second_node(
 
 def test_backends_of_all_threads_share_a_client(create_backend: CreateBackend, url: str) -> None:
     assert create_backend(url)._web_cache.cache is create_backend(url)._web_cache.cache
+
+
+def test_warnings_do_not_reveal_keys(
+    create_backend: CreateBackend, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    key = "session-k3x9'q7"
+    create_backend(url, signer="old").set(key, "outdated")
+    cache = create_backend(url, signer="new")
+    unreachable = create_backend("127.0.0.1:1", ignore_write_errors=True, timeout=0)
+    assert cache.get(key) is None
+    assert cache.get_or_set(key, 1) == 1
+    assert not cache.add(key, "x" * 2_000_000)
+    cache.set(key, "x" * 2_000_000)
+    unreachable.set(key, 1)
+    unreachable.set_many({key: 1})
+    assert len([record for record in caplog.records if record.name == web_cache.__name__]) == 6
+    assert "k3x9" not in caplog.text
