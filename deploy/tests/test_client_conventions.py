@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from importlib import import_module
 
@@ -142,3 +143,13 @@ def test_commands_detect_another_service(clusters, import_path, service):
         )
         assert result.returncode
         assert f"is a {name} node" in result.stdout + result.stderr
+
+
+def test_closing_the_blocking_lock_client_ends_its_observers(clusters):
+    client = import_module("lock_manager.blocking").LockClient(clusters["lock"].urls)
+    leaders = client.observe("observed")
+    assert next(leaders) is None
+    with ThreadPoolExecutor(1) as pool:
+        remaining = pool.submit(list, leaders)
+        client.close()
+        assert remaining.result(60) == []

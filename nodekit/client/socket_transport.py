@@ -64,7 +64,7 @@ class SocketTransport(Transport):
         forking.check()
         now_s = self.now()
         exchange = Exchange(node, request, now_s)
-        data = node.encode(request, extra_headers)
+        data = exchange.encode(extra_headers)
         connection = self._take_idle(node, now_s, verify=request.safety is not Safety.READ)
         try:
             if connection is None:

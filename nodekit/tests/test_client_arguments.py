@@ -6,7 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from nodekit.client.arguments import merge_milliseconds, parse_urls, read_settings, to_seconds
+from nodekit.client.arguments import merge_milliseconds, parse_urls, to_seconds
+from nodekit.client.settings import read_settings
 
 
 @pytest.mark.parametrize(
@@ -41,9 +42,9 @@ def test_omitted_arguments_come_from_the_environment(monkeypatch):
     monkeypatch.setenv("MESI_CACHE_URL", "a:1,b:2")
     monkeypatch.setenv("MESI_CACHE_TOKEN", "secret\r\n")
     settings = read_settings("mesi_cache", None, None, None)
-    assert (settings.urls, settings.token) == (("http://a:1", "http://b:2"), "secret")
+    assert (settings.urls, settings.token.get()) == (("http://a:1", "http://b:2"), "secret")
     assert "secret" not in repr(settings)
-    assert read_settings("mesi_cache", "c:3", "other", None).token == "other"
+    assert read_settings("mesi_cache", "c:3", "other", None).token.get() == "other"
     monkeypatch.setenv("MESI_CACHE_CA", "missing.pem")
     with pytest.raises(ValueError, match=r"missing\.pem"):
         read_settings("mesi_cache", None, None, None)

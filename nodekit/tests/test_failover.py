@@ -10,12 +10,12 @@ from random import Random
 import pytest
 from aiohttp import web
 
-from nodekit.client.arguments import Settings
 from nodekit.client.asyncio_transport import AsyncioTransport
-from nodekit.client.errors import UnavailableError, WrongServiceError
+from nodekit.client.errors import UnavailableError, WaitElapsedError, WrongServiceError
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety
+from nodekit.client.settings import Settings
 from testkit.sim.streams import run_streaming
 from testkit.sim.virtual_loop import current_process
 
@@ -300,3 +300,49 @@ async def test_stream_delivers_events_and_ends_when_its_node_goes_silent(cluster
     assert response.url == cluster.urls[1]
     async with aclosing(events):
         assert (await anext(events)).id == "7"
+
+
+@simulated
+async def test_groups_with_the_same_settings_share_their_nodes(cluster):
+    first = cluster.group(0)
+    second = NodeGroup(first.settings, AsyncioTransport())
+    first.nodes.update(cluster.urls, is_complete=True)
+    cluster.blackhole(0)
+    await first.send(READ, LIMITS)
+    assert (await cluster.timed(second.send(READ, LIMITS)))[1] < 0.01
+    first.nodes.update(cluster.urls[2:], is_complete=True)
+    assert [node.url for node in second.nodes] == [cluster.urls[0], cluster.urls[2]]
+
+
+@pytest.mark.parametrize("message", [1, 30, 58, 59.5, 59.9])
+@simulated
+async def test_restarted_wait_ends_on_time_and_is_not_an_outage(cluster, failover_s):
+    group = cluster.group()
+    asyncio.get_running_loop().call_later(failover_s, cluster.processes[0].kill)
+    started_s = cluster.loop.time()
+    with pytest.raises(WaitElapsedError):
+        await group.send(WAIT, Limits(0.2, ends_wait=True))
+    assert 60 <= cluster.loop.time() - started_s < 62
+
+
+@simulated
+async def test_wait_without_any_serving_node_is_an_outage(cluster):
+    asyncio.get_running_loop().call_later(10, cluster.processes[0].kill)
+    cluster.statuses = dict.fromkeys((1, 2), (503, {"error": "No leader"}))
+    with pytest.raises(UnavailableError, match="No leader"):
+        await cluster.group().send(WAIT, Limits(5, ends_wait=True))
+
+
+@pytest.mark.parametrize("silent_nodes", [0, 1, 3])
+def test_wait_logs_only_an_outage_of_all_nodes(caplog, silent_nodes):
+    @simulated
+    async def run(cluster):
+        wait = asyncio.create_task(cluster.group().send(WAIT, LIMITS))
+        await asyncio.sleep(10)
+        for index in range(silent_nodes):
+            cluster.blackhole(index)
+        await asyncio.sleep(30)
+        wait.cancel()
+
+    run()
+    assert len(caplog.records) == (1 if silent_nodes == 3 else 0)

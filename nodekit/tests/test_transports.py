@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from nodekit.client import failover, nodes
-from nodekit.client.arguments import read_settings
 from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.errors import (
     MisconfiguredError,
@@ -26,6 +25,7 @@ from nodekit.client.errors import (
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety, build_target, encode_headers
+from nodekit.client.settings import read_settings
 from nodekit.client.socket_transport import SocketTransport, run_inline
 from nodekit.client.transport import IDLE_TIMEOUT_S
 from nodekit.tests.test_tls import make_certificate, save_pem
@@ -189,7 +189,7 @@ def test_connections_from_a_burst_are_closed_while_one_stays_in_use():
     with scripted(*[RESPONSE] * 5) as server:
         transport = SocketTransport(lambda: now_s)
         group = NodeGroup(read_settings("lock_manager", server.address, None, None), transport)
-        burst = [transport.start(group.monitor.preferred, WRITE) for _ in range(2)]
+        burst = [transport.start(group.nodes.preferred, WRITE) for _ in range(2)]
         connections: list[Any] = [exchange.connection for exchange in burst]
         for exchange in burst:
             run_inline(transport.wait((exchange,), 30))
@@ -307,3 +307,31 @@ def test_user_text_cannot_add_headers_or_parameters():
     assert build_target("/get", {"key": "a&b=c d\r\n", "x": None}) == "/get?key=a%26b%3Dc%20d%0D%0A"
     with pytest.raises(ValueError, match="Idempotency-Key"):
         encode_headers({"Idempotency-Key": "a\r\nAuthorization: x"})
+
+
+@pytest.mark.parametrize("name", [b"X-Request-Id", b"x-request-id"])
+def test_response_to_another_request_is_never_accepted(connect, name):
+    foreign = RESPONSE.replace(b"\r\n", b"\r\n%b: py-0123456789abcdef\r\n" % name, 1)
+    with scripted(foreign) as server, pytest.raises(UnavailableError, match="another") as error:
+        connect(server.address)()
+    assert not error.value.definite
+
+
+def test_proxy_may_replace_the_request_id(connect):
+    with scripted(RESPONSE.replace(b"\r\n", b"\r\nX-Request-Id: 17\r\n", 1)) as server:
+        assert connect(server.address)().body == BODY
+
+
+@pytest.mark.parametrize("status", [401, 403, 413])
+def test_error_page_of_a_proxy_is_a_rejection(connect, status):
+    page = b"HTTP/1.1 %d No\r\nServer: proxy\r\nContent-Length: 6\r\n\r\n<html>" % status
+    with scripted(page) as server:
+        response = connect(f"{server.address},127.0.0.1:1")()
+    assert (response.status, response.definite) == (status, True)
+    assert "proxy" in response.fields()["detail"]
+
+
+def test_forbidden_page_at_one_url_does_not_hide_the_nodes(connect):
+    page = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 6\r\n\r\n<html>"
+    with scripted(page) as web_server, scripted(RESPONSE) as node:
+        assert connect(f"{web_server.address},{node.address}")().body == BODY

@@ -15,6 +15,7 @@ from mesi_cache.memoize import circuit_breaker
 from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.operations import CacheOperations
 from mesi_cache.vendor.nodekit.client.blocking import Blocking, signature_of
+from mesi_cache.vendor.nodekit.client.settings import SharedUrls
 from mesi_cache.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
 from mesi_cache.vendor.nodekit.client.transport import Transport
 
@@ -31,6 +32,10 @@ class _SocketClient(client.CacheClient):
         responses = [to_read_response(rows[key]) for key in keys]
         return [response if isinstance(response, Found) else None for response in responses]
 
+    def shared_urls(self) -> SharedUrls:
+        """Return the `urls` argument for a client that shares this one's nodes and credentials."""
+        return SharedUrls(self._cluster.group.settings)
+
     def disconnect(self) -> None:
         """Close the idle connections."""
         run_inline(self._cluster.group.close())
@@ -46,7 +51,8 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     @signature_of(client.CacheClient)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._socket_client = _SocketClient(*args, **kwargs)
-        super().__init__(partial(client.CacheClient, *args, **kwargs))
+        options = kwargs | {"urls": self._socket_client.shared_urls()}
+        super().__init__(partial(client.CacheClient, **options))
         self._source = ResultSource(
             self._socket_client.find,
             self.delete,

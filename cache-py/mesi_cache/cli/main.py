@@ -17,6 +17,7 @@ from mesi_cache.client.protocol import CANNOT_READ
 from mesi_cache.core.stored_form import unwrap_bytes
 from mesi_cache.errors import CacheError, CacheUnavailable, Untrusted, WrongService
 from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal, token_commands
+from mesi_cache.vendor.nodekit.client.credentials import Token
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -93,7 +94,7 @@ def _print_if_json(as_json: bool, **fields: object) -> None:
 @main.command(short_help="Print the value of a key.")
 @_common_options
 @click.argument("key")
-def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> None:
+def get(url: tuple[str, ...], token: Token | None, as_json: bool, key: str) -> None:
     """Print the value of KEY. Exit with status 1 if the key does not exist.
 
     If the output is redirected, a binary value is written unchanged.
@@ -116,7 +117,7 @@ def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> Non
 @_write_arguments
 def set_(
     url: tuple[str, ...],
-    token: str | None,
+    token: Token | None,
     as_json: bool,
     ttl_s: float | None,
     file: BinaryIO | None,
@@ -141,7 +142,7 @@ def set_(
 @_write_arguments
 def add(
     url: tuple[str, ...],
-    token: str | None,
+    token: Token | None,
     as_json: bool,
     ttl_s: float | None,
     file: BinaryIO | None,
@@ -167,7 +168,7 @@ def add(
 @click.argument("key")
 def touch(
     url: tuple[str, ...],
-    token: str | None,
+    token: Token | None,
     as_json: bool,
     ttl_s: float | None,
     forever: bool,
@@ -185,7 +186,7 @@ def touch(
 @main.command(short_help="Delete keys.")
 @_common_options
 @click.argument("keys", nargs=-1, required=True)
-def delete(url: tuple[str, ...], token: str | None, as_json: bool, keys: tuple[str, ...]) -> None:
+def delete(url: tuple[str, ...], token: Token | None, as_json: bool, keys: tuple[str, ...]) -> None:
     """Delete KEYS. Keys that do not exist are ignored."""
     deleted = _run_with_client(url, token, lambda cache: cache.delete_many(keys))
     _print_if_json(as_json, deleted=deleted)
@@ -196,7 +197,7 @@ def delete(url: tuple[str, ...], token: str | None, as_json: bool, keys: tuple[s
 @click.option("--all", "all_keys", is_flag=True, help="Delete all keys.")
 @click.argument("prefix", default="")
 def clear(
-    url: tuple[str, ...], token: str | None, as_json: bool, all_keys: bool, prefix: str
+    url: tuple[str, ...], token: Token | None, as_json: bool, all_keys: bool, prefix: str
 ) -> None:
     """Delete the keys that start with PREFIX, and print how many there were.
 
@@ -222,7 +223,7 @@ def clear(
 )
 @click.argument("keys", nargs=-1, required=True)
 def watch(
-    url: tuple[str, ...], token: str | None, as_json: bool, every_s: float, keys: tuple[str, ...]
+    url: tuple[str, ...], token: Token | None, as_json: bool, every_s: float, keys: tuple[str, ...]
 ) -> None:
     """Print the values of KEYS, and print them again whenever they change, until Ctrl-C.
 
@@ -249,7 +250,7 @@ def watch(
 
 
 def _run_with_client(
-    urls: tuple[str, ...], token: str | None, action: Callable[[CacheClient], Awaitable[T]]
+    urls: tuple[str, ...], token: Token | None, action: Callable[[CacheClient], Awaitable[T]]
 ) -> T:
     """Run `action` with a connected client, and exit with a message if it fails."""
 

@@ -21,12 +21,12 @@ from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_reque
 from mesi_cache.client.routing import HomeRouter
 from mesi_cache.client.write_ids import release_session, take_session
 from mesi_cache.errors import CacheError, Untrusted, WrongService
-from mesi_cache.vendor.nodekit.client.arguments import Settings
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
 from mesi_cache.vendor.nodekit.client.failover import Limits, limits_for
 from mesi_cache.vendor.nodekit.client.group import NodeGroup
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
 from mesi_cache.vendor.nodekit.client.nodes import Health
+from mesi_cache.vendor.nodekit.client.settings import Settings
 from mesi_cache.vendor.nodekit.client.transport import Transport
 
 MAX_BATCH = 1000
@@ -35,6 +35,7 @@ RETRY_S = 0.1
 CANCEL_WINDOW_S = 300.0  # Half of the time for which the nodes remember a session's latest write.
 _ONCE = Safety.ONCE  # Looking up an enum member is slow in Python 3.11.
 _NO_NODE_RESPONDS = Row(definite=True, reason="no node is responding")
+_WRONG_KEY = Row(definite=False, reason="received the response for another key")
 
 
 class BatchRoute(NamedTuple):
@@ -113,7 +114,8 @@ class Cluster:
             self._record_response(url, response)
         if self._down_homes:
             self._down_homes.discard(router.home(key))
-        return parse_response(response)
+        row = parse_response(response)
+        return row if row.key == key or not row.key else _WRONG_KEY
 
     async def _cancel(
         self, write_id: str, rows: dict[str, Row], sent_at: float, deadline_s: float
@@ -274,7 +276,12 @@ def _rows_by_key(keys: Sequence[str], result: Row) -> dict[str, Row]:
     """Return the row of each key of a batch. If the whole request failed, each gets that row."""
     if result.definite is not None:
         return dict.fromkeys(keys, result)
-    return dict(zip(keys, result.results, strict=True))
+    rows = result.results
+    if len(rows) != len(keys) or any(
+        row.key not in (key, "") for key, row in zip(keys, rows, strict=True)
+    ):
+        return dict.fromkeys(keys, _WRONG_KEY)
+    return dict(zip(keys, rows, strict=True))
 
 
 def _may_resend(route: BatchRoute, row: Row) -> bool:

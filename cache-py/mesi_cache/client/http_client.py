@@ -29,9 +29,11 @@ from mesi_cache.operations import (
 )
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import Duration, check_key
-from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_settings, read_timeout
+from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_timeout
 from mesi_cache.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.client.messages import Request, Safety
+from mesi_cache.vendor.nodekit.client.settings import read_settings
 from mesi_cache.vendor.nodekit.client.transport import Transport
 
 DEFAULT_TIMEOUT_S = 5.0
@@ -57,8 +59,8 @@ class CacheClient(CacheOperations, Memoizer):
     Args:
         urls: The addresses of one or more nodes, as a list or a comma-separated string. The default
             is the environment variable `MESI_CACHE_URL`, or else `127.0.0.1:8000`.
-        token: A bearer token, for nodes that use `--tokens_file`. The default is
-            `MESI_CACHE_TOKEN`.
+        token: A bearer token, or a function that returns the current one, for nodes that use
+            `--tokens_file`. The default is `MESI_CACHE_TOKEN`.
         tls: An SSL context, or the path of a file with the certificates to trust. The default is
             `MESI_CACHE_CA`.
         timeout: How long a call keeps trying, in seconds or as a `timedelta`. The default is 5 s.
@@ -80,7 +82,7 @@ class CacheClient(CacheOperations, Memoizer):
         self,
         urls: Urls | None = None,
         *,
-        token: str | None = None,
+        token: Token | None = None,
         tls: Tls | None = None,
         timeout: Duration | None = None,
         serializer: Serializer | None = None,

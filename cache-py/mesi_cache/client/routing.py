@@ -17,10 +17,10 @@ from mesi_cache.vendor.nodekit.client.errors import NodeError
 from mesi_cache.vendor.nodekit.client.failover import Limits
 from mesi_cache.vendor.nodekit.client.group import NodeGroup
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
+from mesi_cache.vendor.nodekit.client.monitor import REFRESH_INTERVAL_S
 
 log = logging.getLogger(__name__)
 
-REFRESH_INTERVAL_S = 10.0
 UNSETTLED_REFRESH_INTERVAL_S = 1.0  # Used while a member is down or has failed a request.
 AVOID_S = 1.0  # How long a home receives no requests after another node had to serve its key.
 _DISCOVERY_LIMITS = Limits(timeout_s=2.0, retry_s=0.0)
@@ -75,8 +75,8 @@ class HomeRouter:
         """Avoid the chosen node if another one responded, and refresh the members if due."""
         if chosen_url is not None and response.url != chosen_url:
             self.avoid(chosen_url)
-            monitor = self._group.monitor
-            monitor.preferred = monitor.find(response.url) or monitor.preferred
+            nodes = self._group.nodes
+            nodes.preferred = nodes.find(response.url) or nodes.preferred
         self.refresh_if_due()
 
     def avoid(self, url: str) -> None:
@@ -110,17 +110,22 @@ class HomeRouter:
     async def _find_urls(self, members: list[_Member]) -> dict[str, str]:
         """Return the URL at which this client reaches each member, where that is known.
 
-        The members' own URLs are used only if the application listed one of them. Otherwise the
-        client is behind a proxy, a tunnel or NAT, where those URLs may lead to other machines.
+        The members' own URLs are used only if the application listed a current or former member.
+        Otherwise the client is behind a proxy, a tunnel or NAT, where those URLs may lead to other
+        machines.
         """
         configured = {_normalize(url): url for url in self._group.settings.urls}
-        if any(_normalize(member.url) in configured for member in members):
+        nodes = self._group.nodes
+        if nodes.is_direct or any(_normalize(member.url) in configured for member in members):
+            nodes.is_direct = True
             urls = {
                 member.name or member.url: configured.get(_normalize(member.url), member.url)
                 for member in members
             }
-            self._group.monitor.add(urls.values())
+            nodes.update(urls.values(), is_complete=True)
             return urls
+        if {member.name or member.url for member in members} == self._urls.keys():
+            return self._urls
         urls_by_id = {}
         for url in self._group.settings.urls if len(configured) > 1 else ():
             response = await self._get("/status", url)

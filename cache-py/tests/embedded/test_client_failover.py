@@ -212,3 +212,16 @@ async def test_memoized_function_is_called_directly_during_an_outage(
     blocking_cache = blocking.CacheClient(cluster.urls)
     assert await asyncio.to_thread(blocking_cache.memoize(prefix="g")(lambda: 7)) == 7
     await asyncio.to_thread(blocking_cache.close)
+
+
+def test_value_of_another_key_is_never_returned() -> None:
+    async def test(cluster: ScriptedCluster) -> None:
+        async with CacheClient(cluster.urls) as cache:
+            cluster.responses = [FOUND]
+            with pytest.raises(CacheUnavailable, match="another key"):
+                await cache.get("mine")
+            cluster.responses = [{"results": [FOUND]}]
+            with pytest.raises(CacheUnavailable, match="another key"):
+                await cache.get_many(["mine"])
+
+    run_on_virtual_time(test)

@@ -46,6 +46,7 @@ from lock_manager.client.identity import derive_client_id
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S
 from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.blocking import Blocking, iterate_inline
+from lock_manager.vendor.nodekit.client.settings import SharedUrls
 from lock_manager.vendor.nodekit.client.socket_transport import run_inline
 
 __all__ = [
@@ -96,7 +97,8 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         """Release all locks, including those of other threads, and disconnect.
 
         The handles of these locks report them as lost. Threads that are waiting for a lock get a
-        `RuntimeError`. The client reconnects if it is used again.
+        `RuntimeError`, and the iterators of `observe` end. The client reconnects if it is used
+        again.
 
         Args:
             within_s: How long to wait for the releases, in seconds. The default and maximum is 5.
@@ -104,6 +106,7 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         forking.check()
         timeout_s = RELEASE_TIMEOUT_S if within_s is None else min(within_s, RELEASE_TIMEOUT_S)
         for session in list(self._sessions.values()):
+            session.protocol.end_observers()
             session.close(timeout_s, lambda _: True)
         super().close(within_s)
 
@@ -138,7 +141,9 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
 
     def _create_async_client(self) -> client.LockClient:
         client_id = derive_client_id(self.client_id)
-        return client.LockClient(client_id=client_id, **self._connection_arguments())
+        return client.LockClient(
+            SharedUrls(self._settings), client_id=client_id, timeout=self._timeout_s
+        )
 
     def _reset(self) -> None:
         Blocking.__init__(self, self._create_async_client)

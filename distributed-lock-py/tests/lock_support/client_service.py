@@ -182,6 +182,8 @@ class SimulatedNode:
         await self.service.loop.create_future()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.path == "/healthz":
+            return _json_response({"status": "alive"})
         try:
             body: object = self._status()
             if request.headers.get("Authorization", "") != self.service.token:

@@ -72,8 +72,9 @@ class SimulatedThread:
         if application is not None:
             THREADS.setdefault(application, []).append(self._process)
 
-    def now(self) -> float:
-        return self._loop.time()
+    @staticmethod
+    def now() -> float:
+        return asyncio.get_running_loop().time()
 
     def call_soon(self, function: Callable[..., object], *args: Any) -> None:
         self._calls.call_soon(function, *args)

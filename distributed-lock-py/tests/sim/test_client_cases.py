@@ -491,3 +491,30 @@ def test_unreachable_cluster_raises_unavailable_with_cause() -> None:
             assert service.loop.time() - started_s < 2.1
 
     simulate(main)
+
+
+def test_wait_times_out_on_time_despite_failovers() -> None:
+    async def main(service: SimulatedService) -> None:
+        async def replace_leaders() -> None:
+            for _ in range(3):
+                await asyncio.sleep(18)
+                assert service.leader is not None
+                number = service.leader.number
+                service.leader.process.kill()
+                await asyncio.sleep(1)
+                service.loop.call_soon(service.restart, number, context=Context())
+
+        async with (
+            LockClient(service.urls) as holder,
+            LockClient(service.urls, timeout=2) as client,
+            holder.lock("a"),
+        ):
+            faults, started_s = asyncio.create_task(replace_leaders()), service.loop.time()
+            with pytest.raises(LockTimeout):
+                await use_lock(client, "a", wait=60)
+            assert 60 <= service.loop.time() - started_s < 63
+            await faults
+            await asyncio.sleep(3)
+            assert service.waiters("a") == []
+
+    simulate(main)

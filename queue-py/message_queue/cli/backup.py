@@ -22,6 +22,7 @@ from message_queue.core.backup_records import BackupRecord, MessageRecord
 from message_queue.core.operations import MAX_BATCH
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.system import files
 
 MAX_REQUEST_BYTES: Final = 1 << 20
@@ -37,7 +38,7 @@ _CHECK_BITS: Final = 22
 class _Cluster:
     """The requests of one backup or restore, all of which can be repeated safely."""
 
-    def __init__(self, urls: tuple[str, ...], token: str | None) -> None:
+    def __init__(self, urls: tuple[str, ...], token: Token | None) -> None:
         self._urls = urls
         self._token = token
 
@@ -72,7 +73,7 @@ class _Cluster:
 @connection_options
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
-def backup(url: tuple[str, ...], token: str | None, force: bool, file: Path) -> None:
+def backup(url: tuple[str, ...], token: Token | None, force: bool, file: Path) -> None:
     """Save all queues, topics and messages of a running cluster to FILE.
 
     Clients can keep working. FILE contains every message that stays unacknowledged while the
@@ -131,7 +132,7 @@ def _replace_when_complete(path: Path) -> Iterator[BinaryIO]:
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def restore(
-    url: tuple[str, ...], token: str | None, merge: bool, run: int | None, file: Path
+    url: tuple[str, ...], token: Token | None, merge: bool, run: int | None, file: Path
 ) -> None:
     """Load the backup in FILE into a running cluster of any size.
 

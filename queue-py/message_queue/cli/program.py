@@ -22,6 +22,7 @@ from message_queue.client import (
 )
 from message_queue.vendor.nodekit.cli import commands, dev_cluster, token_commands
 from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.client.credentials import Token
 
 F = TypeVar("F", bound=Callable[..., Any])
 POLL_INTERVAL_S = 0.2
@@ -103,7 +104,7 @@ def exit_on_client_error(context: str = "") -> Iterator[None]:
         commands.fail(f"{context}{error}", 2)
 
 
-def call(url: tuple[str, ...], token: str | None, method: str, path: str, **options: Any) -> Any:
+def call(url: tuple[str, ...], token: Token | None, method: str, path: str, **options: Any) -> Any:
     """Send an HTTP request and return its decoded response, or print the error and exit.
 
     PUT and DELETE are sent again after a failover, because repeating them is safe.

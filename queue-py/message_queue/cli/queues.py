@@ -22,6 +22,7 @@ from message_queue.cli.program import (
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.arguments import to_milliseconds
+from message_queue.vendor.nodekit.client.credentials import Token
 
 REDRIVE_STALL_S = 5.0
 PURGE_WAIT_S = 60.0
@@ -33,7 +34,7 @@ _SETTINGS = ("visibility_ms", "max_deliveries", "dead_letter", "retention_ms", "
 @main.command(short_help="List the queues and their message counts.")
 @connection_options
 @commands.as_json
-def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
+def queues(url: tuple[str, ...], token: Token | None, as_json: bool) -> None:
     """List the queues and their message counts."""
     rows = commands.run_or_exit(admin_client.list_all(url, "queues", token, commands.tls_context()))
     terminal.print_table(
@@ -113,7 +114,7 @@ def _print_settings(response: dict[str, Any], as_json: bool) -> None:
 @_settings_options
 @click.argument("queue")
 def create(
-    url: tuple[str, ...], token: str | None, as_json: bool, queue: str, **options: Any
+    url: tuple[str, ...], token: Token | None, as_json: bool, queue: str, **options: Any
 ) -> None:
     """Create QUEUE and print its settings.
 
@@ -132,7 +133,7 @@ def create(
 @_settings_options
 @click.argument("queue")
 def configure(
-    url: tuple[str, ...], token: str | None, as_json: bool, queue: str, **options: Any
+    url: tuple[str, ...], token: Token | None, as_json: bool, queue: str, **options: Any
 ) -> None:
     """Change the given settings of QUEUE, which must exist, and print all its settings.
 
@@ -166,7 +167,7 @@ def configure(
 )
 @click.argument("queue")
 def peek(
-    url: tuple[str, ...], token: str | None, as_json: bool, count: int, state: str, queue: str
+    url: tuple[str, ...], token: Token | None, as_json: bool, count: int, state: str, queue: str
 ) -> None:
     """Show the next messages of QUEUE, which stay in the queue.
 
@@ -189,7 +190,7 @@ def peek(
 @commands.as_json
 @yes_option
 @click.argument("queue")
-def purge(url: tuple[str, ...], token: str | None, as_json: bool, yes: bool, queue: str) -> None:
+def purge(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, queue: str) -> None:
     """Remove all messages of QUEUE, including delayed and leased ones, and print their number."""
     call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     confirm(f"Remove all messages of {terminal.escape(queue)}?", yes)
@@ -202,7 +203,7 @@ def purge(url: tuple[str, ...], token: str | None, as_json: bool, yes: bool, que
 @commands.as_json
 @yes_option
 @click.argument("queue")
-def delete(url: tuple[str, ...], token: str | None, as_json: bool, yes: bool, queue: str) -> None:
+def delete(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, queue: str) -> None:
     """Delete QUEUE with its messages and settings, and print the number of messages.
 
     Its dead-letter queue and its subscriptions to topics remain.
@@ -218,7 +219,7 @@ def delete(url: tuple[str, ...], token: str | None, as_json: bool, yes: bool, qu
 @connection_options
 @commands.as_json
 @click.argument("queue")
-def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) -> None:
+def redrive(url: tuple[str, ...], token: Token | None, as_json: bool, queue: str) -> None:
     """Move the dead letters of QUEUE back to it, and print how many remain.
 
     The command waits until the dead-letter queue is empty or has not shrunk for 5 seconds. Dead

@@ -22,13 +22,17 @@ from message_queue.client import Message, QueueClient, QueueError, Refused
 from message_queue.client.errors import from_node_error
 from message_queue.vendor.nodekit.cli import commands, subprocesses, terminal
 from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.client.errors import NodeError
+from message_queue.vendor.nodekit.client.settings import SharedUrls
 
 MAX_PREFETCH = 100
 # Windows and Linux limit each environment variable, and macOS limits their total size.
 MAX_VARIABLE_BYTES = {"win32": 32_767, "darwin": 900 << 10}.get(sys.platform, 128 << 10)
 MAX_RETRY_DELAY_S = 3_600
 MAX_DOUBLINGS = 64  # Keeps the factor within the range of a float.
+CHECK_TIMEOUT_S = 4.0
+"""How long the check for an empty queue may take. This allows for one failover."""
 FAILOVER_S = 3.0
 """How much longer to wait if a queue has ready messages although none has arrived."""
 
@@ -36,12 +40,9 @@ FAILOVER_S = 3.0
 class _Inbox:
     """A subscription on which a caller can wait for a limited time, repeatedly."""
 
-    def __init__(
-        self, messages: AsyncIterator[Message], url: tuple[str, ...], token: str | None, queue: str
-    ) -> None:
+    def __init__(self, messages: AsyncIterator[Message], urls: SharedUrls, queue: str) -> None:
         self._messages = messages
-        self._url = url
-        self._token = token
+        self._urls = urls
         self._path = path_of("queues", queue)
         self._arrival: asyncio.Future[Message] | None = None
 
@@ -68,7 +69,7 @@ class _Inbox:
         admin_client.service.set("message_queue")
         try:
             stats = await admin_client.request(
-                self._url, "GET", self._path, token=self._token, tls=commands.tls_context()
+                self._urls, "GET", self._path, timeout_s=CHECK_TIMEOUT_S
             )
         except admin_client.RejectedError as error:
             if error.status != 404:
@@ -90,12 +91,10 @@ class _Inbox:
 
 
 @asynccontextmanager
-async def _subscribe(
-    client: QueueClient, url: tuple[str, ...], token: str | None, queue: str, prefetch: int
-) -> AsyncIterator[_Inbox]:
+async def _subscribe(client: QueueClient, queue: str, prefetch: int) -> AsyncIterator[_Inbox]:
     async with (
         aclosing(client.consume(queue, prefetch=prefetch)) as messages,
-        aclosing(_Inbox(messages, url, token, queue)) as inbox,
+        aclosing(_Inbox(messages, SharedUrls(client._settings), queue)) as inbox,
     ):
         yield inbox
 
@@ -121,7 +120,7 @@ async def _subscribe(
 )
 @click.argument("queue")
 def receive(
-    url: tuple[str, ...], token: str | None, as_json: bool, count: int, wait_s: float, queue: str
+    url: tuple[str, ...], token: Token | None, as_json: bool, count: int, wait_s: float, queue: str
 ) -> None:
     """Receive messages from QUEUE and print their bodies.
 
@@ -133,7 +132,7 @@ def receive(
         received = 0
         async with (
             QueueClient(url, token=token, tls=commands.tls_context()) as client,
-            _subscribe(client, url, token, queue, min(count, MAX_PREFETCH)) as inbox,
+            _subscribe(client, queue, min(count, MAX_PREFETCH)) as inbox,
         ):
             while received < count:
                 await asyncio.wait([inbox.arrival], timeout=wait_s)
@@ -213,7 +212,7 @@ def _body_text(message: Message) -> str:
 )
 def work(
     url: tuple[str, ...],
-    token: str | None,
+    token: Token | None,
     jobs: int,
     retry_s: float,
     idle_s: float | None,
@@ -247,7 +246,7 @@ def work(
             try:
                 async with (
                     asyncio.TaskGroup() as group,
-                    _subscribe(client, url, token, queue, jobs) as inbox,
+                    _subscribe(client, queue, jobs) as inbox,
                 ):
                     await worker.dispatch(inbox, idle_s, group)
             except asyncio.CancelledError:

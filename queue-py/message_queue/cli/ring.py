@@ -8,6 +8,7 @@ import click
 
 from message_queue.cli.program import POLL_INTERVAL_S, call, connection_options, main
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
+from message_queue.vendor.nodekit.client.credentials import Token
 
 
 def _add_ring_change_command(name: str, help: str) -> None:
@@ -17,7 +18,7 @@ def _add_ring_change_command(name: str, help: str) -> None:
     @connection_options
     @commands.as_json
     @click.argument("addr")
-    def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
+    def change(url: tuple[str, ...], token: Token | None, as_json: bool, addr: str) -> None:
         response = call(url, token, "POST", f"/admin/{name}", body={"addr": addr}, idempotent=True)
         with progress.bar("Moving partitions") as update_progress:
             while True:

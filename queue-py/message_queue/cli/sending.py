@@ -22,6 +22,7 @@ from message_queue.cli.program import (
 )
 from message_queue.vendor.nodekit.cli import commands, terminal
 from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.formats.json_codec import to_json
 
 MAX_BATCH_MESSAGES = 100
@@ -145,7 +146,7 @@ def _send(
     batch_limit: Callable[[], int],
     *,
     url: tuple[str, ...],
-    token: str | None,
+    token: Token | None,
     as_json: bool,
     lines: bool,
     headers: tuple[str, ...],
@@ -176,7 +177,7 @@ def _send(
                     send_many(client, list(batch.values()), **options)
 
 
-def _batch_limit(url: tuple[str, ...], token: str | None, queue: str) -> int:
+def _batch_limit(url: tuple[str, ...], token: Token | None, queue: str) -> int:
     """Return the number of messages per request.
 
     A queue stores a batch only if all of it fits, so a queue with a `max_length` gets small ones.

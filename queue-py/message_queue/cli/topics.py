@@ -9,12 +9,13 @@ import click
 from message_queue.cli.program import call, confirm, connection_options, main, path_of, yes_option
 from message_queue.vendor.nodekit.cli import commands, terminal
 from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.client.credentials import Token
 
 
 @main.command(short_help="List the topics and their subscriptions.")
 @connection_options
 @commands.as_json
-def topics(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
+def topics(url: tuple[str, ...], token: Token | None, as_json: bool) -> None:
     """List the topics, with one row for each subscribed queue.
 
     PENDING counts the messages that have not reached the queue yet, for example because it is full.
@@ -32,7 +33,7 @@ def topics(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
 @main.command("create-topic", short_help="Create a topic.")
 @connection_options
 @click.argument("topic")
-def create_topic(url: tuple[str, ...], token: str | None, topic: str) -> None:
+def create_topic(url: tuple[str, ...], token: Token | None, topic: str) -> None:
     """Create TOPIC unless it exists, so that it accepts messages before it has subscribers."""
     call(url, token, "PUT", path_of("topics", topic))
 
@@ -41,7 +42,7 @@ def create_topic(url: tuple[str, ...], token: str | None, topic: str) -> None:
 @connection_options
 @yes_option
 @click.argument("topic")
-def delete_topic(url: tuple[str, ...], token: str | None, yes: bool, topic: str) -> None:
+def delete_topic(url: tuple[str, ...], token: Token | None, yes: bool, topic: str) -> None:
     """Delete TOPIC with its subscriptions and their pending messages. The queues remain."""
     path = path_of("topics", topic)
     call(url, token, "GET", path)  # Report a mistyped name.
@@ -62,7 +63,7 @@ def delete_topic(url: tuple[str, ...], token: str | None, yes: bool, topic: str)
 @click.argument("topic")
 @click.argument("queue")
 def subscribe(
-    url: tuple[str, ...], token: str | None, filters: tuple[str, ...], topic: str, queue: str
+    url: tuple[str, ...], token: Token | None, filters: tuple[str, ...], topic: str, queue: str
 ) -> None:
     """Make QUEUE receive a copy of each message that is published to TOPIC from now on.
 
@@ -96,7 +97,7 @@ def _parse_filter(filters: tuple[str, ...]) -> Any:
 @connection_options
 @click.argument("topic")
 @click.argument("queue")
-def unsubscribe(url: tuple[str, ...], token: str | None, topic: str, queue: str) -> None:
+def unsubscribe(url: tuple[str, ...], token: Token | None, topic: str, queue: str) -> None:
     """Remove the subscription of QUEUE to TOPIC. The queue keeps the messages that it has."""
     subscriptions = call(url, token, "GET", path_of("topics", topic))["subscriptions"]
     if not any(subscription["queue"] == queue for subscription in subscriptions):

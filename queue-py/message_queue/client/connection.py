@@ -32,11 +32,11 @@ from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.items import PendingRequest, Reply
 from message_queue.client.link import Link
 from message_queue.vendor.nodekit.client import forking
-from message_queue.vendor.nodekit.client.arguments import Settings
 from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.nodes import Health
+from message_queue.vendor.nodekit.client.settings import Settings
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 log = logging.getLogger(__name__)
@@ -404,6 +404,8 @@ class StreamConnection:
             self._remove_link(link)
         elif link.is_late:
             self.group.monitor.mark(link.node, Health.SILENT)
+        else:
+            self._dialer.learn_addresses(link)
         self._update_all()
 
     def _remove_link(self, link: Link) -> None:

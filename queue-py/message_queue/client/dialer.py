@@ -1,8 +1,11 @@
-"""The opening of links to the nodes that the application has listed.
+"""The opening of links to the nodes.
 
 Links are opened on demand, one at a time. If an attempt is late, the next node is tried in
-parallel. The client never connects to an address that it only learned from a node, because NAT or a
-load balancer may make that address unreachable or give it to another cluster.
+parallel.
+
+NAT or a load balancer may make the address that a node reports unreachable, or give it to another
+cluster. The client therefore learns addresses only if a listed URL is a node's own address, and
+uses them only while no listed URL can serve it.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from message_queue.client.errors import (
 )
 from message_queue.client.link import HandshakeRejected, Link, LinkListener, NotHttp
 from message_queue.vendor.nodekit.client import review
+from message_queue.vendor.nodekit.client.credentials import TOKEN_ROLLOUT_S
 from message_queue.vendor.nodekit.client.errors import as_misconfiguration, describe_error
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Response
@@ -38,7 +42,7 @@ _NOT_A_NODE_STATUSES = (200, 400, 404, 405)
 
 
 class _Endpoint:
-    """One of the client's URLs, and the state of the attempts to connect to it."""
+    """A URL of a node, and the state of the attempts to connect to it."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -57,9 +61,15 @@ class _Endpoint:
         """Whether the endpoint has no responsive link."""
         return self.link is None or self.link.is_late or self.link.is_lost
 
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether no request should wait for this endpoint. A learned address need not work."""
+        has_failed = self.permanent_error or (self.failure and not self.node.is_configured)
+        return self.needs_link and bool(has_failed)
+
     def is_at(self, address: str) -> bool:
         """Return whether this is known to be the node that the cluster calls `address`."""
-        return address == (self.address or self.node.headers["Host"])
+        return address == (self.address or self.node.address)
 
 
 class Dialer:
@@ -85,13 +95,48 @@ class Dialer:
         self._on_link = on_link
         self._on_failure = on_failure
         self._loop = asyncio.get_running_loop()
-        self._endpoints = [_Endpoint(node) for node in group.monitor.candidates()]
+        self._endpoints = [_Endpoint(node) for node in group.nodes]
         random.shuffle(self._endpoints)  # Spread clients over the nodes.
         self._has_connected = False
+        self._first_rejection_s: float | None = None
+        """When a node first rejected the token, since the latest link or permanent error."""
 
     def dial_any(self) -> None:
         """Make progress toward one more responsive link."""
+        self._follow_node_list()
         self._dial([endpoint for endpoint in self._endpoints if endpoint.needs_link])
+
+    def learn_addresses(self, link: Link) -> None:
+        """Add the owners that a node has reported to the client's list of nodes."""
+        node, nodes = link.node, self._group.nodes
+        if link.owners is None or link.address is None or link.is_lost:
+            return
+        if _normalize(link.address) == _normalize(node.address) and not node.path_prefix:
+            nodes.is_direct = True
+        if nodes.is_direct:
+            scheme = node.url.partition("://")[0]
+            listed = {
+                _normalize(endpoint.address or endpoint.node.address)
+                for endpoint in self._endpoints
+                if endpoint.node.is_configured
+            }
+            addresses = dict.fromkeys(filter(None, (link.address, *link.owners)))
+            nodes.update(
+                [f"{scheme}://{item}" for item in addresses if _normalize(item) not in listed],
+                is_complete=None not in link.owners,
+            )
+            self._follow_node_list()
+
+    def _follow_node_list(self) -> None:
+        """Add endpoints for new nodes, and drop the unused endpoints of forgotten ones."""
+        nodes = list(self._group.nodes)
+        self._endpoints = [
+            endpoint
+            for endpoint in self._endpoints
+            if endpoint.node in nodes or endpoint.attempt is not None or not endpoint.needs_link
+        ]
+        urls = {endpoint.node.url for endpoint in self._endpoints}
+        self._endpoints += [_Endpoint(node) for node in nodes if node.url not in urls]
 
     def dial(self, address: str) -> bool:
         """Make progress toward a link to the node at `address`, and return whether one is imminent.
@@ -99,8 +144,10 @@ class Dialer:
         If no URL is known to lead there, the URLs whose nodes have not identified themselves are
         tried. A URL may spell a node's address differently, such as `localhost` for `127.0.0.1`.
         """
-        candidates = [endpoint for endpoint in self._endpoints if endpoint.is_at(address)] or [
-            endpoint for endpoint in self._endpoints if endpoint.address is None
+        listed = [endpoint for endpoint in self._endpoints if endpoint.node.is_configured]
+        usable = self._endpoints if all(endpoint.needs_link for endpoint in listed) else listed
+        candidates = [endpoint for endpoint in usable if endpoint.is_at(address)] or [
+            endpoint for endpoint in listed if endpoint.address is None
         ]
         candidates = [endpoint for endpoint in candidates if endpoint.needs_link]
         self._dial(candidates)
@@ -132,9 +179,7 @@ class Dialer:
         now_s = self._loop.time()
         due = [item for item in candidates if item.attempt is None and item.retry_at_s <= now_s]
         if due:
-            endpoint = min(
-                due, key=lambda item: (item.node.health is not Health.UP, item.started_s)
-            )
+            endpoint = min(due, key=_rank)
             endpoint.started_s = now_s
             endpoint.attempt = self._loop.create_task(self._connect(endpoint), name="queue-client")
 
@@ -152,7 +197,7 @@ class Dialer:
             if _may_require_tls(endpoint.node, error) and endpoint.node.requires_tls is None:
                 await self._group.monitor.detect_tls(endpoint.node)
             endpoint.attempt = None
-            self._record_failure(endpoint, error)
+            self._record_failure(endpoint, error, link.token)
             return
         now_s = self._loop.time()
         endpoint.attempt = endpoint.permanent_error = None
@@ -160,19 +205,23 @@ class Dialer:
         # The pause keeps the client from spinning if the node closes each new connection.
         endpoint.backoff_s, endpoint.retry_at_s = MIN_BACKOFF_S, now_s + MIN_BACKOFF_S
         endpoint.node.record_response(now_s)
-        self._has_connected = True
+        self._has_connected, self._first_rejection_s = True, None
         if endpoint.needs_link:
             previous, endpoint.link = endpoint.link, link
+            self.learn_addresses(link)
             self._on_link(link, previous)
         else:  # The late link has recovered in the meantime.
             link.close()
 
-    def _record_failure(self, endpoint: _Endpoint, error: OSError | HandshakeRejected) -> None:
+    def _record_failure(
+        self, endpoint: _Endpoint, error: OSError | HandshakeRejected, token: str | None
+    ) -> None:
         node = endpoint.node
         is_timeout = isinstance(error, TimeoutError)
         permanent_error: QueueError | None = None
         if isinstance(error, HandshakeRejected):
-            permanent_error = self._review_rejection(node.url, error.response)
+            if not self._may_accept_new_token(error.response, token):
+                permanent_error = self._review_rejection(node.url, error.response)
             failure = str(error.response.fields().get("error", error))
         else:
             if (misconfiguration := as_misconfiguration(node.url, error)) is not None:
@@ -194,12 +243,27 @@ class Dialer:
         endpoint.retry_at_s = self._loop.time() + pause_s
         endpoint.backoff_s = min(2 * endpoint.backoff_s, MAX_BACKOFF_S)
         self._group.monitor.mark(node, Health.SILENT if is_timeout else Health.FAILING)
-        if not all(item.permanent_error and item.needs_link for item in self._endpoints):
+        errors = [item.permanent_error for item in self._endpoints if item.permanent_error]
+        if not errors or not all(item.is_hopeless for item in self._endpoints):
             self._on_failure(None)
             return
+        self._first_rejection_s = None
         for item in self._endpoints:  # A later request finds out for itself.
             item.permanent_error, item.backoff_s = None, MIN_BACKOFF_S
-        self._on_failure(permanent_error)
+        self._on_failure(permanent_error or errors[0])
+
+    def _may_accept_new_token(self, response: Response, sent_token: str | None) -> bool:
+        """Return whether a node has rejected a token that is being replaced.
+
+        A function may return another token on every call, so this holds only for a short time.
+        """
+        token, now_s = self._group.settings.token, self._loop.time()
+        if response.status not in AUTH_ERRORS or not token.is_dynamic:
+            return False
+        if self._first_rejection_s is None:
+            self._first_rejection_s = now_s
+        is_changing = token.refresh() != sent_token or token.is_new
+        return is_changing and now_s - self._first_rejection_s < TOKEN_ROLLOUT_S
 
     def _review_rejection(self, url: str, response: Response) -> QueueError | None:
         """Return the error for a rejected handshake, or None if a later attempt may succeed."""
@@ -218,6 +282,16 @@ class Dialer:
                 f"{url} is not a message queue node: it responded to GET /stream with {status}"
             )
         return None
+
+
+def _rank(endpoint: _Endpoint) -> tuple[bool, bool, float]:
+    """Order endpoints: healthy ones first, with the listed among them, and then in rotation."""
+    is_up = endpoint.node.health is Health.UP
+    return not is_up, is_up and not endpoint.node.is_configured, endpoint.started_s
+
+
+def _normalize(address: str) -> str:
+    return address.lower().replace("localhost:", "127.0.0.1:")
 
 
 def _may_require_tls(node: Node, error: Exception) -> bool:

@@ -105,6 +105,7 @@ class Link(asyncio.BufferedProtocol):
     """A WebSocket connection to `/stream`. Create it with `open`.
 
     Attributes:
+        token: The bearer token of the handshake.
         address: The address by which the cluster knows the node. Earlier releases report none.
         owners: The address of each partition's owner according to the node, if it reports them.
         pending: The requests that await a response, by `cid`, oldest first.
@@ -115,6 +116,7 @@ class Link(asyncio.BufferedProtocol):
 
     def __init__(self, node: Node, listener: LinkListener) -> None:
         self.node = node
+        self.token = node.token.get()
         self.address: str | None = None
         self.owners: list[str | None] | None = None
         self.pending: dict[int, PendingRequest] = {}
@@ -276,7 +278,7 @@ class Link(asyncio.BufferedProtocol):
         self._transport = cast("asyncio.Transport", transport)
         request = self._protocol.connect()
         del request.headers["Host"]
-        request.headers.update(self.node.headers)
+        request.headers.update(self.node.headers(self.token))
         self._protocol.send_request(request)
         self._write()
 

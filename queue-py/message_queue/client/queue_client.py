@@ -26,12 +26,13 @@ from message_queue.vendor.nodekit.client.arguments import (
     Tls,
     Urls,
     merge_milliseconds,
-    read_settings,
     read_timeout,
 )
+from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.client.errors import NodeError
 from message_queue.vendor.nodekit.client.failover import limits_for
 from message_queue.vendor.nodekit.client.messages import Request, Safety
+from message_queue.vendor.nodekit.client.settings import read_settings
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 MAX_PREFETCH = 1000
@@ -81,8 +82,8 @@ class QueueClient:
         timeout_s: The earlier name of `timeout`.
         tls: A TLS context, or the path of a PEM file with the certificate authority to trust. The
             default is `$MESSAGE_QUEUE_CA`, or the system's certificates.
-        token: A bearer token with the `write` permission, if the nodes require one. The default is
-            `$MESSAGE_QUEUE_TOKEN`.
+        token: A bearer token with the `write` permission, or a function that returns the current
+            one. The default is `$MESSAGE_QUEUE_TOKEN`.
 
     Raises:
         TypeError: An argument has the wrong type.
@@ -100,7 +101,7 @@ class QueueClient:
         timeout: Duration | None = None,
         timeout_s: float = 30.0,
         tls: Tls | None = None,
-        token: str | None = None,
+        token: Token | None = None,
     ) -> None:
         self._settings = read_settings("message_queue", urls, token, tls)
         self._timeout_s = read_timeout(timeout, timeout_s)

@@ -18,7 +18,7 @@ from message_queue.client.leases import LeaseKeeper
 from message_queue.client.subscription import Subscription
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client import forking
-from message_queue.vendor.nodekit.client.arguments import Settings
+from message_queue.vendor.nodekit.client.settings import Settings
 
 log = logging.getLogger("message_queue.client")
 

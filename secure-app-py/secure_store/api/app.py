@@ -185,8 +185,10 @@ class SecureApi(Api):
         if isinstance(result, ApiError) and context.dialect is not None:
             result = context.dialect.format_error(context, result)
         if isinstance(result, Response):
-            request.respond(result.body, result.status, result.headers, result.content_type)
+            headers = result.headers + context.peer_headers()
+            request.respond(result.body, result.status, headers, result.content_type)
         else:
+            result.headers += context.peer_headers()
             request.reject(result)
         self._service.metrics.request_ms.observe((time.perf_counter_ns() - started_ns) / 1e6)
 
@@ -282,6 +284,7 @@ class SecureApi(Api):
     async def _stream(self, route: Route, request: web.BaseRequest) -> web.StreamResponse:
         context = request[CONTEXT_KEY]
         context.request_id = request[routes.REQUEST_ID]
+        request[routes.COMMON_HEADERS] += context.peer_headers()
         try:
             if context.principal.uses_left >= 0:
                 await access.consume_token_use(context)

@@ -83,6 +83,11 @@ class RequestContext:
         """Return the query parameters, or raise a 400."""
         return parse_query(self.target)
 
+    def peer_headers(self) -> Headers:
+        """Return the header that names the other node. Only clients with a valid token get it."""
+        is_eligible = self.dialect is None and self.principal is not ANONYMOUS
+        return self.service.peer_headers() if is_eligible else ()
+
     def read_headers(self) -> Headers:
         """Return the headers for a read response, which indicate degraded replication."""
         return DEGRADED if self.service.is_degraded() else ()

@@ -32,6 +32,7 @@ from secure_store.core.policy import Rule, Verb
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, RoleSets
 from secure_store.metrics import Metrics
+from secure_store.vendor.nodekit.http.errors import Headers
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 
@@ -209,6 +210,9 @@ class Service(Protocol):
 
     def accepts_writes(self) -> bool:
         """Return whether this node is the primary, or is new and may become one."""
+
+    def peer_headers(self) -> Headers:
+        """Return the header with the URL at which clients reach the other node, if it is known."""
 
     def primary_url(self) -> str | None:
         """Return the URL to which a replica redirects writes."""

@@ -22,6 +22,7 @@ from secure_store.client import NewToken, SecureClient, SecureError
 from secure_store.client.secure_client import parse_node_urls
 from secure_store.client.trust import Trust, TrustError, trust_from_environment
 from secure_store.config import DEFAULT_CERT, ConfigError
+from secure_store.vendor.nodekit.client.credentials import Token, follow_token_file
 from secure_store.vendor.nodekit.formats import encoding
 
 T = TypeVar("T")
@@ -128,6 +129,13 @@ def read_token(path: str | None) -> str:
     return token
 
 
+def _follow_token(path: str | None) -> Token | None:
+    """Return the `token` argument of a client. A file is read again while the command runs."""
+    if path is None or path == "-":
+        return read_token(path)
+    return follow_token_file(expand_path(path), lambda file: read_token(str(file)))
+
+
 def _unwrap_token(text: str) -> str:
     """Return the token in the JSON that `token create` prints, or else `text` itself."""
     try:
@@ -171,7 +179,7 @@ def run_with_client(
     """
     urls = resolve_urls(connection)
     trust = resolve_trust(connection)
-    token = read_token(connection.token_file) if needs_token else None
+    token = _follow_token(connection.token_file) if needs_token else None
     if not connection.timeout >= 0:
         raise ConfigError(f"--timeout: expected a number of seconds, got {connection.timeout}")
 

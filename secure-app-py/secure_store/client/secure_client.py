@@ -21,10 +21,11 @@ from secure_store.client.errors import WrongService
 from secure_store.client.models import Change, Entry, NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Session
-from secure_store.client.trust import Trust, trust_from_environment
+from secure_store.client.trust import ContextCache, Trust, trust_from_environment
 from secure_store.vendor.nodekit.client import arguments
 from secure_store.vendor.nodekit.client.arguments import Duration, Tls, Urls, merge_milliseconds
 from secure_store.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from secure_store.vendor.nodekit.client.credentials import Token
 from secure_store.vendor.nodekit.client.messages import build_target
 from secure_store.vendor.nodekit.client.streams import Event
 from secure_store.vendor.nodekit.client.transport import Exchange, Transport
@@ -33,7 +34,6 @@ from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_js
 DEFAULT_TIMEOUT_S = 15.0
 WATCH_BACKOFF_RANGE_S = (0.02, 0.5)  # The pause after a stream that ended without an event.
 PAGE_SIZE = 500
-MAX_CONTEXTS = 16  # Limit on cached TLS contexts. There is one for each node URL.
 Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
 Versions = list[int]
 
@@ -56,7 +56,8 @@ class SecureClient(CredentialMethods):
     Args:
         urls: The nodes' addresses, as a list or a comma-separated string. `https://` is optional.
             The default is `SECURE_STORE_URL`, or `127.0.0.1:8000`.
-        token: The bearer token. The default is `SECURE_STORE_TOKEN`.
+        token: The bearer token, or a function that returns the current one. The default is
+            `SECURE_STORE_TOKEN`.
         tls: How to verify the nodes: a `Trust`, the path of a CA file, or an `ssl.SSLContext`. The
             default is `SECURE_STORE_CERT` or `SECURE_STORE_CA`, or the system's authorities.
         timeout: How long to retry a request, in seconds or as a `timedelta`. The default is 15 s.
@@ -77,7 +78,7 @@ class SecureClient(CredentialMethods):
     def __init__(
         self,
         urls: Urls | None = None,
-        token: str | None = None,
+        token: Token | None = None,
         *,
         tls: Trust | Tls | None = None,
         timeout: Duration | None = None,
@@ -91,8 +92,8 @@ class SecureClient(CredentialMethods):
             raise TypeError("pass either tls or trust, not both")
         if urls is None:
             urls = arguments.read_variable(SERVICE, "url") or arguments.DEFAULT_ADDRESS
-        self._tls = _resolve_tls(trust if tls is None else tls)
-        self._contexts: dict[str, ssl.SSLContext] = {}
+        source = _resolve_tls(trust if tls is None else tls)
+        self._tls = ContextCache(source) if isinstance(source, Trust) else source
         self._open_counts = Counter[asyncio.AbstractEventLoop]()  # Active `async with` blocks.
         self._session = Session(
             parse_node_urls(urls),
@@ -149,14 +150,7 @@ class SecureClient(CredentialMethods):
         Returns:
             The context with which the client connects to that node.
         """
-        if not isinstance(self._tls, Trust):
-            return self._tls
-        context = self._contexts.get(url)
-        if context is None:
-            if len(self._contexts) >= MAX_CONTEXTS:  # Bound the cache if addresses keep changing.
-                self._contexts.clear()
-            context = self._contexts[url] = self._tls.context()
-        return context
+        return self._tls.get(url) if isinstance(self._tls, ContextCache) else self._tls
 
     # Keys
 
@@ -661,7 +655,11 @@ def _resolve_tls(tls: Trust | Tls | None) -> Trust | ssl.SSLContext:
         return trust_from_environment() or Trust()
     if isinstance(tls, str | os.PathLike):
         return Trust(ca=os.path.expanduser(tls))
-    return tls if isinstance(tls, Trust) else arguments.load_tls(tls) or Trust()
+    if not isinstance(tls, Trust | ssl.SSLContext):
+        raise TypeError(
+            f"tls must be a Trust, an ssl.SSLContext or the path of a CA file, got {tls!r}"
+        )
+    return tls
 
 
 def parse_node_urls(urls: Urls) -> tuple[str, ...]:

@@ -11,18 +11,18 @@ import logging
 import math
 import ssl
 from collections.abc import AsyncGenerator, Callable
-from dataclasses import replace
 from typing import Literal
 
 from secure_store.client.errors import SecureError, Unavailable, Untrusted, WrongService
 from secure_store.client.response import NodeResponse, raise_for_status
 from secure_store.vendor.nodekit.client import errors
-from secure_store.vendor.nodekit.client.arguments import Settings, check_token
+from secure_store.vendor.nodekit.client.credentials import Token
 from secure_store.vendor.nodekit.client.failover import Limits, limits_for
 from secure_store.vendor.nodekit.client.group import NodeGroup
 from secure_store.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
 from secure_store.vendor.nodekit.client.review import Verdict
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
+from secure_store.vendor.nodekit.client.settings import Settings
 from secure_store.vendor.nodekit.client.streams import Event
 from secure_store.vendor.nodekit.client.transport import Transport
 
@@ -40,6 +40,7 @@ ReadFrom = Literal["prefer_primary", "primary", "any"]
 
 _FROM_PRIMARY = encode_headers({"X-Read-From": "primary"})
 _FROM_ANY = encode_headers({"X-Read-From": "any"})
+_EXISTING_CLUSTER = encode_headers({"X-Existing-Cluster": "true"})
 _NO_PRIMARY_ERRORS = ("Primary is not reached", "The primary has changed", "Not ready")
 
 
@@ -85,7 +86,7 @@ class Session:
         self._single_nodes: dict[str, NodeGroup] = {}
         self._limits = limits_for(timeout_s)
         self._read_from = read_from
-        self._headers = b""
+        self._reported_pair = ("", "")  # The node that last reported its peer, and that peer.
         # When the primary last reported that its replica is behind, or None if it has caught up.
         self._degraded_at_s: float | None = None
         self._is_falling_back = False  # Whether the latest read of keys was served by the replica.
@@ -93,18 +94,17 @@ class Session:
     @property
     def primary(self) -> str:
         """The URL of the node that last served a request for the primary."""
-        return self._group.monitor.preferred.url
+        return self._group.nodes.preferred.url
 
-    def set_token(self, token: str | None) -> None:
+    def set_token(self, token: Token | None) -> None:
         """Use this token for all further requests, or raise `ValueError` if it is malformed."""
-        self._headers = encode_headers(
-            {
-                "Authorization": check_token(token) and f"Bearer {token}",
-                # With several URLs, an empty node is a replacement that has not joined yet. It must
-                # neither report missing keys nor start a second cluster.
-                "X-Existing-Cluster": "true" if len(self.urls) > 1 else None,
-            }
-        )
+        self._group.settings.token.set(token)
+
+    @property
+    def _headers(self) -> bytes:
+        # If a second node is known, an empty node is a replacement that has not joined yet. It must
+        # neither report missing keys nor start a second cluster.
+        return _EXISTING_CLUSTER if len(self._group.nodes) > 1 else b""
 
     async def sleep(self, duration_s: float) -> None:
         """Pause in a way that works for both the asyncio client and the blocking client."""
@@ -130,6 +130,7 @@ class Session:
         # Only a write that has added a record reports whether the replica has it.
         is_new_record = path == "/set" and not response.header("Idempotent-Replay")
         self._track_replication(response, may_clear=is_new_record)
+        self._learn_peer(response)
         raise_for_status(response, is_read=False)
         return NodeResponse(response)
 
@@ -141,7 +142,9 @@ class Session:
         if group is None:
             if len(self._single_nodes) >= MAX_SINGLE_NODES:
                 self._single_nodes.clear()
-            settings = replace(self._group.settings, urls=(url,))
+            settings = Settings(
+                SERVICE, (url,), self._group.settings.token, self._group.settings.tls
+            )
             group = self._single_nodes[url] = _SingleNode(settings, self._group.transport)
         safety = Safety.READ if method == "GET" else Safety.ONCE
         request = Request(method, target, safety, body, self._headers)
@@ -160,6 +163,13 @@ class Session:
         except errors.NodeError as e:
             raise _convert_error(e) from None
 
+    def _learn_peer(self, response: Response) -> None:
+        """Remember the other node of the pair, in case the responding node fails or is replaced."""
+        pair = response.url, response.header("X-Peer-Url")
+        if pair[1] and pair != self._reported_pair:
+            self._reported_pair = pair
+            self._group.nodes.update(pair, is_complete=True)
+
     def _check_open(self) -> None:
         if self.is_closed:
             raise Unavailable("the client is closed", definite=True)
@@ -175,6 +185,7 @@ class Session:
             response = await self._send(self._group, self._primary_request(target))
         else:
             response, is_stale = await self._read_with_fallback(target)
+        self._learn_peer(response)
         raise_for_status(response, is_read=True)
         return NodeResponse(response, stale=is_stale)
 
@@ -267,6 +278,7 @@ class Session:
             except errors.NodeError as e:
                 raise _convert_error(e) from None
             else:
+                self._learn_peer(response)
                 if events is not None:
                     return events
                 raise_for_status(response, is_read=True)

@@ -20,9 +20,12 @@ from pathlib import Path
 from typing import Any
 
 from secure_store.vendor.nodekit.client.arguments import read_variable
+from secure_store.vendor.nodekit.config.reloading import Reloadable
+from secure_store.vendor.nodekit.config.settings import ConfigError
 from secure_store.vendor.nodekit.config.tls import load_trusted
 from secure_store.vendor.nodekit.formats.encoding import TextError, read
 
+MAX_CONTEXTS = 16  # Limit on the cached TLS contexts of a client. Each node URL has its own.
 _PEM = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
 
 
@@ -136,7 +139,8 @@ def _check_pin(connection: ssl.SSLObject | ssl.SSLSocket) -> None:
 class Trust:
     """The settings for verifying the nodes' certificates.
 
-    Without `ca`, `cert` or `pin`, the system's certificate authorities are trusted.
+    Without `ca`, `cert` or `pin`, the system's certificate authorities are trusted. A client reads
+    the files again after they have changed.
 
     Args:
         ca: A PEM file of certificate authorities. The host name is verified.
@@ -159,13 +163,14 @@ class Trust:
         if ca is not None and (cert or pin):
             raise TrustError("use either a certificate authority or pinned certificates, not both")
         self._ca = str(ca) if ca is not None else None
-        paths = [cert] if isinstance(cert, str | Path) else cert
-        certificates = [der for path in paths for der in _read_certificates(Path(path))]
-        self._certificates = b"".join(certificates)
-        self._pins = frozenset(
+        paths = [Path(path) for path in ([cert] if isinstance(cert, str | Path) else cert)]
+        self._certificates = [der for path in paths for der in _read_certificates(path)]
+        # The program may change its directory before the files are read again.
+        self._certificate_paths = [path.absolute() for path in paths]
+        self._ca_path = Path(ca).absolute() if ca is not None else None
+        self._fingerprints = frozenset(
             map(_parse_fingerprint, [pin] if isinstance(pin, str) else pin)
-        ).union(hashlib.sha256(der).digest() for der in certificates)
-        self._has_fingerprints = bool(pin)
+        )
         self._tls_min = tls_min
         self.context()  # Report an invalid file now rather than on first use.
 
@@ -178,29 +183,72 @@ class Trust:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.sslobject_class = _PinnedSSLObject
         context.minimum_version = self._tls_min
-        _states[context] = _NodeState(self._pins)
+        certificates = self._certificates
+        pins = self._fingerprints.union(hashlib.sha256(der).digest() for der in certificates)
+        _states[context] = _NodeState(pins)
         try:
-            if self._pins:
+            if pins:
                 socket_class: type = context.sslsocket_class
                 context.sslsocket_class = _pinned_socket_class(socket_class)
                 vars(context)["wrap_socket"] = partial(_wrap_socket, context)
                 context.check_hostname = False
-                if self._has_fingerprints:
+                if self._fingerprints:
                     # There is no chain to verify. The handshake proves that the server has the
                     # certificate's key, and the pin identifies the certificate.
                     context.verify_mode = ssl.CERT_NONE
                 else:
                     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-                    context.load_verify_locations(cadata=self._certificates)
-            elif self._ca is not None:
+                    context.load_verify_locations(cadata=b"".join(certificates))
+            elif self._ca_path is not None:
                 # Accept a node's own certificate as the CA, as Python 3.13 does by default.
                 context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-                load_trusted(context, Path(self._ca))
+                load_trusted(context, self._ca_path)
             else:
                 context.load_default_certs()
         except (ssl.SSLError, OSError) as e:
             raise TrustError(f"{self._ca or 'certificate'}: {e}") from None
         return context
+
+    def _paths(self) -> list[Path]:
+        return self._certificate_paths if self._ca_path is None else [self._ca_path]
+
+    def _reload(self) -> None:
+        """Read the pinned certificates again, or raise `TrustError` and keep the previous ones."""
+        paths = self._certificate_paths
+        if all(path.is_file() for path in paths):  # A temporary file or a pipe may be gone by now.
+            self._certificates = [der for path in paths for der in _read_certificates(path)]
+
+
+class ContextCache:
+    """One client's TLS contexts. They are replaced after a file of the `Trust` has changed."""
+
+    def __init__(self, trust: Trust) -> None:
+        self._trust = trust
+        try:
+            self._contexts = Reloadable("trusted certificates", trust._paths(), self._load)
+        except ConfigError as e:
+            raise TrustError(str(e)) from None
+
+    def get(self, url: str) -> ssl.SSLContext:
+        """Return the context for a new connection to a node."""
+        self._contexts.poll(settle=False)
+        contexts = self._contexts.value
+        if url not in contexts:
+            try:
+                if len(contexts) >= MAX_CONTEXTS:  # Bound the cache if addresses keep changing.
+                    return contexts[""]
+                contexts[url] = self._trust.context()
+            except TrustError:  # `poll` has logged that the CA file is currently unusable.
+                return contexts[""]
+        return contexts[url]
+
+    def _load(self) -> dict[str, ssl.SSLContext]:
+        """Return a new cache with only the context that any node can share, under the key ""."""
+        try:
+            self._trust._reload()
+            return {"": self._trust.context()}
+        except TrustError as e:
+            raise ConfigError(str(e)) from None
 
 
 def trust_from_environment() -> Trust | None:

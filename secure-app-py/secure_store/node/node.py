@@ -69,6 +69,7 @@ from secure_store.transport.forwarder import Forwarder
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.transport.tls import Tls
 from secure_store.transport.witness_link import WitnessLink
+from secure_store.vendor.nodekit.http.errors import Headers
 from secure_store.vendor.nodekit.observability.explain import Explainer
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
@@ -106,6 +107,7 @@ class StoreNode:
         open_reader = partial(Database, database.path, keyring)
         self._config = config
         self._tls = tls
+        self._peer_header = public_url.PeerHeader(config, tls)
         self._forwarder = Forwarder(tls, self._connected_primary_url)
         self.node_id = config.node_id
         self.clock = clock
@@ -273,6 +275,14 @@ class StoreNode:
         """Return the URL to which a replica redirects writes, if it is known."""
         url = self.engine.state.desired.peer_url
         return public_url.peer_url(url, self._config, self._tls) if url else self._config.primary
+
+    def peer_headers(self) -> Headers:
+        """Return the header with the URL at which clients reach the other node, if it is known."""
+        state = self.engine.state
+        url = state.desired.peer_url
+        if state.session is None and state.is_primary:  # `--replica` may name a replacement.
+            url = self._config.replica or url
+        return self._peer_header.for_url(url)
 
     def _connected_primary_url(self) -> str:
         """Return the URL of the primary that this node follows, or "" if the link is down."""

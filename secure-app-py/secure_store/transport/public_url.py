@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from secure_store.config import Address, Config
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import parse_address
+from secure_store.vendor.nodekit.http.errors import Headers
 
 
 def own_url(config: Config, tls: Tls) -> str:
@@ -38,6 +39,25 @@ def peer_url(known_url: str, config: Config, tls: Tls) -> str:
             return url
     host = _choose_host(address, tls.peer_hosts, tls.own_hosts)
     return f"https://{Address(host or address.host, address.port)}"
+
+
+class PeerHeader:
+    """A cache of the response header that gives clients the peer's URL."""
+
+    def __init__(self, config: Config, tls: Tls) -> None:
+        self._config = config
+        self._tls = tls
+        self._inputs: object = None
+        self._headers: Headers = ()
+
+    def for_url(self, known_url: str) -> Headers:
+        """Return the header for the URL at which this node reaches its peer, if there is one."""
+        inputs = known_url, self._tls.peer_hosts
+        if inputs != self._inputs:
+            url = peer_url(known_url, self._config, self._tls) if known_url else ""
+            is_valid = url and url.isascii() and url.isprintable()
+            self._inputs, self._headers = inputs, (("X-Peer-Url", url),) if is_valid else ()
+        return self._headers
 
 
 def covers(certificate_hosts: Sequence[str], host: str) -> bool:

@@ -26,7 +26,6 @@ from lock_manager.client import (
     Refused,
 )
 from lock_manager.vendor.nodekit.cli import commands, subprocesses, terminal
-from lock_manager.vendor.nodekit.client import admin_client
 
 EXIT_LOCK_LOST = 70
 EXIT_TIME_LIMIT = 124  # As in timeout(1).
@@ -35,7 +34,6 @@ EXIT_TIME_LIMIT = 124  # As in timeout(1).
 WARNING_SHARE = 1 / 3
 # The client IDs of the enclosing `run` and `elect` commands, separated by spaces.
 ANCESTORS_VARIABLE = "LOCK_CLIENT_IDS"
-WATCH_WAIT_S = 30
 WATCH_RETRY_S = 1.0
 
 
@@ -111,36 +109,19 @@ class HeldLock:
             terminal.echo(terminal.escape(message), error=True)
             return EXIT_TIME_LIMIT
 
-    async def watch_for_revocation(self, connection: Connection) -> None:
+    async def watch_for_revocation(self, client: LockClient) -> None:
         """Set `revoked` as soon as the lock is released by someone else, such as an operator.
 
         The next holder starts immediately in that case. Without this watch, the job would continue
         until the next renewal fails.
         """
-        query = {"lock_name": self._options.name, "wait_ms": str(WATCH_WAIT_S * 1000)}
-        while True:
+        while not self.revoked.is_set():
             try:
-                view = await admin_client.request(
-                    connection.urls,
-                    "GET",
-                    "/watch",
-                    query=query,
-                    token=connection.token,
-                    tls=commands.tls_context(),
-                    wait_s=WATCH_WAIT_S,
-                )
-            except (
-                admin_client.UnavailableError,
-                admin_client.MisconfiguredError,
-                admin_client.RejectedError,  # For example, an earlier release has no `/watch`.
-            ):
+                await client._wait_until_released(self._options.name, self.handle.fencing_token)
+            except LockError:  # For example, an earlier release has no `/watch`.
                 await asyncio.sleep(WATCH_RETRY_S)  # The lease protects the job in the meantime.
-                continue
-            tokens = [holder["fencing_token"] for holder in view["holders"]]
-            if self.handle.fencing_token not in tokens and not view.get("truncated"):
+            else:
                 self.revoked.set()
-                return
-            query["version"] = view["version"]
 
 
 def hold_and_exit(
@@ -157,7 +138,7 @@ def hold_and_exit(
         client = connection.create_client()
         async with client, _acquire(client, options) as handle:
             lock = HeldLock(options, client.client_id, handle)
-            watcher = asyncio.create_task(lock.watch_for_revocation(connection))
+            watcher = asyncio.create_task(lock.watch_for_revocation(client))
             try:
                 return await work(lock, runner)
             finally:

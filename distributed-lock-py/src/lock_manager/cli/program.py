@@ -12,6 +12,7 @@ import click
 from lock_manager.client import LockClient, LockError, Misconfigured, Unavailable
 from lock_manager.vendor.nodekit.cli import commands, dev_cluster, token_commands
 from lock_manager.vendor.nodekit.client import admin_client
+from lock_manager.vendor.nodekit.client.credentials import Token
 
 RAFT_PORT_OFFSET = 50  # In a development cluster, from each node's HTTP port to its Raft port.
 MAX_DURATION_S = 365 * 86_400
@@ -54,7 +55,7 @@ class Connection(NamedTuple):
     """The nodes that a subcommand contacts, and the token that it sends."""
 
     urls: tuple[str, ...]
-    token: str | None
+    token: Token | None
 
     def create_client(self) -> LockClient:
         """Return a client for these nodes. If the settings are invalid, print why and exit."""
@@ -115,7 +116,7 @@ def connection_options(function: Callable[..., None]) -> Callable[..., None]:
     @commands.url_option(main)
     @commands.auth_options(main)
     @wraps(function)
-    def call(url: tuple[str, ...], token: str | None, **parameters: Any) -> None:
+    def call(url: tuple[str, ...], token: Token | None, **parameters: Any) -> None:
         function(Connection(url, token), **parameters)
 
     return call

@@ -13,13 +13,9 @@ from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
 from lock_manager.client.specs import DEFAULT_TTL_MS, DEFAULT_WAIT_MS, LockSpec
 from lock_manager.vendor.nodekit.client import forking
-from lock_manager.vendor.nodekit.client.arguments import (
-    Duration,
-    Tls,
-    Urls,
-    read_settings,
-    read_timeout,
-)
+from lock_manager.vendor.nodekit.client.arguments import Duration, Tls, Urls, read_timeout
+from lock_manager.vendor.nodekit.client.credentials import Token
+from lock_manager.vendor.nodekit.client.settings import read_settings
 
 SERVICE = "lock_manager"
 
@@ -39,7 +35,7 @@ class BaseClient(ABC, Generic[L]):
         client_id: str | None = None,
         persist_s: float = 30.0,
         ssl: SSLContext | None = None,
-        token: str | None = None,
+        token: Token | None = None,
         tls: Tls | None = None,
         timeout: Duration | None = None,
     ) -> None:
@@ -52,7 +48,8 @@ class BaseClient(ABC, Generic[L]):
                 process ID and a random part. Two clients must never use the same ID.
             persist_s: The earlier spelling of `timeout`.
             ssl: The earlier spelling of `tls`.
-            token: The bearer token. Default: `$LOCK_MANAGER_TOKEN`.
+            token: The bearer token, or a function that returns the current one. Default:
+                `$LOCK_MANAGER_TOKEN`.
             tls: A TLS context, or the path of a CA file. Default: `$LOCK_MANAGER_CA`, or the
                 system's trusted certificates.
             timeout: How long to keep retrying a request while no node can serve it. Default: 30 s.
@@ -87,7 +84,12 @@ class BaseClient(ABC, Generic[L]):
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         client_id = None if self._has_default_id else self.client_id
         # A TLS context cannot be pickled, so the copy loads the CA file again.
-        arguments = {**self._connection_arguments(), "tls": self._tls_argument}
+        arguments = {
+            "urls": self._settings.urls,
+            "token": self._settings.token.source,
+            "tls": self._tls_argument,
+            "timeout": self._timeout_s,
+        }
         return _copy_client, (type(self), client_id, arguments)
 
     def lock(
@@ -237,15 +239,6 @@ class BaseClient(ABC, Generic[L]):
         self.client_id = (
             new_client_id() if self._has_default_id else derive_client_id(self.client_id)
         )
-
-    def _connection_arguments(self) -> dict[str, Any]:
-        settings = self._settings
-        return {
-            "urls": settings.urls,
-            "token": settings.token,
-            "tls": settings.tls,
-            "timeout": self._timeout_s,
-        }
 
 
 def require_spec(source: SpecSource) -> LockSpec:

@@ -30,12 +30,12 @@ from lock_manager.client.protocol import Acquisition, LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client import forking
-from lock_manager.vendor.nodekit.client.arguments import Settings
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from lock_manager.vendor.nodekit.client.background import Pending, Waiter, shared_loop
 from lock_manager.vendor.nodekit.client.blocking import run
 from lock_manager.vendor.nodekit.client.failover import Limits
 from lock_manager.vendor.nodekit.client.messages import Request, Response
+from lock_manager.vendor.nodekit.client.settings import Settings
 from lock_manager.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
 
 CLOSE_POLL_INTERVAL_S = 0.01
@@ -232,7 +232,6 @@ class BlockingSession:
             log.warning("leases cannot be renewed: %s", error)
             return
         self._uses_background = True
-        self._background.cluster.start_at(self.protocol.cluster.monitor.preferred.url)
         background.call_soon(function, *args)
 
     # Called on the background loop

@@ -6,6 +6,7 @@ once, and all copies of a waiting request share one position in the queue.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -13,13 +14,17 @@ import msgspec
 
 from lock_manager.client.errors import Misconfigured, Unavailable, Untrusted, WrongService
 from lock_manager.vendor.nodekit.client import errors, review
-from lock_manager.vendor.nodekit.client.arguments import Settings
 from lock_manager.vendor.nodekit.client.failover import Limits, limits_for
 from lock_manager.vendor.nodekit.client.group import NodeGroup
 from lock_manager.vendor.nodekit.client.messages import Request, Response, Safety, build_target
+from lock_manager.vendor.nodekit.client.settings import Settings
 from lock_manager.vendor.nodekit.client.transport import Transport
 
+log = logging.getLogger(__name__)
+
 DISCOVERY_TIMEOUT_S = 3.0
+# If a failover restarts a shorter wait, the client lets the new leader finish it.
+MIN_ENFORCED_WAIT_S = 2.0
 # Every successful response that the client expects has one of these fields.
 _SUCCESS_FIELDS = ("status", "holders", "peers")
 _ERROR_CLASSES: dict[type[errors.NodeError], type[Misconfigured]] = {
@@ -47,9 +52,8 @@ class Cluster(NodeGroup):
     """
 
     def __init__(self, settings: Settings, transport: Transport) -> None:
-        super().__init__(settings, transport)
+        super().__init__(settings, transport, self._discover_members)
         self.has_responded = False
-        self._needs_discovery = True
 
     def review(self, response: Response) -> review.Verdict:
         """Accept only a lock node's final decision. Gateways also return JSON errors."""
@@ -65,7 +69,7 @@ class Cluster(NodeGroup):
         if response.status == 200:
             is_decision = any(name in fields for name in _SUCCESS_FIELDS)
         else:
-            node = self.monitor.find(response.url)
+            node = self.nodes.find(response.url)
             is_configured = node is not None and node.is_configured
             is_decision = "error" in fields and (is_configured or response.status not in (404, 405))
         return None if is_decision else review.not_a_node(self.settings.service, response)
@@ -92,6 +96,7 @@ class Cluster(NodeGroup):
 
         Raises:
             Unavailable: No node gave a final response in time.
+            WaitElapsedError: `wait_s` has passed, and a failover has made the server restart it.
         """
         request = Request(
             "POST", path, Safety.IDEMPOTENT, _encode(body), wait_s=wait_s, on_send=on_send
@@ -111,34 +116,33 @@ class Cluster(NodeGroup):
         request = Request("GET", build_target(path, query), Safety.READ, wait_s=wait_s)
         return await self._request(request, limits_for(timeout_s, check_canceled))
 
-    def start_at(self, url: str) -> None:
-        """Send the first request to `url`, which another connection has found to be the leader."""
-        node = self.monitor.find(url)
-        if node is not None and not self.has_responded:
-            self.monitor.preferred = node
-
     async def _request(self, request: Request, limits: Limits) -> Reply:
+        if request.wait_s >= MIN_ENFORCED_WAIT_S:
+            limits = msgspec.structs.replace(limits, ends_wait=True)
         try:
             response = await self.send(request, limits)
+        except errors.WaitElapsedError:
+            raise
         except errors.NodeError as error:
             if (error_class := _ERROR_CLASSES.get(type(error))) is not None:
                 raise error_class(str(error), definite=error.definite) from None
             path = request.target.partition("?")[0]
             message = f"no node responded to {path} ({error})"
             raise Unavailable(message, definite=error.definite) from None
-        if self._needs_discovery:
-            self.has_responded, self._needs_discovery = True, False
-            self.transport.spawn(self._discover_members(response.url))
+        self.has_responded = True
         return Reply(response.status, response.fields(), response.sent_s)
 
-    async def _discover_members(self, url: str) -> None:
-        """Learn the addresses of all members, in case the configured nodes go down."""
-        request = Request("GET", "/status", Safety.READ, prefer=url)
+    async def _discover_members(self) -> None:
+        """Learn the addresses of the current members, in case the known nodes go down or leave."""
+        request = Request("GET", "/status", Safety.READ, prefer=self.nodes.preferred.url)
         try:
             response = await self.send(request, Limits(DISCOVERY_TIMEOUT_S, retry_s=0))
-        except errors.NodeError:
-            self._needs_discovery = True  # Try again after the next reply.
+        except errors.NodeError as error:
+            log.debug("cannot fetch the list of members: %s", error)
             return
-        scheme = url.partition("://")[0]
-        addresses = [peer["http_addr"] for peer in response.fields().get("peers", ())]
-        self.monitor.add(f"{scheme}://{address}" for address in addresses if address)
+        status, scheme = response.fields(), response.url.partition("://")[0]
+        addresses = [peer["http_addr"] for peer in status.get("peers", ())]
+        self.nodes.update(
+            (f"{scheme}://{address}" for address in addresses if address),
+            is_complete=status.get("state") == "LEADER" and all(addresses),
+        )

@@ -35,7 +35,8 @@ class LockClient(BaseClient[Lock]):
         # Closed, but it may still have requests in flight.
         self._previous_session: Session | None = None
         # Reads involve no lease, so they run on the caller's event loop.
-        self._reads = LockProtocol(Cluster(self._settings, AsyncioTransport()), self._timeout_s)
+        cluster = Cluster(self._settings, AsyncioTransport(ClientThread.now))
+        self._reads = LockProtocol(cluster, self._timeout_s)
 
     async def __aenter__(self) -> Self:
         forking.check()
@@ -54,8 +55,10 @@ class LockClient(BaseClient[Lock]):
     async def close(self) -> None:
         """Release all locks and disconnect, even if other tasks are still using the client.
 
-        The handles of these locks report them as lost. `async with` opens the client again.
+        The handles of these locks report them as lost, and the iterators of `observe` end.
+        `async with` opens the client again.
         """
+        self._reads.end_observers()
         await self._close(is_forced=True)
 
     async def _close(self, *, is_forced: bool) -> None:
@@ -110,10 +113,14 @@ class LockClient(BaseClient[Lock]):
             name: The name that the candidates passed to `campaign`.
 
         Returns:
-            An endless iterator. It yields the result of `leader` now, and again after each change.
-            It raises `Unavailable` if no node responds in time.
+            An iterator that ends only when `close` is called. It yields the result of `leader` now,
+            and again after each change. It raises `Unavailable` if no node responds in time.
         """
         return self._reads.observe(name)
+
+    async def _wait_until_released(self, name: str, fencing_token: int) -> None:
+        """Wait until the cluster no longer has a hold. The `run` and `elect` commands use this."""
+        await self._reads.wait_until_released(name, fencing_token)
 
     def _create_lock(self, source: SpecSource) -> Lock:
         return Lock(self._get_session, source)

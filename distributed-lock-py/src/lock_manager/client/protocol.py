@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
@@ -18,6 +19,7 @@ from urllib.parse import quote
 from lock_manager.client.cluster import Cluster, Reply
 from lock_manager.client.errors import (
     LockError,
+    LockTimeout,
     Unavailable,
     lease_lost,
     raise_for_response,
@@ -25,6 +27,7 @@ from lock_manager.client.errors import (
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease, tokens_by_name
 from lock_manager.client.specs import LockSpec, check_name
+from lock_manager.vendor.nodekit.client.errors import WaitElapsedError
 
 MAX_WAIT_MS = 86_400_000  # The server's limit. A longer wait consists of several requests.
 WATCH_WAIT_MS = 30_000
@@ -91,6 +94,7 @@ class LockProtocol:
         self._timeout_s = timeout_s
         self._now = cluster.transport.now
         self._request_counter = count(1)
+        self._close_count = 0  # How often `end_observers` was called.
         self._id = secrets.token_hex(8)  # Makes request IDs unique across clients.
 
     # Acquiring
@@ -108,7 +112,14 @@ class LockProtocol:
         deadline_s = math.inf if wait_ms is None else self._now() + wait_ms / 1000
         remaining_ms = math.inf if wait_ms is None else wait_ms
         while True:
-            reply = await self._send_acquire(acquisition, int(min(remaining_ms, MAX_WAIT_MS)))
+            try:
+                reply = await self._send_acquire(acquisition, int(min(remaining_ms, MAX_WAIT_MS)))
+            except WaitElapsedError:
+                if remaining_ms <= MAX_WAIT_MS:
+                    raise LockTimeout("timed out waiting for the lock") from None
+                await self.clean_up(acquisition)
+                remaining_ms = max(1, (deadline_s - self._now()) * 1000)
+                continue
             if reply.status == 200:
                 return await self._begin_lease(acquisition, reply)
             acquisition.rejection = reply
@@ -312,7 +323,7 @@ class LockProtocol:
 
     async def holders(self, name: str) -> list[Holder]:
         """Return the current holders of a lock."""
-        return (await self._watch(check_name(name), None))[1]
+        return _holders_in(await self._read_lock(check_name(name)))
 
     async def is_locked(self, name: str) -> bool:
         """Return whether a lock has a holder, or a minimum hold time keeps it unavailable."""
@@ -327,32 +338,68 @@ class LockProtocol:
         return _earliest(await self.holders(name))
 
     async def observe(self, name: str) -> AsyncGenerator[Holder | None, None]:
-        """Yield the result of `leader` now, and again after each change."""
-        name = check_name(name)
-        version, holders = await self._watch(name, None)
-        leader = _earliest(holders)
-        yield leader
-        while True:
-            version, holders = await self._watch(name, version)
-            if _earliest(holders) != leader:
-                leader = _earliest(holders)
-                yield leader
+        """Yield the result of `leader` now and after each change, until `end_observers`."""
+        name, close_count = check_name(name), self._close_count
 
-    async def _watch(self, name: str, version: str | None) -> tuple[str, list[Holder]]:
-        """Return a lock's version and holders. If `version` is given, first wait for a change."""
+        def check_closed() -> None:
+            if self._close_count != close_count:
+                raise _ObserverEndedError
+
+        with suppress(_ObserverEndedError):
+            view = await self._read_lock(name, check_canceled=check_closed)
+            leader = _earliest(_holders_in(view))
+            yield leader
+            while True:
+                view = await self._read_lock(name, view["version"], check_closed)
+                check_closed()
+                if (current := _earliest(_holders_in(view))) != leader:
+                    leader = current
+                    yield leader
+
+    def end_observers(self) -> None:
+        """End all iterators of `observe`. Any thread may call this."""
+        self._close_count += 1
+
+    async def wait_until_released(self, name: str, fencing_token: int) -> None:
+        """Wait until the hold with this token no longer exists."""
+        view = await self._read_lock(name)
+        while view.get("truncated") or any(
+            holder.fencing_token == fencing_token for holder in _holders_in(view)
+        ):
+            view = await self._read_lock(name, view["version"])
+
+    async def _read_lock(
+        self,
+        name: str,
+        version: str | None = None,
+        check_canceled: Callable[[], None] | None = None,
+    ) -> dict[str, Any]:
+        """Return a lock's state. If `version` is given, first wait some time for a change."""
         wait_ms = None if version is None else WATCH_WAIT_MS
-        reply = await self.cluster.get(
-            "/watch",
-            {"lock_name": name, "version": version, "wait_ms": wait_ms},
-            timeout_s=self._timeout_s,
-            wait_s=(wait_ms or 0) / 1000,
-        )
+        try:
+            reply = await self.cluster.get(
+                "/watch",
+                {"lock_name": name, "version": version, "wait_ms": wait_ms},
+                timeout_s=self._timeout_s,
+                wait_s=(wait_ms or 0) / 1000,
+                check_canceled=check_canceled,
+            )
+        except WaitElapsedError:
+            return await self._read_lock(name, check_canceled=check_canceled)
         if reply.status != 200:
             raise_for_response(reply.status, reply.body)
-        return reply.body["version"], [
-            Holder(row["client_id"], row["fencing_token"], row.get("value"), row["lock_type"])
-            for row in reply.body["holders"]
-        ]
+        return reply.body
+
+
+class _ObserverEndedError(Exception):
+    """The client was closed while `observe` was waiting."""
+
+
+def _holders_in(view: Mapping[str, Any]) -> list[Holder]:
+    return [
+        Holder(row["client_id"], row["fencing_token"], row.get("value"), row["lock_type"])
+        for row in view["holders"]
+    ]
 
 
 def _earliest(holders: Sequence[Holder]) -> Holder | None:

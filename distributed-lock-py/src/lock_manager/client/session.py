@@ -29,8 +29,8 @@ from lock_manager.client.local_mutex import LocalMutexes, MutexGuard
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S, Acquisition, LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
-from lock_manager.vendor.nodekit.client.arguments import Settings
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from lock_manager.vendor.nodekit.client.settings import Settings
 
 # How long `close` waits for releases if all remaining locks are already lost.
 LOST_RELEASE_TIMEOUT_S = 0.5

@@ -15,7 +15,7 @@ from message_queue.client.items import Reply
 from message_queue.client.leases import LeaseKeeper
 from message_queue.client.session import Session
 from message_queue.client.subscription import Subscription
-from message_queue.vendor.nodekit.client.arguments import read_settings
+from message_queue.vendor.nodekit.client.settings import read_settings
 
 
 class FakeSession(Session):

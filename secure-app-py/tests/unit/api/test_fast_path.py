@@ -108,6 +108,9 @@ class StubService:
     def availability(self) -> Availability:
         return Availability.SERVING
 
+    def peer_headers(self) -> tuple:
+        return ()
+
     def primary_url(self) -> str:
         return "https://elsewhere"
 

@@ -1,0 +1,100 @@
+"""Tests of tokens that come from a function, and of CA files that change."""
+
+from __future__ import annotations
+
+import os
+from itertools import count
+
+import pytest
+
+from nodekit.client import credentials
+from nodekit.client.credentials import BearerToken, CaFile, follow_token_file
+from nodekit.client.failover import Limits
+from nodekit.client.group import NodeGroup
+from nodekit.client.settings import read_settings
+from nodekit.client.socket_transport import SocketTransport, run_inline
+from nodekit.tests.test_tls import make_certificate, save_pem
+from nodekit.tests.test_transports import RESPONSE, WRITE, scripted
+
+REJECTION = b"HTTP/1.1 %d No\r\nServer: lock_manager\r\nContent-Length: 2\r\n\r\n{}"
+
+
+def send(server, token, limits):
+    group = NodeGroup(read_settings("lock_manager", server.address, token, None), SocketTransport())
+    try:
+        return run_inline(group.send(WRITE, limits))
+    finally:
+        run_inline(group.close())
+
+
+@pytest.mark.parametrize("status", [401, 403])
+def test_rejected_request_is_repeated_with_the_new_token(status):
+    with scripted(REJECTION % status, RESPONSE) as server:
+        response = send(server, lambda: "new" if server.requests else "old", Limits(30, retry_s=0))
+    assert (response.status, response.definite) == (200, True)
+    assert [b"Bearer new\r\n" in request for request in server.requests] == [False, True]
+
+
+@pytest.mark.parametrize("token", ["fixed", lambda: "fixed"])
+def test_request_is_not_repeated_with_the_same_token(token):
+    with scripted(REJECTION % 401) as server:
+        assert send(server, token, Limits(30)).status == 401
+
+
+def test_new_token_is_retried_until_the_node_has_loaded_it(monkeypatch):
+    monkeypatch.setattr(credentials, "TOKEN_ROLLOUT_S", 60)
+    monkeypatch.setattr("nodekit.client.failover.TOKEN_ROLLOUT_S", 60)
+    with scripted(*[REJECTION % 401] * 3, RESPONSE) as server:
+        assert send(server, lambda: "new" if server.requests else "old", Limits(60)).status == 200
+
+
+@pytest.mark.parametrize("status", [401, 403])
+def test_function_with_endless_new_tokens_ends_in_the_rejection(status):
+    numbers = count()
+    with scripted(*[REJECTION % status] * 50) as server:
+        assert send(server, lambda: f"token{next(numbers)}", Limits(3600)).status == status
+
+
+@pytest.mark.parametrize("content", [None, "", "two\nlines", "sécret"])
+def test_unusable_file_keeps_the_previous_token(tmp_path, caplog, content):
+    path = tmp_path / "token"
+    path.write_text("first\n")
+    token = BearerToken(follow_token_file(path, lambda file: file.read_text("utf-8").strip()))
+    path.unlink()
+    if content is not None:
+        path.write_text(content, "utf-8")
+    assert [token.refresh(), token.refresh()] == ["first", "first"]
+    assert len(caplog.records) == 1
+    assert not content or content not in caplog.text
+    path.write_text("second\r\n")
+    assert token.refresh() == "second"
+
+
+def test_function_may_use_its_own_client():
+    token = BearerToken("first")
+    token.set(lambda: f"{token.refresh()}+")
+    assert token.refresh() == "first++"
+
+
+def test_coroutine_function_is_rejected():
+    async def read_token():
+        return "token"
+
+    with pytest.raises(TypeError, match="coroutine"):
+        BearerToken(read_token)  # type: ignore[arg-type]
+
+
+def test_ca_file_follows_changes_and_survives_damage(tmp_path, monkeypatch):
+    def trusted_names():
+        return [entry["subject"][0][0][1] for entry in ca_file("url").get_ca_certs()]
+
+    path = save_pem(tmp_path, "ca", make_certificate("old"))
+    os.utime(path, (0, 0))  # Coarse timestamps could otherwise hide a change.
+    monkeypatch.chdir(tmp_path)
+    ca_file = CaFile(path.name)
+    monkeypatch.chdir(tmp_path.parent)
+    assert trusted_names() == ["old"]
+    save_pem(tmp_path, "ca", make_certificate("new"))
+    assert trusted_names() == ["new"]
+    path.write_text("garbage")
+    assert trusted_names() == ["new"]
