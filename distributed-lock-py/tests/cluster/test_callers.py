@@ -47,16 +47,18 @@ class QueuePool:
     """A pool with one thread, as an application might write it."""
 
     def __init__(self):
-        self._jobs = queue.Queue()
+        self._jobs, self._busy = queue.Queue(), threading.Lock()
         self._thread = threading.Thread(target=self._work)
         self._thread.start()
 
     def _work(self):
         for job, future in iter(self._jobs.get, None):
+            self._busy.acquire()
             try:
                 future.set_result(job())
             except Exception as error:  # noqa: BLE001 - passed to the submitter
                 future.set_exception(error)
+            self._busy.release()
 
     def submit(self, function, *args):
         future = Future()

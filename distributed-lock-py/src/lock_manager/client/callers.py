@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dis
 import inspect
+import operator
 import weakref
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -141,7 +142,7 @@ class Caller:
             self._calls.append(call := _Call(frame))
             call.watch(frame)
             self.can_move |= bool(call.code.co_flags & _GENERATOR_FLAGS)
-        others = (reference for reference in _context_callers.get() if reference())
+        others = filter(operator.call, _context_callers.get())  # Drop the dead references.
         _context_callers.set((*others, weakref.ref(self)))
 
     def add_block(self, frame: FrameType) -> None:
@@ -178,15 +179,16 @@ class Caller:
         Such a loop names `acquire`, or names a function that does. In contrast, a scheduler resumes
         generators or calls functions that it was given.
         """
-        names = _names_in(self._calls[depth].code)
+        names = _names_at(self._calls[depth].code, self._calls[depth].offset)
+        is_named = True  # Whether `names` belongs to the call that was visited last.
         for call in reversed([*self._blocks, *self._calls[:depth]]):
             if call.code.co_flags & _GENERATOR_FLAGS:
                 return False
-            if call.code.co_name in names:
+            if is_named := call.code.co_name in names:
                 if call.code.co_name in _ACQUIRING_METHODS:
                     return True
-                names = _names_in(call.code)
-        return "acquire" in names
+                names = _names_at(call.code, call.offset)
+        return is_named and "acquire" in names
 
 
 def _walk(frame: FrameType | None) -> Iterator[FrameType]:
@@ -218,10 +220,19 @@ def _top_level_namespace(frame: FrameType) -> int | None:
     return id(frame.f_globals) if frame.f_code.co_name == "<module>" else None
 
 
-def _names_in(code: CodeType) -> set[str]:
-    """Return the names of the functions that `code` can call, other than through a variable."""
+@lru_cache(maxsize=1024)
+def _names_at(code: CodeType, offset: int) -> frozenset[str]:
+    """Return the functions that the source lines of a call name, other than through a variable."""
+    first, last, _, _ = next(islice(code.co_positions(), offset // 2, None))
+    operands: list[object] = []
+    for instruction in dis.get_instructions(code):
+        line = instruction.positions and instruction.positions.lineno
+        if first and last and line and first <= line <= last:
+            operand = instruction.argval
+            operands += operand if isinstance(operand, tuple) else [operand]
     local_functions = (each.co_name for each in code.co_consts if isinstance(each, CodeType))
-    return {*code.co_names, *code.co_freevars, *local_functions}
+    names = (*code.co_names, *code.co_freevars, *local_functions)
+    return frozenset(name for name in names if name in operands)
 
 
 @lru_cache(maxsize=1024)

@@ -72,10 +72,9 @@ def find_reentered(
         LockHeld: The same, if the caller chose not to wait.
         InvalidArgument: The request has an option that the shared hold would silently ignore.
     """
+    is_unrelated = frozenset(spec.names).isdisjoint
     own_claims = [
-        claim
-        for claim in claims
-        if not claim.spec.types.keys().isdisjoint(spec.names) and is_held_by(claim, stack)
+        claim for claim in claims if not is_unrelated(claim.spec.names) and is_held_by(claim, stack)
     ]
     for claim in sorted(own_claims, key=_is_lost):
         if not is_block and not claim.is_block and _is_lost(claim):
