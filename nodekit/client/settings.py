@@ -1,4 +1,4 @@
-"""How one client reaches its cluster. All parts of the client share one `Settings` object."""
+"""The addresses, credentials and known nodes that all parts of one client share."""
 
 from __future__ import annotations
 
