@@ -45,7 +45,7 @@ def green_library() -> str | None:
     return None
 
 
-def _start_native_thread(target: Callable[[], None], name: str) -> None:
+def start_native_thread(target: Callable[[], None], name: str) -> None:
     """Start a daemon thread that is not a greenlet."""
     match green_library():
         case "gevent":
@@ -123,7 +123,7 @@ class BackgroundLoop:
         self._callbacks: deque[tuple[Callable[..., object], tuple[Any, ...], Context]] = deque()
         self._is_wakeup_pending = False
         self._stopped = Waiter()
-        _start_native_thread(self._run, name)
+        start_native_thread(self._run, name)
 
     @property
     def is_current(self) -> bool:

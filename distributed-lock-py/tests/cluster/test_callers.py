@@ -6,6 +6,7 @@ import asyncio
 import code
 import contextlib
 import contextvars
+import gc
 import queue
 import sys
 import threading
@@ -148,7 +149,7 @@ def test_jobs_on_one_thread_take_turns(client, name, run_job, form, reentrant):
     assert not client.holders(name)
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", FORMS[2:])
 def test_function_reenters_what_it_has_entered(client, name, form):
     lock = client.lock(name, reentrant=True, wait=0)
     enter, leave = form(lock)
@@ -160,6 +161,63 @@ def test_function_reenters_what_it_has_entered(client, name, form):
             client.lock(name).acquire()
     leave()
     assert not client.holders(name)
+
+
+def delegate(steps):
+    yield from steps
+
+
+def relay(steps):
+    for step in steps:  # noqa: UP028 - the loop is under test
+        yield step
+
+
+@both_modes
+@pytest.mark.parametrize("wrap", [iter, delegate, relay])
+@pytest.mark.parametrize("start", ["next", "loop"])
+def test_starting_a_generator_does_not_share_its_hold(client, name, reentrant, wrap, start):
+    lock = client.lock(name, reentrant=reentrant, wait=0.02)
+    rows = wrap(hold(lock))
+    if start == "next":
+        next(rows)
+    else:
+        for _ in rows:
+            if lock.held:
+                break
+    # Another thread could now be running the generator.
+    with pytest.raises(blocking.LockTimeout) as raised, lock:
+        pass
+    assert not isinstance(raised.value, blocking.NestedLock)
+    with pytest.raises(blocking.LockTimeout):
+        next(hold(lock))
+    rows.close()
+
+
+@pytest.mark.parametrize("wrap", [iter, delegate, relay])
+def test_loop_body_shares_the_hold_of_its_generator(client, name, wrap):
+    lock, tokens = client.lock(name, reentrant=True, wait=0), []
+    for _, outer in enumerate(wrap(hold(lock))):
+        with pytest.raises(blocking.NestedLock):
+            client.lock(name).acquire()
+        with lock as inner:
+            tokens += [outer.fencing_token, inner.fencing_token]
+    assert tokens == [tokens[0]] * 2
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+def test_generator_in_a_dropped_cycle_releases_its_lock(client, name, run_job):
+    def abandon_stream():
+        cycle = [hold(client.lock(name, ttl=3))]
+        cycle.append(cycle)
+        next(cycle[0])
+
+    thresholds = gc.get_threshold()
+    gc.set_threshold(0)  # As in an idle process, no collection starts by itself.
+    try:
+        run_job(abandon_stream)
+        assert client.lock(name).acquire(timeout=100)
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def test_context_managers_nest(client, name):
@@ -409,6 +467,19 @@ async def test_async_generator_keeps_its_hold_in_another_task(async_client, name
     first, second, _ = [await asyncio.ensure_future(anext(steps, None)) for _ in range(3)]
     assert first == second
     assert not await async_client.holders(name)
+
+
+async def test_only_a_loop_body_shares_the_hold_of_an_async_generator(async_client, name):
+    lock = async_client.lock(name, reentrant=True, wait=0)
+    async with contextlib.aclosing(hold_async(lock)) as rows:
+        await anext(rows)
+        assert not await lock.acquire()
+    async with contextlib.aclosing(hold_async(lock)) as rows:
+        async for outer in rows:
+            async with lock as inner:
+                if inner.fencing_token == outer.fencing_token:
+                    break
+        assert not await lock.acquire()
 
 
 async def test_async_context_managers_nest(async_client, name):

@@ -208,6 +208,8 @@ class Lock:
         traceback: TracebackType | None,
         statement: Statement | None = None,
     ) -> None:
+        if statement is not None and statement.was_dropped:
+            return  # The garbage collector has abandoned the hold, and now closes its generator.
         hold = select_block(self._holds, _stack_of(calling_frame()), statement)
         self._release(hold, report_loss=exc_type is None)
 

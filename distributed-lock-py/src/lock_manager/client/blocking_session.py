@@ -140,6 +140,7 @@ class BlockingSession:
         claim.check_canceled()
         if claim.client_id not in claim.reserved_ids:  # The protocol has switched to a new ID.
             self._reserve(claim)
+        lease.can_be_abandoned = claim.caller.can_be_abandoned
         self._renewer.add(lease, claim.report_end)
         return lease
 

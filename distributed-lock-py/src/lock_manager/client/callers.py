@@ -6,6 +6,7 @@ or a context manager, and then serves another caller on the same thread. A task 
 A hold therefore records the calls that were in progress when it was acquired. A later request is
 nested in the hold if the innermost of these calls that is still in progress has moved on to another
 place in its code. A call that is still at the same place is a loop that runs one job after another.
+A generator's hold passes to the function that steps it only in the ways that `stepping.py` lists.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ from functools import cached_property, lru_cache
 from itertools import islice
 from types import CodeType, FrameType
 
-_GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+from lock_manager.client.stepping import GENERATOR_FLAGS, enters_block, is_iterated, tied_offsets
+
 _ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
-_RESUMABLE_FLAGS = _GENERATOR_FLAGS | _ASYNC_FLAGS
+_RESUMABLE_FLAGS = GENERATOR_FLAGS | _ASYNC_FLAGS
 # The functions in these modules run jobs for others, so a hold never passes to them.
 _SCHEDULER_MODULES = ("asyncio.", "concurrent.futures.", "multiprocessing.pool")
 # The methods that acquire a lock and leave it to the function that called them.
@@ -81,6 +83,7 @@ class _Call:
         self.frame_id = id(frame)
         self.code = frame.f_code
         self.offset = frame.f_lasti
+        self.loop_body: range | None = None  # Set if the call iterates over the holding generator.
         self._namespace_id = _top_level_namespace(frame)
         self._has_returned: list[bool] = []  # A list, so that the callback needs no cycle.
         self._mark: weakref.ref[_FrameMark] | None = None
@@ -126,11 +129,12 @@ class Caller:
     Attributes:
         worker: The thread or task that acquired the lock.
         can_move: Whether a generator is involved, which any thread or task may resume.
+        can_be_abandoned: Whether that generator is iterated over, and so may never be closed.
     """
 
     def __init__(self, stack: CallStack, *, is_statement: bool) -> None:
         self.worker = stack.worker
-        self.can_move = False
+        self.can_move = self.can_be_abandoned = False
         self._blocks: list[_Call] = []  # The calls that end the hold before they return.
         self._calls: list[_Call] = []  # The calls that the hold may outlive, innermost first.
         frames = _owning_frames(stack.frame)
@@ -138,17 +142,32 @@ class Caller:
             self.add_block(frame)
             if not self.can_move:
                 return  # No other code of this thread or task runs until the block ends.
-        for frame in frames:
-            self._calls.append(call := _Call(frame))
-            call.watch(frame)
-            self.can_move |= bool(call.code.co_flags & _GENERATOR_FLAGS)
+        self._add_calls(frames)
         others = filter(operator.call, _context_callers.get())  # Drop the dead references.
         _context_callers.set((*others, weakref.ref(self)))
+
+    def _add_calls(self, frames: Iterator[FrameType]) -> None:
+        """Record the enclosing calls to which the hold passes."""
+        steps_generator = any(is_iterated(block.code) for block in self._blocks)
+        for frame in frames:
+            call = _Call(frame)
+            if steps_generator and not enters_block(call.code):
+                self.can_be_abandoned = True
+                call.loop_body = tied_offsets(call.code, call.offset)
+                if call.loop_body is None:
+                    return
+            self._calls.append(call)
+            call.watch(frame)
+            self.can_move |= bool(call.code.co_flags & GENERATOR_FLAGS)
+            steps_generator = is_iterated(call.code)
+            if call.loop_body is not None and not steps_generator:
+                return
+        self.can_be_abandoned |= steps_generator
 
     def add_block(self, frame: FrameType) -> None:
         """Count everything that runs in `frame` as nested. The frame must outlive the hold."""
         self._blocks.append(_Call(frame))
-        self.can_move |= bool(frame.f_code.co_flags & _GENERATOR_FLAGS)
+        self.can_move |= bool(frame.f_code.co_flags & GENERATOR_FLAGS)
 
     def encloses(self, stack: CallStack) -> bool:
         """Return whether the calls on `stack` run on behalf of this caller."""
@@ -162,11 +181,13 @@ class Caller:
         for depth, call in enumerate(self._calls):
             if frame := call.find(stack):
                 # A pool may run each step of a generator in a different context.
-                if not call.code.co_flags & _GENERATOR_FLAGS and not self._is_in_context():
+                if not call.code.co_flags & GENERATOR_FLAGS and not self._is_in_context():
                     return False
+                if call.loop_body is not None:
+                    return frame.f_lasti in call.loop_body
                 has_moved_on = _site(call.code, call.offset) != _site(call.code, frame.f_lasti)
                 return has_moved_on or self._acquires_by_name(depth)
-            if call.is_continued(stack):
+            if call.loop_body is None and call.is_continued(stack):
                 return True
         return False
 
@@ -182,7 +203,7 @@ class Caller:
         names = _names_at(self._calls[depth].code, self._calls[depth].offset)
         is_named = True  # Whether `names` belongs to the call that was visited last.
         for call in reversed([*self._blocks, *self._calls[:depth]]):
-            if call.code.co_flags & _GENERATOR_FLAGS:
+            if call.code.co_flags & GENERATOR_FLAGS:
                 return False
             if is_named := call.code.co_name in names:
                 if call.code.co_name in _ACQUIRING_METHODS:

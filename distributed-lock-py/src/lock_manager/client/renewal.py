@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
+from lock_manager.client.collector import collector
 from lock_manager.client.errors import LockError, Misconfigured, Unavailable
 from lock_manager.client.leases import KEEPALIVES_PER_LEASE, Lease
 from lock_manager.client.protocol import RETRY_PAUSE_S, LockProtocol
@@ -86,6 +87,8 @@ class Renewer:
             soon_s = self._protocol.cluster.transport.now() + 0.001
             if any(lease.renew_at_s <= soon_s for lease in leases):
                 await self._renew(leases)
+                if any(lease.can_be_abandoned and not lease.block_ended for lease in leases):
+                    collector.collect_if_due()
             for lease, on_lost in list(self._leases.items()):
                 if lease.lost:
                     self.remove(lease)

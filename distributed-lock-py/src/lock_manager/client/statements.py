@@ -28,10 +28,12 @@ class Statement:
         origin: Identifies the call that looked up the exit method.
         exit_method: The statement's own exit method.
         hold: What the statement has acquired.
+        was_dropped: Whether the callback of `call_when_dropped` has run.
     """
 
     exit_method: weakref.ref[Callable[..., object]]
     hold: Any = None
+    was_dropped = False
 
     def __init__(self, frame: FrameType | None, *, is_direct: bool) -> None:
         self.is_direct = is_direct
@@ -44,8 +46,13 @@ class Statement:
         before the block starts, or on the first instruction of `__exit__`. No `try` statement
         covers those places, but the `with` statement drops its exit method however it ends.
         """
+
+        def on_dropped(_: object) -> None:
+            self.was_dropped = True
+            callback()
+
         exit_method = self.exit_method()
-        return None if exit_method is None else weakref.ref(exit_method, lambda _: callback())
+        return None if exit_method is None else weakref.ref(exit_method, on_dropped)
 
 
 class _Entering(threading.local):
