@@ -135,7 +135,7 @@ class Failover:
         self._repeated: Exchange | None = None  # The latest wait that was sent again.
         self._was_interrupted = False  # Whether a node may have restarted the wait.
         self._warn_at_s = first_attempt.started_s + OUTAGE_WARNING_S
-        self._first_rejection_s: float | None = None  # When a node first rejected the token.
+        self._first_rejection_s: float | None = None  # Reset whenever a node accepts a wait.
         # What the finished attempts have shown.
         self._definite = True
         self._failures: dict[str, str] = {}  # The latest failure at each URL.
@@ -353,7 +353,7 @@ class Failover:
             is_elapsed = now_s >= self._wait_ends_s + WAIT_OVERRUN_S
             if is_elapsed and self._was_interrupted and self._limits.ends_wait:
                 raise WaitElapsedError("the wait has elapsed", definite=self._is_definite())
-            self._warn_at_s = now_s + OUTAGE_WARNING_S
+            self._warn_at_s, self._first_rejection_s = now_s + OUTAGE_WARNING_S, None
             self._monitor.refresh_if_due(now_s)
             return
         self._was_interrupted |= any(item.node.health is Health.SILENT for item in self._attempts)

@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 
 from nodekit.client.asyncio_transport import AsyncioTransport
+from nodekit.client.credentials import BearerToken
 from nodekit.client.errors import UnavailableError, WaitElapsedError, WrongServiceError
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
@@ -40,6 +41,7 @@ class Cluster:
         self.leader: int | None = None
         self.statuses: dict[int, tuple[int, object]] = {}
         self.server_names: dict[int, str] = {}
+        self.tokens: set[str] | None = None
         self.released = asyncio.Event()
 
     async def start(self):
@@ -73,6 +75,9 @@ class Cluster:
         if request.path == "/healthz":
             return web.json_response({}, headers=headers)
         self.received.append((index, request.path))
+        token = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        if self.tokens is not None and token not in self.tokens:
+            return web.json_response({"error": "Unauthorized"}, status=401, headers=headers)
         if index in self.statuses:
             status, body = self.statuses[index]
             return web.json_response(body, status=status, headers=headers)
@@ -346,3 +351,18 @@ def test_wait_logs_only_an_outage_of_all_nodes(caplog, silent_nodes):
 
     run()
     assert len(caplog.records) == (1 if silent_nodes == 3 else 0)
+
+
+@simulated
+async def test_wait_survives_any_number_of_token_rotations(cluster):
+    # The token is cached in real time, so each new copy of the wait first carries the old one.
+    tokens = ["token0"]
+    cluster.tokens = set(tokens)
+    settings = Settings("lock_manager", tuple(cluster.urls), BearerToken(lambda: tokens[-1]))
+    wait = asyncio.create_task(NodeGroup(settings, AsyncioTransport()).send(WAIT, LIMITS))
+    for number in range(1, 6):
+        await asyncio.sleep(10)
+        tokens.append(f"token{number}")
+        cluster.tokens = {tokens[-1]}
+    cluster.released.set()
+    assert (await wait).status == 200
