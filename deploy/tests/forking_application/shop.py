@@ -9,14 +9,17 @@ from message_queue.blocking import QueueClient
 from secure_store.blocking import SecureClient
 
 PREFIX = os.environ["PREFIX"]
-locks, cache, queue, store = LockClient(), CacheClient(), QueueClient(), SecureClient()
+TIMEOUT_S = 90  # A node on a busy machine may stall for longer than the default timeouts.
+locks, cache, queue, store = (
+    client(timeout=TIMEOUT_S) for client in (LockClient, CacheClient, QueueClient, SecureClient)
+)
 
 
 def visit(user):
     key = f"{PREFIX}-{user}"
     cache.set(key, user)
     store.set(key, user)
-    with locks.lock(PREFIX, wait=120):
+    with locks.lock(PREFIX, wait=TIMEOUT_S, ttl=TIMEOUT_S):
         number = cache.get(PREFIX, 0) + 1
         time.sleep(0.001)
         cache.set(PREFIX, number)

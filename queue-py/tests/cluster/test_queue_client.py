@@ -229,13 +229,18 @@ import asyncio, sys, time
 from message_queue import blocking
 from message_queue.client import QueueClient
 
+def work():
+    # Python runs no handler for a signal that arrives just before a sleep, until that sleep ends.
+    for _ in range(6000):
+        time.sleep(0.1)
+
 async def main():
     async with QueueClient(sys.argv[1]) as q:
         async for message in q.consume(sys.argv[2]):
             async with message:
                 print(message.body, flush=True)
                 if sys.argv[2] == "terminated":
-                    time.sleep(600)
+                    work()
                 asyncio.get_running_loop().stop()  # This abandons main() in mid-block.
                 await asyncio.sleep(600)
 
@@ -243,7 +248,7 @@ if sys.argv[2] == "blocking":
     for message in blocking.QueueClient(sys.argv[1]).consume(sys.argv[2]):
         with message:
             print(message.body, flush=True)
-            time.sleep(600)
+            work()
 
 loop = asyncio.new_event_loop()
 loop.create_task(main())
