@@ -518,3 +518,16 @@ def test_wait_times_out_on_time_despite_failovers() -> None:
             assert service.waiters("a") == []
 
     simulate(main)
+
+
+def test_first_wait_of_a_client_with_one_url_survives_a_failover() -> None:
+    async def main(service: SimulatedService) -> None:
+        async with LockClient(service.urls) as holder, holder.lock("a"):
+            leader = service.leader
+            assert leader is not None
+            async with LockClient("{}:{}".format(*leader.address)) as client:
+                service.loop.call_later(0.3, leader.process.kill)
+                with pytest.raises(LockTimeout):
+                    await use_lock(client, "a", wait=5)
+
+    simulate(main)

@@ -7,6 +7,7 @@ once, and all copies of a waiting request share one position in the queue.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -119,6 +120,8 @@ class Cluster(NodeGroup):
     async def _request(self, request: Request, limits: Limits) -> Reply:
         if request.wait_s >= MIN_ENFORCED_WAIT_S:
             limits = msgspec.structs.replace(limits, ends_wait=True)
+        if request.wait_s and not self.has_responded:  # The node may fail before it responds.
+            self.monitor.refresh_if_due(self.transport.now())
         try:
             response = await self.send(request, limits)
         except errors.WaitElapsedError:
@@ -139,6 +142,7 @@ class Cluster(NodeGroup):
             response = await self.send(request, Limits(DISCOVERY_TIMEOUT_S, retry_s=0))
         except errors.NodeError as error:
             log.debug("cannot fetch the list of members: %s", error)
+            self.nodes.refresh_at_s = -math.inf  # Try again after the next response.
             return
         status, scheme = response.fields(), response.url.partition("://")[0]
         addresses = [peer["http_addr"] for peer in status.get("peers", ())]
