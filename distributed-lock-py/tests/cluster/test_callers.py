@@ -220,6 +220,51 @@ def test_generator_in_a_dropped_cycle_releases_its_lock(client, name, run_job):
         gc.set_threshold(*thresholds)
 
 
+def test_only_one_suspended_generator_shares_a_block(client, name):
+    lock = client.lock(name, reentrant=True, wait=0.02)
+    with lock:
+        first = hold(lock)
+        next(first)
+        for request in (partial(next, hold(lock)), lock.acquire):
+            with pytest.raises(blocking.NestedLock):
+                request()
+    assert not lock.acquire()
+    first.close()
+    assert not client.holders(name)
+
+
+@both_modes
+def test_hold_that_was_popped_from_its_stack_is_not_shared(client, name, reentrant):
+    def dispatch():
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(client.lock(name, reentrant=reentrant, wait=0.02))
+            return stack.pop_all()
+
+    job = dispatch()
+    with pytest.raises(blocking.LockTimeout) as raised:
+        dispatch()
+    assert not isinstance(raised.value, blocking.NestedLock)
+    job.close()
+    assert not client.holders(name)
+
+
+def test_context_manager_may_pop_its_stack(client, name):
+    lock = client.lock(name, reentrant=True, wait=0)
+
+    class Transaction:
+        def __enter__(self):
+            with contextlib.ExitStack() as stack:
+                held = stack.enter_context(lock)
+                self.stack = stack.pop_all()
+            return held
+
+        def __exit__(self, *error):
+            self.stack.close()
+
+    with Transaction() as outer, lock as inner:
+        assert outer.fencing_token == inner.fencing_token
+
+
 def test_context_managers_nest(client, name):
     lock = client.lock(name, reentrant=True, wait=0)
     manager = contextlib.contextmanager(hold)

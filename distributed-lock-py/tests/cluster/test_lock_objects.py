@@ -179,9 +179,9 @@ def test_interleaved_blocks_in_one_thread_end_their_own_holds(ann, bob, options)
             yield held
 
     first, second = rows(), rows()
-    next(first)
-    held = next(second)
-    first.close()
+    for _ in first:
+        held = next(second)
+        first.close()
     assert held.remaining > 0
     assert [holder.fencing_token for holder in bob.holders("interleaved")] == [held.fencing_token]
     assert next(second, None) is None

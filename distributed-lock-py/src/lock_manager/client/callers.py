@@ -16,6 +16,7 @@ import inspect
 import operator
 import weakref
 from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack
 from contextvars import ContextVar
 from functools import cached_property, lru_cache
 from itertools import islice
@@ -27,8 +28,9 @@ _ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _RESUMABLE_FLAGS = GENERATOR_FLAGS | _ASYNC_FLAGS
 # The functions in these modules run jobs for others, so a hold never passes to them.
 _SCHEDULER_MODULES = ("asyncio.", "concurrent.futures.", "multiprocessing.pool")
+_EXIT_STACK_METHODS = frozenset({"enter_context", "enter_async_context"})
 # The methods that acquire a lock and leave it to the function that called them.
-_ACQUIRING_METHODS = frozenset({"acquire", "enter_context", "enter_async_context"})
+_ACQUIRING_METHODS = _EXIT_STACK_METHODS | {"acquire"}
 
 _context_callers: ContextVar[tuple[weakref.ref[Caller], ...]] = ContextVar("callers", default=())
 """The callers that have acquired a lock in this context, or in one that it was copied from."""
@@ -137,6 +139,7 @@ class Caller:
         self.can_move = self.can_be_abandoned = False
         self._blocks: list[_Call] = []  # The calls that end the hold before they return.
         self._calls: list[_Call] = []  # The calls that the hold may outlive, innermost first.
+        self._exit_stacks: list[weakref.ref[object]] = []  # Those that have entered the block.
         frames = _owning_frames(stack.frame)
         if is_statement and (frame := next(frames, None)):
             self.add_block(frame)
@@ -158,6 +161,8 @@ class Caller:
                     return
             self._calls.append(call)
             call.watch(frame)
+            if (exit_stack := _exit_stack_in(frame)) is not None:
+                self._exit_stacks.append(weakref.ref(exit_stack))
             self.can_move |= bool(call.code.co_flags & GENERATOR_FLAGS)
             steps_generator = is_iterated(call.code)
             if call.loop_body is not None and not steps_generator:
@@ -178,6 +183,8 @@ class Caller:
                 return True  # A task's stack can be incomplete while it is being canceled.
         if any(block.find(stack) for block in self._blocks):
             return True
+        if any(exit_stack() is None for exit_stack in self._exit_stacks):
+            return False  # `pop_all` has moved the hold to a stack that any thread may now own.
         for depth, call in enumerate(self._calls):
             if frame := call.find(stack):
                 # A pool may run each step of a generator in a different context.
@@ -228,6 +235,20 @@ def _owning_frames(innermost: FrameType | None) -> Iterator[FrameType]:
             return
         is_in_task = is_in_task or bool(flags & _ASYNC_FLAGS)
         yield frame
+
+
+def _exit_stack_in(frame: FrameType) -> object:
+    """Return the exit stack that is entering a block in `frame`, or None.
+
+    A stack that a context manager fills in its `__enter__` is ignored. That manager's own block
+    keeps the hold, even after `pop_all`.
+    """
+    if frame.f_code.co_name not in _EXIT_STACK_METHODS:
+        return None
+    if frame.f_back is not None and enters_block(frame.f_back.f_code):
+        return None
+    exit_stack = frame.f_locals.get("self")
+    return exit_stack if isinstance(exit_stack, ExitStack | AsyncExitStack) else None
 
 
 def _is_scheduler(frame: FrameType) -> bool:

@@ -47,7 +47,8 @@ class DeadlockDetected(LockError):
 class NestedLock(DeadlockDetected, LockTimeout):
     """A caller requested a lock inside a block in which it already holds that lock.
 
-    The request could only time out. Pass `reentrant=True` to allow nesting.
+    The request could only time out. Pass `reentrant=True` to allow nesting, unless the block has
+    been handed to another thread or task.
     """
 
     def __init__(self, name: str, client_id: str) -> None:

@@ -79,13 +79,19 @@ def find_reentered(
     for claim in sorted(own_claims, key=_is_lost):
         if not is_block and not claim.is_block and _is_lost(claim):
             continue  # After a loss, `acquire` starts again.
-        if spec.options.reentrant and claim.spec.covers(spec):
+        if spec.options.reentrant and claim.spec.covers(spec) and _is_sole_user(claim, stack):
             if (field := spec.option_beyond(claim.spec)) is not None:
                 raise InvalidArgument(field, "must also be given where the lock is first acquired")
             return claim
         if claim.is_block and (name := claim.spec.conflict_with(spec)) is not None:
             raise LockHeld([]) if wait_ms == 0 else NestedLock(name, claim.client_id)
     return None
+
+
+def _is_sole_user(claim: CallerClaim, stack: CallStack) -> bool:
+    """Return whether no generator that another thread or task could resume shares the claim."""
+    callers = [hold.caller for hold in list(claim.holds)]
+    return all(caller.encloses(stack) for caller in callers if caller.can_be_abandoned)
 
 
 def find_superseded(holds: Sequence[T], stack: CallStack, spec: LockSpec) -> list[T]:
