@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing
 from contextvars import Context
 from random import Random
 from typing import Any
@@ -529,5 +530,65 @@ def test_first_wait_of_a_client_with_one_url_survives_a_failover() -> None:
                 service.loop.call_later(0.3, leader.process.kill)
                 with pytest.raises(LockTimeout):
                     await use_lock(client, "a", wait=5)
+
+    simulate(main)
+
+
+# Blocks in asynchronous generators
+
+
+async def locked_rows(
+    client: LockClient, pause_s: float, ttl: float = 3
+) -> AsyncGenerator[int, None]:
+    async with client.lock("a", ttl=ttl):
+        for row in range(100):
+            yield row
+            await asyncio.sleep(pause_s)
+
+
+@pytest.mark.parametrize(("generator_s", "body_s"), [(1, 0), (0, 1)])
+def test_loss_ends_a_loop_over_a_generator(generator_s: float, body_s: float) -> None:
+    async def main(service: SimulatedService) -> None:
+        rows = []
+
+        async def read_all() -> None:
+            async with aclosing(locked_rows(client, generator_s)) as generator:
+                async for row in generator:
+                    rows.append(row)
+                    await asyncio.sleep(body_s)
+
+        async with LockClient(service.urls) as client:
+            service.loop.call_later(2.5, service.force_release, "a")
+            with pytest.raises(LeaseLost):
+                await read_all()
+            task = asyncio.current_task()
+            assert task is not None
+            assert (len(rows) <= 5, task.cancelling()) == (True, 0)
+
+    simulate(main)
+
+
+def test_loss_cancels_the_task_that_resumes_a_generator_and_no_other() -> None:
+    async def main(service: SimulatedService) -> None:
+        async with LockClient(service.urls) as client:
+            generator = locked_rows(client, 1)
+            await anext(generator)
+            service.force_release("a")
+            await asyncio.sleep(5)
+            with pytest.raises(LeaseLost):
+                await asyncio.ensure_future(anext(generator, None))
+
+    simulate(main)
+
+
+def test_closing_the_client_spares_the_task_of_a_suspended_generator() -> None:
+    async def main(service: SimulatedService) -> None:
+        async with LockClient(service.urls) as client:
+            generator = locked_rows(client, 1, ttl=600)
+            async for _ in generator:
+                break
+        await asyncio.sleep(1)
+        assert service.holders("a") == []
+        await generator.aclose()
 
     simulate(main)

@@ -55,7 +55,8 @@ class NestedLock(DeadlockDetected, LockTimeout):
         LockError.__init__(
             self,
             f"{name!r} is already held by an enclosing block of the caller. Pass reentrant=True "
-            "to nest blocks that request the same lock in the same way",
+            "to nest blocks. They must request the same lock in the same way, and no suspended "
+            "generator may share the hold",
         )
         self.cycle = [client_id]
 

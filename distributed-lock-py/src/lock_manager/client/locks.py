@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
 from lock_manager.client.callers import Caller, CallStack, calling_frame
+from lock_manager.client.cancellation import BlockCanceler
 from lock_manager.client.errors import LockError, lease_lost
 from lock_manager.client.handles import LockHandle, create_handle
 from lock_manager.client.holds import (
@@ -41,30 +42,8 @@ class _TaskHold(Hold[Claim, LockHandle]):
     """A hold by a task. If it belongs to a block, the task is canceled when the lock is lost."""
 
     def __init__(self, claim: Claim, handle: LockHandle, caller: Caller, *, is_block: bool) -> None:
-        self._task = asyncio.current_task()
         super().__init__(claim, handle, caller, is_block=is_block)
-        self._initial_cancel_count = self._task.cancelling() if self._task is not None else 0
-        self._cancelled = False
-        if is_block:
-            claim.lost.add_done_callback(self._cancel)
-        self._is_running = True
-
-    def _cancel(self, _: asyncio.Future[None]) -> None:
-        if self._is_running and self._task is not None:
-            self._cancelled = True
-            self._task.cancel()
-
-    def exit(self) -> bool:
-        """Mark the hold as finished.
-
-        Return true if the task was canceled because the lock was lost, and for no other reason.
-        """
-        self._is_running = False
-        self.claim.lost.remove_done_callback(self._cancel)
-        if not self._cancelled or self._task is None:
-            return False
-        self._cancelled = False
-        return self._task.uncancel() <= self._initial_cancel_count
+        self.canceler = BlockCanceler(caller, claim) if is_block else None
 
 
 class _Release:
@@ -182,8 +161,15 @@ class Lock:
         hold = select_block(self._holds, _stack_of(calling_frame()), statement)
         release, was_canceled_by_loss = self._end(hold)
         await release.wait()
+        # If the body of a loop was canceled, `aclosing` closes the generator in the same task.
+        is_closed_by_loop = (
+            isinstance(error, GeneratorExit)
+            and hold.canceler is not None
+            and was_canceled_by_loss
+            and hold.canceler.canceled_task is asyncio.current_task()
+        )
         is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)
-        if is_own_cancellation or (error is None and hold.handle.lost):
+        if is_own_cancellation or is_closed_by_loop or (error is None and hold.handle.lost):
             raise lease_lost(hold.handle.names) from None
 
     __aexit__ = PairedExit(_exit)
@@ -285,7 +271,7 @@ class Lock:
     def _end(self, hold: _TaskHold) -> tuple[_Release, bool]:
         """Start releasing a hold. Also return whether its loss alone has canceled the task."""
         self._holds.remove(hold)
-        was_canceled_by_loss = hold.exit()
+        was_canceled_by_loss = hold.canceler is not None and hold.canceler.stop()
         return _Release(hold), was_canceled_by_loss
 
 
