@@ -592,3 +592,42 @@ def test_closing_the_client_spares_the_task_of_a_suspended_generator() -> None:
         await generator.aclose()
 
     simulate(main)
+
+
+@pytest.mark.parametrize("reads_header", [False, True])
+def test_loss_cancels_a_loop_body_that_never_repeats(reads_header: bool) -> None:
+    async def main(service: SimulatedService) -> None:
+        async def process_first_row() -> None:
+            async with aclosing(locked_rows(client, 0)) as generator:
+                if reads_header:
+                    await anext(generator)
+                async for _ in (row async for row in generator):
+                    service.force_release("a")
+                    return await asyncio.sleep(60)
+            return None
+
+        async with LockClient(service.urls) as client:
+            with pytest.raises(LeaseLost):
+                await process_first_row()
+
+    simulate(main)
+
+
+def test_loss_spares_the_same_loop_over_another_generator() -> None:
+    async def main(service: SimulatedService) -> None:
+        async def rows(name: str) -> AsyncGenerator[str, None]:
+            async with client.lock(name, ttl=3):
+                yield name
+
+        async with LockClient(service.urls) as client:
+            generators, finished = [rows("a"), rows("b")], []
+            for generator in generators:
+                async for name in generator:
+                    if name == "a":
+                        break
+                    service.force_release("a")
+                    finished.append(await asyncio.sleep(10, name))
+            assert finished == ["b"]
+            await generators[0].aclose()
+
+    simulate(main)

@@ -131,12 +131,12 @@ class Caller:
     Attributes:
         worker: The thread or task that acquired the lock.
         can_move: Whether a generator is involved, which any thread or task may resume.
-        can_be_abandoned: Whether that generator is iterated over, and so may never be closed.
     """
 
     def __init__(self, stack: CallStack, *, is_statement: bool) -> None:
         self.worker = stack.worker
-        self.can_move = self.can_be_abandoned = False
+        self.can_move = False
+        self._stream: _Call | None = None  # The innermost generator that is iterated over.
         self._blocks: list[_Call] = []  # The calls that end the hold before they return.
         self._calls: list[_Call] = []  # The calls that the hold may outlive, innermost first.
         self._exit_stacks: list[weakref.ref[object]] = []  # Those that have entered the block.
@@ -149,13 +149,24 @@ class Caller:
         others = filter(operator.call, _context_callers.get())  # Drop the dead references.
         _context_callers.set((*others, weakref.ref(self)))
 
+    @property
+    def can_be_abandoned(self) -> bool:
+        """Whether the hold belongs to a generator that is iterated over, and may not be closed."""
+        return self._stream is not None
+
+    def is_stream(self, frame: FrameType) -> bool:
+        """Return whether `frame` belongs to that generator."""
+        stream = self._stream
+        return stream is not None and (id(frame), frame.f_code) == (stream.frame_id, stream.code)
+
     def _add_calls(self, frames: Iterator[FrameType]) -> None:
         """Record the enclosing calls to which the hold passes."""
-        steps_generator = any(is_iterated(block.code) for block in self._blocks)
+        # The generator that the next frame steps, if any.
+        generator = next((block for block in self._blocks if is_iterated(block.code)), None)
         for frame in frames:
             call = _Call(frame)
-            if steps_generator and not enters_block(call.code):
-                self.can_be_abandoned = True
+            if generator is not None and not enters_block(call.code):
+                self._stream = self._stream or generator
                 call.loop_body = tied_offsets(call.code, call.offset)
                 if call.loop_body is None:
                     return
@@ -164,10 +175,10 @@ class Caller:
             if (exit_stack := _exit_stack_in(frame)) is not None:
                 self._exit_stacks.append(weakref.ref(exit_stack))
             self.can_move |= bool(call.code.co_flags & GENERATOR_FLAGS)
-            steps_generator = is_iterated(call.code)
-            if call.loop_body is not None and not steps_generator:
+            generator = call if is_iterated(call.code) else None
+            if call.loop_body is not None and generator is None:
                 return
-        self.can_be_abandoned |= steps_generator
+        self._stream = self._stream or generator
 
     def add_block(self, frame: FrameType) -> None:
         """Count everything that runs in `frame` as nested. The frame must outlive the hold."""

@@ -14,7 +14,7 @@ from collections.abc import Coroutine, Generator, Iterator
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any
 
-from lock_manager.client.callers import Caller, CallStack
+from lock_manager.client.callers import Caller
 from lock_manager.client.session import Claim
 
 MIN_SEARCH_INTERVAL_S = 0.02
@@ -69,29 +69,46 @@ class BlockCanceler:
             task.cancel()
 
     def _runs_block(self, task: asyncio.Task[Any]) -> bool:
-        stack = CallStack(None, task)
-        stack.frames = {id(frame): frame for frame in _awaiting_frames(task.get_coro()) if frame}
-        return self._caller.encloses(stack)
+        return any(map(self._caller.is_stream, _active_frames(task.get_coro())))
 
 
-def _awaiting_frames(awaitable: object) -> Iterator[FrameType | None]:
-    """Yield the frames of a suspended coroutine, and of everything that it awaits."""
-    while True:
-        if isinstance(awaitable, CoroutineType):
-            yield awaitable.cr_frame
-            awaitable = awaitable.cr_await
-        elif isinstance(awaitable, AsyncGeneratorType):
-            yield awaitable.ag_frame
-            awaitable = awaitable.ag_await
-        elif isinstance(awaitable, GeneratorType):
-            yield awaitable.gi_frame
-            awaitable = awaitable.gi_yieldfrom
-        elif isinstance(awaitable, Coroutine | Generator):
-            # A built-in wrapper, such as the result of `anext`, has no attribute for its target.
-            referents = gc.get_referents(awaitable)
-            targets = (
-                item for item in referents if isinstance(item, AsyncGeneratorType | Coroutine)
-            )
-            awaitable = next(targets, None)
-        else:
-            return
+def _active_frames(awaitable: object) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, and of all that it awaits or iterates over."""
+    if isinstance(awaitable, CoroutineType):
+        frame, awaited = awaitable.cr_frame, awaitable.cr_await
+    elif isinstance(awaitable, AsyncGeneratorType):
+        frame, awaited = awaitable.ag_frame, awaitable.ag_await
+    elif isinstance(awaitable, GeneratorType):
+        frame, awaited = awaitable.gi_frame, awaitable.gi_yieldfrom
+    elif isinstance(awaitable, Coroutine | Generator):
+        # A built-in wrapper, such as the result of `anext`, has no attribute for its target.
+        referents = gc.get_referents(awaitable)
+        targets = (item for item in referents if isinstance(item, AsyncGeneratorType | Coroutine))
+        frame, awaited = None, next(targets, None)
+    else:
+        return
+    if frame is not None:
+        yield frame
+        for generator in _iterated_generators(awaitable, frame):
+            yield from _active_frames(generator)
+    yield from _active_frames(awaited)
+
+
+def _iterated_generators(coroutine: object, frame: FrameType) -> list[object]:
+    """Return the generators of the `async for` loops that a suspended coroutine is inside.
+
+    A loop keeps its generator on the value stack. The coroutine therefore refers to that generator
+    once more than its variables do.
+    """
+    generators: list[object] = [
+        item for item in gc.get_referents(coroutine) if isinstance(item, AsyncGeneratorType)
+    ]
+    if not generators:
+        return []
+    variables, code = frame.f_locals, frame.f_code
+    values = [variables.get(name) for name in code.co_varnames if name not in code.co_cellvars]
+    return [
+        generator
+        for generator in generators
+        if generators.count(generator) > sum(value is generator for value in values)
+    ]
