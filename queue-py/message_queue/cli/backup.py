@@ -6,10 +6,8 @@ import asyncio
 import hashlib
 import os
 import secrets
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -17,13 +15,19 @@ import click
 import msgspec
 
 from message_queue.cli.backup_file import BackupWriter, Contents, InvalidBackupError, read_records
+from message_queue.cli.backup_streams import (
+    STANDARD_STREAM,
+    is_pipe,
+    is_standard_output,
+    open_destination,
+    open_source,
+)
 from message_queue.cli.program import connection_options, main
 from message_queue.core.backup_records import BackupRecord, MessageRecord
 from message_queue.core.operations import MAX_BATCH
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.system import files
 
 MAX_REQUEST_BYTES: Final = 1 << 20
 MAX_DECLARATIONS: Final = 100
@@ -72,14 +76,15 @@ class _Cluster:
 @main.command(short_help="Save all queues, topics and messages to a file.")
 @connection_options
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
-@click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
-def backup(url: tuple[str, ...], token: Token | None, force: bool, file: Path) -> None:
+@click.argument("file", type=click.Path(dir_okay=False, readable=False, allow_dash=True))
+def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) -> None:
     """Save all queues, topics and messages of a running cluster to FILE.
 
     Clients can keep working. FILE contains every message that stays unacknowledged while the
-    command runs, and it appears only when it is complete.
+    command runs, and it appears only when it is complete. If FILE is -, the backup is written to
+    standard output.
     """
-    if file.exists() and not (force and file.is_file()):
+    if not is_pipe(file) and Path(file).exists() and not (force and Path(file).is_file()):
         commands.fail(f"{file} exists: choose another name, or replace a file with --force", 1)
 
     async def save(writer: BackupWriter) -> None:
@@ -96,28 +101,15 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: Path) -
                     return
                 query = {"after": page["next"]}
 
+    name = "standard output" if is_standard_output(file) else file
     try:
-        with _replace_when_complete(file) as output:
+        with open_destination(file) as output:
             writer = BackupWriter(output)
             commands.run_or_exit(save(writer))
             writer.finish()
     except OSError as error:
-        commands.fail(f"cannot write {file}: {error.strerror or error}", 1)
-    terminal.echo(f"Saved {_describe(writer.contents)} to {file}.")
-
-
-@contextmanager
-def _replace_when_complete(path: Path) -> Iterator[BinaryIO]:
-    """Yield a temporary file that only its owner can read, and rename it if the block succeeds."""
-    descriptor, name = tempfile.mkstemp(".partial", f"{path.name}.", path.parent)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            yield file
-            files.sync(descriptor)
-        files.replace(Path(name), path)
-        files.sync_directory(path.parent)
-    finally:
-        Path(name).unlink(missing_ok=True)
+        commands.fail(f"cannot write {name}: {error.strerror or error}", 1)
+    terminal.echo(f"Saved {_describe(writer.contents)} to {name}.", error=is_standard_output(file))
 
 
 @main.command(short_help="Load a backup into a running cluster.")
@@ -130,20 +122,21 @@ def _replace_when_complete(path: Path) -> Iterator[BinaryIO]:
     metavar="NUMBER",
     help="Continue the interrupted restore that printed this number.",
 )
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 def restore(
-    url: tuple[str, ...], token: Token | None, merge: bool, run: int | None, file: Path
+    url: tuple[str, ...], token: Token | None, merge: bool, run: int | None, file: str
 ) -> None:
     """Load the backup in FILE into a running cluster of any size.
 
     The whole file is checked first. Its settings and subscriptions replace existing ones with the
-    same names. The messages get new IDs.
+    same names. The messages get new IDs. If FILE is -, the backup is read from standard input.
     """
+    name = "standard input" if file == STANDARD_STREAM else file
 
-    async def load(contents: Contents) -> int:
+    async def load(source: BinaryIO, contents: Contents) -> int:
         if run is not None and run != _run_number(run >> _CHECK_BITS, contents):
             commands.fail(
-                f"--resume {run} does not belong to {file}: check the number and the file", 1
+                f"--resume {run} does not belong to {name}: check the number and the file", 1
             )
         run_number = run or _run_number(1 + secrets.randbits(_RANDOM_BITS), contents)
         cluster = _Cluster(url, token)
@@ -160,7 +153,7 @@ def restore(
         )
         offset = expired = messages = 0
         with progress.bar("Restoring") as update:
-            for batch in _batches(file, contents.has_pending):
+            for batch in _batches(source, contents.has_pending):
                 body = {"run": run_number, "offset": offset, "records": msgspec.to_builtins(batch)}
                 expired += (await cluster.request("POST", "/admin/restore", body=body))["expired"]
                 offset += len(batch)
@@ -169,12 +162,13 @@ def restore(
         return expired
 
     try:
-        contents = _check(file)
-        expired = commands.run_or_exit(load(contents))
+        with open_source(file) as source:
+            contents = _check(source)
+            expired = commands.run_or_exit(load(source, contents))
     except InvalidBackupError as error:
-        commands.fail(f"cannot restore {file}: {error}", 1)
+        commands.fail(f"cannot restore {name}: {error}", 1)
     except OSError as error:
-        commands.fail(f"cannot read {file}: {error.strerror or error}", 1)
+        commands.fail(f"cannot read {name}: {error.strerror or error}", 1)
     contents.messages -= expired
     skipped = f" Skipped {_count(expired, 'expired message')}." if expired else ""
     terminal.echo(f"Restored {_describe(contents)}.{skipped}")
@@ -190,20 +184,20 @@ def _run_number(random_part: int, contents: Contents) -> int:
     return random_part << _CHECK_BITS | int.from_bytes(digest) % (1 << _CHECK_BITS)
 
 
-def _check(path: Path) -> Contents:
-    contents = Contents()
-    records = read_records(path, contents)
-    for record, _ in progress.track("Checking", records, path.stat().st_size, lambda r: r[1]):
+def _check(source: BinaryIO) -> Contents:
+    contents, size = Contents(), source.seek(0, os.SEEK_END)
+    records = read_records(source, contents)
+    for record, _ in progress.track("Checking", records, size, lambda r: r[1]):
         contents.add(record)
     return contents
 
 
-def _batches(path: Path, has_pending: bool) -> Iterator[list[BackupRecord]]:
+def _batches(source: BinaryIO, has_pending: bool) -> Iterator[list[BackupRecord]]:
     """Split a backup into requests. Messages that were pending in a topic come last."""
     batch: list[BackupRecord] = []
     batch_bytes = declarations = 0
     for wants_pending in (False, True) if has_pending else (False,):
-        for record, size in read_records(path):
+        for record, size in read_records(source):
             is_message = isinstance(record, MessageRecord)
             if wants_pending != (isinstance(record, MessageRecord) and record.pending):
                 continue

@@ -12,7 +12,6 @@ import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import BinaryIO, Final
 
 import msgspec
@@ -92,7 +91,7 @@ class BackupWriter:
 
 
 def read_records(
-    path: Path, contents: Contents | None = None
+    file: BinaryIO, contents: Contents | None = None
 ) -> Iterator[tuple[BackupRecord, int]]:
     """Yield each record of a backup with its size in bytes, and finally set `contents.sha256`.
 
@@ -100,27 +99,27 @@ def read_records(
         InvalidBackupError: The file is invalid. Damage may be detected only after the last record.
         OSError: The file cannot be read.
     """
-    with path.open("rb") as file:
-        lines = iter(lambda: file.readline(MAX_LINE_BYTES), b"")
-        _check_header(next(lines, b""))
-        digest = hashlib.sha256()
-        for number, line in enumerate(lines, 2):
-            if line.isspace():
-                continue
-            try:
-                record = _line_decoder.decode(line)
-            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-                raise InvalidBackupError(f"line {number} is damaged: {error}") from None
-            if isinstance(record, _Trailer):
-                if record.sha256 != digest.hexdigest():
-                    raise InvalidBackupError("the checksum is wrong, so the file has been changed")
-                if not all(rest.isspace() for rest in lines):
-                    raise InvalidBackupError(f"more data follows the end at line {number}")
-                if contents is not None:
-                    contents.sha256 = record.sha256
-                return
-            digest.update(line.strip())
-            yield record, len(line)
+    file.seek(0)
+    lines = iter(lambda: file.readline(MAX_LINE_BYTES), b"")
+    _check_header(next(lines, b""))
+    digest = hashlib.sha256()
+    for number, line in enumerate(lines, 2):
+        if line.isspace():
+            continue
+        try:
+            record = _line_decoder.decode(line)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise InvalidBackupError(f"line {number} is damaged: {error}") from None
+        if isinstance(record, _Trailer):
+            if record.sha256 != digest.hexdigest():
+                raise InvalidBackupError("the checksum is wrong, so the file has been changed")
+            if not all(rest.isspace() for rest in lines):
+                raise InvalidBackupError(f"more data follows the end at line {number}")
+            if contents is not None:
+                contents.sha256 = record.sha256
+            return
+        digest.update(line.strip())
+        yield record, len(line)
     raise InvalidBackupError("the last line is missing, so the backup is incomplete")
 
 
