@@ -14,7 +14,8 @@ from aiohttp import web
 from .errors import ApiError, Headers
 from .request import Request, unquote_utf8
 
-Permission = Literal["read", "write", "admin"]
+Permission = Literal["read", "send", "receive", "send or receive", "write", "admin"]
+"""What a route requires of a token. `auth.py` lists the permissions that each right grants."""
 Handler = Callable[[Request], None] | Callable[[Request], Coroutine[Any, Any, None]]
 # A handler that may respond immediately to one request and return a coroutine for another.
 MaybeAsyncHandler = Callable[[Request], Coroutine[Any, Any, None] | None]

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 from message_queue.api.access import Access, ScopedEventHub
 from message_queue.api.routes import NAME, build_api
@@ -32,7 +32,7 @@ from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
 from message_queue.vendor.nodekit.config.reloading import accept_reload_signal
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.config.tls import TlsContexts
-from message_queue.vendor.nodekit.http.auth import Tokens
+from message_queue.vendor.nodekit.http.auth import Right, Tokens
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.observability import logs
@@ -74,7 +74,7 @@ def run(config: Config) -> int:
     ):
         tls = TlsContexts(config.tls) if config.tls else None
         tokens = (
-            Tokens.load(config.tokens_file, NAME, supports_names=True)
+            Tokens.load(config.tokens_file, NAME, supports_names=True, rights=get_args(Right))
             if config.tokens_file
             else None
         )

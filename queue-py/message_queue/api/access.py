@@ -18,18 +18,19 @@ from message_queue.core.operations import QueuePatterns
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Token, Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.events import EventHub, Subscriber
-from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.http.routes import Permission, Route
 
 
 class Scope(Struct, frozen=True):
-    """The names that one caller may use. `token` is None if the caller may use every name."""
+    """The limits of one caller. `token` is None if it may send and receive under every name."""
 
     token: Token | None = None
 
     @classmethod
     def of(cls, token: Token) -> Scope:
         """Return the scope of a token."""
-        return UNLIMITED if token.names is None else cls(token)
+        is_one_way = token.right in ("send", "receive")
+        return cls(token) if is_one_way or token.names is not None else UNLIMITED
 
     @property
     def patterns(self) -> QueuePatterns:
@@ -45,6 +46,11 @@ class Scope(Struct, frozen=True):
         if self.token is not None and not self.token.covers(name):
             raise ApiError(403, FORBIDDEN, detail=f"The token has no access to {name}")
         return name
+
+    def check(self, permission: Permission) -> None:
+        """Raise `ApiError` (403) if a caller that has opened a stream lacks a permission."""
+        if self.token is not None and not self.token.allows(permission):
+            raise ApiError(403, FORBIDDEN, detail=f"The token may not {permission} messages")
 
 
 UNLIMITED: Final = Scope()
@@ -65,14 +71,21 @@ class Access:
     def check_consumer(self, headers: Mapping[str, str], queue: str) -> None:
         """Raise `ApiError` (401 or 403) unless a request's token may consume from `queue`."""
         if self._tokens is not None:
-            Scope.of(self._tokens.check(headers.get("Authorization"), "write")).require(queue)
+            Scope.of(self._tokens.check(headers.get("Authorization"), "receive")).require(queue)
+
+    def check_reader(self, headers: Mapping[str, str]) -> None:
+        """Raise `ApiError` (403) if a request's token may not see the contents of messages."""
+        if self._tokens is None:
+            return
+        if self._tokens.check(headers.get("Authorization"), "read").right == "send":
+            raise ApiError(403, FORBIDDEN, detail="A token that may only send cannot read messages")
 
     def is_current(self, authorization: str | None, scope: Scope) -> bool:
         """Return whether the token of an open stream still has the same rights after a reload."""
         if self._tokens is None:
             return True
         try:
-            return Scope.of(self._tokens.check(authorization, "write")) == scope
+            return Scope.of(self._tokens.check(authorization, "send or receive")) == scope
         except ApiError:
             return False
 
@@ -82,7 +95,7 @@ class Access:
 
         @wraps(handler)
         def check_and_handle(request: Any) -> Any:
-            if self.scope(request.headers) is not UNLIMITED:
+            if self.scope(request.headers).patterns is not None:
                 detail = "This route covers all queues, so it needs a token without names"
                 raise ApiError(403, FORBIDDEN, detail=detail)
             return handler(request)

@@ -207,6 +207,7 @@ class Handlers:
 
     async def peek(self, request: Request) -> None:
         """Handle `GET /queues/{queue}/peek`."""
+        self._access.check_reader(request.headers)
         query = read_query(request.target, PeekQuery)
         await self._execute(
             Peek(self._queue_name(request), query.max, query.state), request, forward=query.forward

@@ -315,6 +315,8 @@ class _Stream:
             raise ApiError(503, "Node is stopping", definite=True)
         if self._in_flight >= MAX_IN_FLIGHT:
             raise ApiError(429, "Too many items under way", limit=MAX_IN_FLIGHT, definite=True)
+        if self._scope is not UNLIMITED:
+            self._scope.check("send" if isinstance(item, (ProduceItem, PublishItem)) else "receive")
         if type(item) is ProduceItem:
             self._begin(item.cid, Produce(self._name(item.queue, "queue"), *new_messages(item)))
         elif type(item) is AckItem:

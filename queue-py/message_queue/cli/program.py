@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import isfinite
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 from urllib.parse import quote
 
 import click
@@ -23,6 +23,7 @@ from message_queue.client import (
 from message_queue.vendor.nodekit.cli import commands, dev_cluster, token_commands
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
+from message_queue.vendor.nodekit.http.auth import Right
 
 F = TypeVar("F", bound=Callable[..., Any])
 POLL_INTERVAL_S = 0.2
@@ -54,7 +55,7 @@ main = commands.create_program(
     ),
     "A replicated, durable message queue.",
 )
-token_commands.add_to(main, supports_names=True, sqs=True)
+token_commands.add_to(main, supports_names=True, sqs=True, rights=get_args(Right))
 
 
 def connection_options(function: F) -> F:

@@ -170,16 +170,16 @@ def _build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Act
     sending, receiving = SendActions(service, cache), ReceiveActions(service, cache)
     queues, move_tasks = QueueActions(service, cache), MoveTaskActions(service, cache)
     return {
-        "SendMessage": Action(schemas.SendMessage, sending.send, "write"),
-        "SendMessageBatch": Action(schemas.SendMessageBatch, sending.send_batch, "write"),
-        "ReceiveMessage": Action(schemas.ReceiveMessage, receiving.receive, "write"),
-        "DeleteMessage": Action(schemas.DeleteMessage, receiving.delete, "write"),
-        "DeleteMessageBatch": Action(schemas.DeleteMessageBatch, receiving.delete_batch, "write"),
+        "SendMessage": Action(schemas.SendMessage, sending.send, "send"),
+        "SendMessageBatch": Action(schemas.SendMessageBatch, sending.send_batch, "send"),
+        "ReceiveMessage": Action(schemas.ReceiveMessage, receiving.receive, "receive"),
+        "DeleteMessage": Action(schemas.DeleteMessage, receiving.delete, "receive"),
+        "DeleteMessageBatch": Action(schemas.DeleteMessageBatch, receiving.delete_batch, "receive"),
         "ChangeMessageVisibility": Action(
-            schemas.ChangeMessageVisibility, receiving.change_visibility, "write"
+            schemas.ChangeMessageVisibility, receiving.change_visibility, "receive"
         ),
         "ChangeMessageVisibilityBatch": Action(
-            schemas.ChangeMessageVisibilityBatch, receiving.change_visibility_batch, "write"
+            schemas.ChangeMessageVisibilityBatch, receiving.change_visibility_batch, "receive"
         ),
         "GetQueueUrl": Action(schemas.GetQueueUrl, queues.get_url, "read"),
         "ListQueues": Action(schemas.ListQueuesRequest, queues.list_queues, "read"),

@@ -92,6 +92,11 @@ class SqsRequest:
             raise missing_parameter("QueueUrl")
         return name if self.token is None else self.require(name)
 
+    @property
+    def is_admin(self) -> bool:
+        """Whether the caller may change the settings of existing queues and topics."""
+        return self.token is None or self.token.allows("admin")
+
     def covers(self, name: str) -> bool:
         """Return whether the caller may use the queue or topic `name`."""
         return self.token is None or self.token.covers(name)

@@ -67,8 +67,8 @@ def build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Acti
         for name in names
     }
     return refused | {
-        "Publish": Action(schemas.PublishParams, publishing.publish, "write"),
-        "PublishBatch": Action(schemas.PublishBatch, publishing.publish_batch, "write"),
+        "Publish": Action(schemas.PublishParams, publishing.publish, "send"),
+        "PublishBatch": Action(schemas.PublishBatch, publishing.publish_batch, "send"),
         "CreateTopic": Action(schemas.CreateTopic, topics.create, "write"),
         "DeleteTopic": Action(schemas.TopicParams, topics.delete, "admin"),
         "ListTopics": Action(schemas.ListParams, topics.list_topics, "read"),
@@ -77,8 +77,8 @@ def build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Acti
         "ListTagsForResource": Action(schemas.TagParams, topics.list_tags, "read"),
         "TagResource": Action(schemas.TagParams, topics.tag, "admin"),
         "UntagResource": Action(schemas.TagParams, topics.untag, "admin"),
-        "Subscribe": Action(schemas.SubscribeParams, subscriptions.subscribe, "write"),
-        "Unsubscribe": Action(schemas.SubscriptionParams, subscriptions.unsubscribe, "write"),
+        "Subscribe": Action(schemas.SubscribeParams, subscriptions.subscribe, "receive"),
+        "Unsubscribe": Action(schemas.SubscriptionParams, subscriptions.unsubscribe, "receive"),
         "ListSubscriptions": Action(schemas.ListParams, subscriptions.list_all, "read"),
         "ListSubscriptionsByTopic": Action(
             schemas.TopicParams, subscriptions.list_by_topic, "read"
@@ -87,7 +87,7 @@ def build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Acti
             schemas.SubscriptionParams, subscriptions.get_attributes, "read"
         ),
         "SetSubscriptionAttributes": Action(
-            schemas.SetSubscriptionAttributes, subscriptions.set_attribute, "write"
+            schemas.SetSubscriptionAttributes, subscriptions.set_attribute, "receive"
         ),
     }
 
