@@ -23,6 +23,8 @@ class Metrics:
     produced: int = 0
     published: int = 0
     copies_dropped: int = 0
+    expired: int = 0
+    purged: int = 0
     delivered: int = 0
     redelivered: int = 0
     acked: int = 0
@@ -52,6 +54,8 @@ class Metrics:
             "messages_redelivered": self.redelivered,
             "messages_acked": self.acked,
             "messages_dead_lettered": self.dead_lettered,
+            "messages_expired": self.expired,
+            "messages_purged": self.purged,
             "operations_forwarded": self.forwarded,
             "damaged_records": self.damaged_records,
             "peer_frames_sent": self.peer_frames_sent,
@@ -62,15 +66,22 @@ class Metrics:
             "latency_ms": {"stored": self.stored_ms.percentiles()},
         }
 
-    def as_prometheus(self, queues: Sequence[Mapping[str, Any]] = (), queues_led: int = 0) -> bytes:
+    def as_prometheus(
+        self,
+        queues: Sequence[Mapping[str, Any]] = (),
+        queues_led: int = 0,
+        pending: Mapping[str, Mapping[str, int]] | None = None,
+    ) -> bytes:
         """Return the metrics in the Prometheus text format.
 
         Args:
             queues: Statistics of the queues that get their own series.
             queues_led: Total number of queues that this node leads.
+            pending: The number of messages that wait in a topic, by topic and subscribed queue.
         """
         values = self.as_json() | {
             "queues_led": queues_led,
+            "pending": pending or {},
             "depth": {
                 stats["queue"]: {state: stats[state] for state in _STATES} for stats in queues
             },
@@ -82,10 +93,13 @@ class Metrics:
 
 
 _STATES = ("ready", "in_flight", "delayed")
-_GAUGES = frozenset({"peers_connected", "latency_ms", "queues_led", "depth", "oldest_age_seconds"})
+_GAUGES = frozenset(
+    {"peers_connected", "latency_ms", "queues_led", "depth", "oldest_age_seconds", "pending"}
+)
 _LABELS = {
     "replication": ("event",),
     "latency_ms": ("of", "quantile"),
     "depth": ("queue", "state"),
     "oldest_age_seconds": ("queue",),
+    "pending": ("topic", "queue"),
 }

@@ -75,12 +75,14 @@ class NodeMetrics(Struct):
         errors: Responses with a status of 400 or above. Example: 3
         messages_produced: Messages stored in queues. Example: 950
         messages_published: Messages published to topics. Example: 40
-        copies_dropped: Copies of published messages that were dropped because the queue of their
-            SNS subscription had been deleted. Example: 0
+        copies_dropped: Copies of published messages that never reached their queue, because they
+            expired, or because of a purge, an unsubscribe or a deletion. Example: 0
         messages_delivered: Deliveries. Example: 940
         messages_redelivered: Deliveries of messages that had been delivered before. Example: 4
         messages_acked: Acknowledged messages. Example: 936
         messages_dead_lettered: Messages moved to a dead-letter queue. Example: 1
+        messages_expired: Messages that a TTL or a retention period removed. Example: 0
+        messages_purged: Messages that a purge or the deletion of their queue removed. Example: 0
         operations_forwarded: Operations forwarded to another node. Example: 600
         damaged_records: Records that could not be read from disk. Example: 0
         peer_frames_sent: Frames sent to peers. Example: 5200
@@ -101,6 +103,8 @@ class NodeMetrics(Struct):
     messages_redelivered: int
     messages_acked: int
     messages_dead_lettered: int
+    messages_expired: int
+    messages_purged: int
     operations_forwarded: int
     damaged_records: int
     peer_frames_sent: int

@@ -116,6 +116,7 @@ class MessageRecord(_Record, frozen=True, tag="message"):
             group_id=self.group_id,
             origin=origin.encode() or None,
             wall_ms=self.enqueued_ms,
+            age_ms=0 if self.pending else None,
         )
 
 

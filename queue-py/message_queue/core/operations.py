@@ -63,6 +63,8 @@ class NewMessage(Struct, frozen=True, array_like=True):
     """
     wall_ms: Count = 0
     """The time to report as `enqueued_at` for a message that is being moved, or 0 for now."""
+    age_ms: Count | None = None
+    """For a copy that is leaving a topic, the time since its publish. Otherwise None."""
 
 
 @final
@@ -171,6 +173,8 @@ class ShowQueue(Struct, frozen=True, array_like=True, tag=6):
     """An operation that returns the statistics and settings of one queue."""
 
     queue: Name
+    with_configured: bool = False
+    """Whether to add the field `configured`, which is true if the queue's settings are stored."""
 
 
 class Peek(Struct, frozen=True, array_like=True, tag=7):
@@ -213,6 +217,9 @@ class Redrive(Struct, frozen=True, array_like=True, tag=10):
 
 class ListQueues(Struct, frozen=True, array_like=True, tag=11):
     """An operation that lists the queues of all partitions that the receiving node leads."""
+
+    partition: PartitionId | None = None
+    """A partition that the node must lead. See `node/listing.py`. Earlier releases send None."""
 
 
 class ChangeRing(Struct, frozen=True, array_like=True, tag=12):
@@ -272,6 +279,12 @@ class Publication(Struct, frozen=True, array_like=True):
     """The form of the message for subscriptions with `envelope`. None means `message` itself."""
     attributes: bytes | None = None
     """The JSON object that filters are matched against. None means the message's headers."""
+    provisional_id: str = ""
+    """The SNS message ID in `envelope`, if the topic's leader is to replace it.
+
+    The final ID derives from the log entry, so that a duplicate receives the ID of its original.
+    The response maps each provisional ID to the final one, in the field `ids`.
+    """
 
 
 @final
@@ -315,10 +328,15 @@ class ShowTopic(Struct, frozen=True, array_like=True, tag=20):
     """An operation that returns a topic's attributes and subscriptions."""
 
     topic: Name
+    with_end: bool = False
+    """Whether to add the field `end`, the position of a subscriber that has every message."""
 
 
 class ListTopics(Struct, frozen=True, array_like=True, tag=21):
     """An operation that lists the topics of all partitions that the receiving node leads."""
+
+    partition: PartitionId | None = None
+    """As in `ListQueues`."""
 
 
 class Transfer(Struct, frozen=True, array_like=True, tag=22):
@@ -405,7 +423,9 @@ def target_partition(op: Operation) -> int:
         return partition_of(op.queue)
     if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend, Export)):
         return op.partition
-    if isinstance(op, (ListQueues, ListTopics, ChangeRing)):
+    if isinstance(op, (ListQueues, ListTopics)):
+        return RING_PARTITION if op.partition is None else op.partition
+    if isinstance(op, ChangeRing):
         return RING_PARTITION
     return partition_of(op.topic if isinstance(op, TopicOperation) else op.queue)
 

@@ -12,8 +12,8 @@ from typing import Final, Protocol
 import msgspec
 
 from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
+from message_queue.core.delivery.copies import logged_message_decoder
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
-from message_queue.core.delivery.topics import logged_message_decoder
 from message_queue.core.ids import lsn_from_wire, lsn_to_wire, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -128,7 +128,8 @@ def _message_records(
             if (
                 queue > after_queue
                 and subscriber.position < lsn
-                and (copy := logged.copy_for(subscriber, topic.name, now_ms))
+                and logged.is_for(queue)
+                and (copy := leader.fanout.copy_for(subscriber, topic, lsn, logged))
             ):
                 yield MessageRecord.of(queue, copy, wall_ms, pending=True)
         return

@@ -10,21 +10,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections import deque
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from message_queue.core.delivery.copies import LoggedMessage, logged_message_decoder, publication_id
+from message_queue.core.delivery.drops import Drop, DropReason
+from message_queue.core.delivery.inbox import position_decoder
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 from message_queue.core.delivery.topics import (
+    LogEntry,
     PartitionTopics,
     Subscriber,
     Topic,
-    logged_message_decoder,
-    position_decoder,
 )
-from message_queue.core.ids import lsn_from_wire, lsn_to_wire
+from message_queue.core.ids import lsn_from_wire, lsn_to_wire, message_id
 from message_queue.core.operations import (
     MAX_BATCH,
     NewMessage,
@@ -73,18 +76,22 @@ class Fanout:
         self,
         topic: str,
         message_count: int,
-        copies: list[int],
+        entries: list[LogEntry],
         done: ResponseCallback,
         stored: Response | None,
     ) -> None:
-        """Respond to a publish, given the response to storing its entries in the log.
-
-        `copies` holds the number of subscribers of each entry.
-        """
+        """Respond to a publish, given the response to storing its entries in the log."""
         if stored is None or stored.status >= 400:
             done(stored)
             return
         body: dict[str, Any] = {"status": "published", "topic": topic, "messages": message_count}
+        if any(entry.provisional_id for entry in entries):
+            entry_ids = msgspec.json.decode(stored.body)["ids"]
+            body["ids"] = {
+                entry.provisional_id: publication_id(entry_id)
+                for entry, entry_id in zip(entries, entry_ids, strict=True)
+            }
+        copies = [entry.copies for entry in entries]
         if stored.messages < len(copies):
             duplicates = set(msgspec.json.decode(stored.body)["duplicates"])
             copies = [count for index, count in enumerate(copies) if index not in duplicates]
@@ -148,16 +155,19 @@ class Fanout:
                 pause_s = FIRST_RETRY_S
                 continue
             if not was_stalled:
-                log.warning(
-                    "topic %s: cannot deliver to %s (status %d), will retry",
-                    topic.name,
-                    subscriber.queue,
-                    status,
-                )
+                self._report_stall(topic, subscriber, status)
             await asyncio.sleep(pause_s)
             pause_s = min(next_pause_s(pause_s, status), MAX_RETRY_S)
         subscriber.is_sending = False
         self._on_progress(topic)
+
+    def _report_stall(self, topic: Topic, subscriber: Subscriber, status: int) -> None:
+        message = (
+            f"topic {topic.name}: cannot deliver to {subscriber.queue} (status {status}), "
+            "will retry"
+        )
+        if text := self._rate_limiter.filter(message, asyncio.get_running_loop().time()):
+            log.warning("%s", text)
 
     async def _send_next(self, topic: Topic, subscriber: Subscriber) -> int | None:
         """Make one transfer and return its status, or return None if there is nothing to send."""
@@ -208,11 +218,15 @@ class Fanout:
         bodies = await leader.reader.backlog_bodies(lsns)
         if bodies is None or leader.ended:
             return 503
-        now_ms = self._node.cluster_ms()
         copies: dict[int, NewMessage] = {}
+        expired: list[int] = []
         for lsn, body in zip(lsns, bodies, strict=True):
-            copy = logged_message_decoder.decode(body).copy_for(subscriber, topic.name, now_ms)
-            if copy is not None:
+            logged = logged_message_decoder.decode(body)
+            if not logged.is_for(subscriber.queue):
+                continue
+            if (copy := self.copy_for(subscriber, topic, lsn, logged)) is None:
+                expired.append(lsn)
+            else:
                 copies[lsn] = copy
         position = lsns[-1]
         if copies:
@@ -230,20 +244,30 @@ class Fanout:
             if response.status not in (200, 201, 404):
                 return response.status
             if response.status == 404:
-                self._report_dropped(topic, subscriber, len(copies))
+                self._report_drop(DropReason.QUEUE_DELETED, topic, subscriber, len(copies))
             else:
                 position = lsn_from_wire(position_decoder.decode(response.body))
         subscriber.position = position
+        self._report_drop(
+            DropReason.COPY_EXPIRED, topic, subscriber, bisect_right(expired, position)
+        )
         return 200
 
-    def _report_dropped(self, topic: Topic, subscriber: Subscriber, count: int) -> None:
-        self._leader.metrics.copies_dropped += count
-        message = (
-            f"topic {topic.name}: dropping the copies for {subscriber.queue}, because that queue "
-            "was deleted: create the queue again, or unsubscribe it"
-        )
-        if text := self._rate_limiter.filter(message, asyncio.get_running_loop().time()):
-            log.warning("%s", text)
+    def copy_for(
+        self, subscriber: Subscriber, topic: Topic, lsn: int, logged: LoggedMessage
+    ) -> NewMessage | None:
+        """Return a subscriber's copy of the log entry at `lsn`, or None if it has expired."""
+        machine, options = self._leader.machine, subscriber.options
+        entry_id = logged.provisional_id and message_id(machine.partition, machine.tags.tagged(lsn))
+        now_ms = self._node.cluster_ms()
+        return logged.copy_for(subscriber.queue, topic.name, entry_id, options.envelope, now_ms)
+
+    def _report_drop(
+        self, reason: DropReason, topic: Topic, subscriber: Subscriber, count: int
+    ) -> None:
+        if count:
+            self._leader.machine.record_drop(Drop(reason, subscriber.queue, count, topic.name))
+            self._leader.process_output()
 
     async def _trim(self, name: str) -> None:
         """Remove the entries that all subscribers have from a topic's log, a slice at a time."""

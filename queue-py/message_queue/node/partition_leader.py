@@ -29,10 +29,11 @@ from message_queue.api.rendering import (
 )
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
+from message_queue.core.delivery.inbox import TopicInbox
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, TOPIC_LOG_PREFIX, State
 from message_queue.core.delivery.revocations import Revocations
-from message_queue.core.delivery.topics import TopicInbox, no_such_topic
+from message_queue.core.delivery.topics import no_such_topic
 from message_queue.core.operations import (
     MAX_RESPONSE_BYTES,
     Cancel,
@@ -70,6 +71,7 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover, MovingNode
+from message_queue.node.drop_reporter import DropReporter
 from message_queue.node.export import export_page
 from message_queue.node.fanout import Fanout
 from message_queue.node.memory_budget import MemoryBudget
@@ -185,6 +187,7 @@ class PartitionLeader:
         self.fanout = Fanout(self, node)
         self._keeper = QueueKeeper(self, node, self.fanout.topics)
         self._inbox = TopicInbox(machine)
+        self._drop_reporter = DropReporter(metrics)
         self._revocations = Revocations()
         self.reader = BodyReader(machine, store, node.report_damage)
         self._read_ahead = ReadAhead(self.reader, node.memory, node.spawn)
@@ -241,7 +244,10 @@ class PartitionLeader:
             node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
             return None
         elif isinstance(op, ShowQueue):
-            done(self._show_queue(op.queue))
+            done(self._show_queue(op))
+            return None
+        elif isinstance(op, Purge) and (topics := self._topics_to_purge(op)):
+            node.spawn(reply_when_done(partial(self._purge_with_pending, op, topics), done))
             return None
         else:
             if isinstance(op, (Subscribe, Configure)):
@@ -295,7 +301,7 @@ class PartitionLeader:
             case Unsubscribe():
                 topics.unsubscribe(token, op)
             case ShowTopic():
-                response = topics.show(op.topic)
+                response = topics.show(op)
         return response
 
     async def _keep_and_run(self, queue: str, op: Subscribe | Configure) -> Response | None:
@@ -303,12 +309,43 @@ class PartitionLeader:
         response = await self._keeper.keep(queue)
         if response.status != 200:
             return response
+        return await self._commit(partial(self._begin_other, op=op))
+
+    def _topics_to_purge(self, op: Purge) -> list[str]:
+        """Return the topics in which copies may be waiting for room in a queue that is purged."""
+        is_limited = self.machine.queues.settings(op.queue).max_length is not None
+        topics = self._inbox.topics_of(op.queue) if is_limited and not op.delete else []
+        return [topic for topic in topics if not topic.startswith(TOPIC_LOG_PREFIX)]
+
+    async def _purge_with_pending(self, op: Purge, topics: list[str]) -> Response | None:
+        """Skip the copies that are pending for a queue, and then purge the queue itself."""
+        skips = [self._skip_pending(op.queue, topic) for topic in topics]
+        for response in await asyncio.gather(*skips):
+            if response is None or response.status not in (200, 404):
+                return response
+        return await self._commit(partial(self._begin_other, op=op))
+
+    async def _skip_pending(self, queue: str, topic: str) -> Response | None:
+        response = await self.node.execute(ShowTopic(topic, with_end=True))
+        description = msgspec.json.decode(response.body)
+        if "end" not in description:  # The request failed, or went to an earlier release.
+            return response
+        pending = {item["queue"]: item["pending"] for item in description["subscriptions"]}
+        origin, lsn = description["end"]
+        return await self._commit(
+            lambda token: self._inbox.skip(
+                token, queue, topic, (origin, lsn), pending.get(queue, 0)
+            )
+        )
+
+    async def _commit(self, start: Callable[[int], Response | None]) -> Response | None:
+        """Call `start` with a new token, and wait for the commit unless it returns a response."""
         if self.ended:
             return None
         future: asyncio.Future[Response | None] = self._loop.create_future()
         token = self._next_token()
-        if (rejection := self._begin_other(token, op)) is not None:
-            return rejection
+        if (response := start(token)) is not None:
+            return response
         self._wait_for_commit(token, partial(_resolve, future))
         return await future
 
@@ -320,10 +357,9 @@ class PartitionLeader:
         if entries is None:
             done(no_such_topic(op.topic))
             return
-        copies = [count for _, count in entries]
-        confirm = partial(self.fanout.confirm, op.topic, len(op.messages), copies, done)
+        confirm = partial(self.fanout.confirm, op.topic, len(op.messages), entries, done)
         if entries:
-            messages = tuple([message for message, _ in entries])
+            messages = tuple([entry.message for entry in entries])
             self.begin(Produce(TOPIC_LOG_PREFIX + op.topic, messages, batch=True), confirm)
         else:
             confirm(Response(201))
@@ -572,6 +608,10 @@ class PartitionLeader:
                 if poll is not None:
                     self._reply(poll, None)
                 self._release(receipts_of(grant.entries))
+        if machine.drops:
+            drops, machine.drops = machine.drops, []
+            for drop in drops:
+                self._drop_reporter.report(drop)
         if machine.dead_letters:
             exhausted, machine.dead_letters = machine.dead_letters, []
             self.mover.move_exhausted(exhausted)
@@ -652,14 +692,19 @@ class PartitionLeader:
         self.process_output()
         self.end_polls()
         self.fanout.end()
+        self._drop_reporter.flush()
 
     # --- Statistics -------------------------------------------------------------------------------
 
-    def _show_queue(self, queue: str) -> Response:
+    def _show_queue(self, op: ShowQueue) -> Response:
+        queue = op.queue
         if not self.machine.queues.exists(queue):
             settings = self.machine.queues.settings(queue)
             return error_response(404, "No such queue", queue=queue, settings=settings)
-        return Response(200, _json.encode(self.queue_stats(queue)))
+        stats = self.queue_stats(queue)
+        if op.with_configured:
+            stats["configured"] = self.machine.queues.by_name[queue].configured
+        return Response(200, _json.encode(stats))
 
     def queue_names(self) -> list[str]:
         """Return the names of the queues in this partition."""

@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from message_queue.core.delivery.copies import GROUP_HEADER
 from message_queue.core.delivery.message import DEFAULT_VISIBILITY_MS, Settings
 from message_queue.core.ids import message_uuid, parse_id, untag_lsn
 from message_queue.core.operations import NewMessage
@@ -42,7 +43,6 @@ MAX_ATTRIBUTES: Final = 10
 _RESERVED_PREFIX: Final = "AWS."
 _TYPE_PREFIX: Final = "AWS.DataType."
 _DEDUPE_HEADER: Final = "AWS.MessageDeduplicationId"
-_GROUP_HEADER: Final = "AWS.MessageGroupId"
 _TRACE_HEADER: Final = "AWS.TraceHeader"
 # The characters that XML 1.0 (section 2.2) forbids are also forbidden in messages.
 _CONTROL: Final = bytes(set(range(32)) - set(b"\t\n\r"))
@@ -80,7 +80,7 @@ def queue_options(queue: str, settings: Settings) -> QueueOptions:
     sqs_settings = settings.sqs or {}
     return QueueOptions(
         queue.endswith(".fifo"),
-        int(sqs_settings.get("DelaySeconds", 0)) * 1000,
+        settings.delay_ms,
         int(sqs_settings.get("ReceiveMessageWaitTimeSeconds", 0)) * 1000,
         int(sqs_settings.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
         sqs_settings.get("ContentBasedDeduplication") == "true",
@@ -133,7 +133,7 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
         )
     elif params.MessageGroupId is not None:
         # On a standard queue, the group ID only names a tenant and does not affect order.
-        headers[_GROUP_HEADER] = _check_token(params.MessageGroupId, "MessageGroupId")
+        headers[GROUP_HEADER] = _check_token(params.MessageGroupId, "MessageGroupId")
     message = NewMessage(
         _encode(text), _encode(headers) if headers else None, delay_ms, 0, 0, dedupe_id, group_id
     )
@@ -456,8 +456,8 @@ def _system_attributes(
             str(int(time() * 1000)) if delivered.attempt == 1 else sent_ms
         ),
     }
-    if delivered.group_id or _GROUP_HEADER in headers:
-        result["MessageGroupId"] = delivered.group_id or str(headers[_GROUP_HEADER])
+    if delivered.group_id or GROUP_HEADER in headers:
+        result["MessageGroupId"] = delivered.group_id or str(headers[GROUP_HEADER])
     if options.is_fifo:
         result["SequenceNumber"] = sequence_number(delivered.id)
         if _DEDUPE_HEADER in headers:

@@ -199,6 +199,48 @@ async def test_restore_rejects_invalid_input_and_opens_the_first_format(tmp_path
         await check_filled(client)
 
 
+async def pipe_command(cluster: Cluster, data: bytes, *arguments: str) -> tuple[int | None, bytes]:
+    """Run `message-queue` with `data` as its input, and return its exit code and stdout."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        *("-m", "message_queue", *arguments, "--url", cluster.url(0)),
+        cwd=MAIN.parent,
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+    )
+    output, _ = await process.communicate(data)
+    return process.returncode, output
+
+
+async def test_backup_and_restore_work_through_pipes(tmp_path: Path) -> None:
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    async with queue_cluster(tmp_path / "old", size=1) as cluster, cluster.client(0) as client:
+        await fill(client)
+        code, data = await pipe_command(cluster, b"", "backup", "-")
+        assert code == 0
+    async with queue_cluster(tmp_path / "new", size=1) as cluster, cluster.client(0) as client:
+        assert (await pipe_command(cluster, data[:-100], "restore", "-"))[0] == 1
+        assert (await call(client, "GET", "/queues")).json["queues"] == []
+        source = "-" if sys.platform == "win32" else "/dev/stdin"
+        assert (await pipe_command(cluster, data, "restore", source))[0] == 0
+        await check_filled(client)
+
+
+async def test_data_directory_with_pending_fifo_copies_opens(tmp_path: Path) -> None:
+    """The fixture is one node after SIGKILL. `ids.json` holds the results of two SNS publishes.
+
+    Their subscriber has a `max_length` of 1, so the second message is still in the topic's log.
+    """
+    with tarfile.open(FIXTURES / "format_publication_ids.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        for message_id in msgspec.json.decode((tmp_path / "ids.json").read_bytes()):
+            [message] = await consume(client, "orders.fifo", "&wait_ms=10000")
+            assert msgspec.json.decode(message["body"])["MessageId"] == message_id
+            await call(client, "POST", "/ack", {"message_id": message["id"]})
+
+
 async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None:
     """The fixture is one node after `fill` and SIGKILL. `ids.json` holds two of its IDs."""
     with tarfile.open(FIXTURES / "format_topics.tar.xz") as archive:

@@ -58,12 +58,12 @@ def test_subscribers_receive_matching_messages_with_their_properties(tmp_path: P
     async def script(cluster: ScriptedCluster) -> None:
         assert (await cluster.request(publish(0))).status == 404
         await cluster.call(Subscribe("orders", "all"))
-        await cluster.call(Subscribe("orders", "eu", Subscription({"region": "eu"})))
+        await cluster.call(Subscribe("orders", "eu.fifo", Subscription({"region": "eu"})))
         await cluster.call(Subscribe("orders", "sns", Subscription(envelope=True)))
         message = NewMessage(b"1", b'{"region":"eu"}', group_id="g", dedupe_id="once")
         op = Publish("orders", (Publication(message, NewMessage(b'"wrapped"')),))
         assert (await cluster.call(op))["copies"] == 3
-        [copy] = await cluster.consume("eu")
+        [copy] = await cluster.consume("eu.fifo")
         assert (copy["topic"], copy["headers"], copy["group_id"]) == (
             "orders",
             {"region": "eu"},
@@ -75,9 +75,9 @@ def test_subscribers_receive_matching_messages_with_their_properties(tmp_path: P
         assert bodies(await cluster.consume("all")) == [2, 1]
         assert bodies(await cluster.consume("sns")) == [2, "wrapped"]
         assert bodies(await cluster.consume("all", wait_ms=2000)) == [3]
-        assert await cluster.consume("eu") == []
+        assert await cluster.consume("eu.fifo") == []
         queues = await cluster.spawn(lambda node: NodeService(node).queues())
-        assert [stats["queue"] for stats in queues["queues"]] == ["all", "eu", "sns"]
+        assert [stats["queue"] for stats in queues["queues"]] == ["all", "eu.fifo", "sns"]
 
     run_script(tmp_path, script)
 

@@ -24,6 +24,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from message_queue.core.delivery.message import (
+    DELAYED,
     LEASED,
     SETTLING,
     MessageEntry,
@@ -245,6 +246,8 @@ class Lease(Struct, frozen=True, array_like=True):
     ticket: Ticket | None = None
     high_bits: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     """In the encoded form, the bits of `lsn` that do not fit a MessagePack integer."""
+    delayed_until_ms: int = 0
+    """When the delay of a nack ends, or 0 if the message is not delayed."""
 
 
 _decoder = msgspec.msgpack.Decoder(list[Lease])
@@ -289,10 +292,16 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
                 entry.ticket,
             )
         )
+        if entry.state is DELAYED:
+            leases[-1] += (0, entry.due_ms)
     try:
         return _encoder.encode(leases)
     except OverflowError:
-        return _encoder.encode([(lsn & LSN_MASK, *rest, lsn >> 64) for lsn, *rest in leases])
+        return _encoder.encode([_split_lsn(Lease(*fields)) for fields in leases])
+
+
+def _split_lsn(lease: Lease) -> Lease:
+    return replace(lease, lsn=lease.lsn & LSN_MASK, high_bits=lease.lsn >> 64)
 
 
 def decode_leases(raw: bytes) -> list[Lease]:

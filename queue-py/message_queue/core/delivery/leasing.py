@@ -443,12 +443,18 @@ class LeasingQueues(QueueTable):
             entry.suspect = False  # A nack shows that the consumer did not crash.
             entry.mark_returned()
             if delay_ms > 0:
-                self._delay_until(queue, entry, now_ms + delay_ms)
+                self._delay_retry(queue, entry, now_ms + delay_ms)
                 if entry.group is not None:
                     self._unlock_group(queue, queue.groups[entry.group], now_ms)
             elif entry.state is LEASED:
                 self._make_ready(queue, entry, now_ms)
         return DONE
+
+    def _delay_retry(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
+        """Delay a nacked entry, and share the delay with the followers like a lease."""
+        self._delay_until(queue, entry, due_ms)
+        self.delivered[entry.lsn] = entry
+        self.deliveries_changed += 1
 
     def extend(
         self,

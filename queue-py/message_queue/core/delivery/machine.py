@@ -21,7 +21,7 @@ meta, run and held.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 
@@ -30,6 +30,7 @@ import msgspec
 from message_queue.core.delivery.acks import AckHandler, verdict_response
 from message_queue.core.delivery.backlog import IndexChunk, IndexView
 from message_queue.core.delivery.dedupe import DedupeWindow, Mark, count_new
+from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
 from message_queue.core.delivery.leasing import SLICE_SIZE
@@ -130,6 +131,8 @@ class PartitionMachine:
         """Whether newly stored messages keep their bodies in memory."""
         self.finished: list[tuple[int, Response | None]] = []
         self.grants: list[Grant] = []
+        self.drops: list[Drop] = []
+        """The committed removals of messages that no consumer acked. The node clears this list."""
         self.dead_letters: list[MessageEntry] = []
         """Messages that exceeded `max_deliveries`.
 
@@ -392,13 +395,14 @@ class PartitionMachine:
         """Batch the next slice of a purge. The last slice also carries the response."""
         token, queue, keys = progress.token, progress.op.queue, progress.keys
         spans, backlog, budget = self.queues.purge(queue, progress.upto, SLICE_SIZE)
-        progress.messages += sum([last + 1 - first for first, last in spans])
-        progress.messages += backlog.messages if backlog is not None else 0
+        count = sum([last + 1 - first for first, last in spans])
+        count += backlog.messages if backlog is not None else 0
+        progress.messages += count
         if budget > 0:
             key_range = slice(-MARKS_PER_ENTRY * budget, None)
             spans += single_spans(self.dedupe_window.purge(keys[key_range], queue, progress.upto))
             del keys[key_range]
-        removal = RemovalBatch(spans, purged=backlog)
+        removal = RemovalBatch(spans, purged=backlog, purged_count=(queue, count))
         self._add(removal)
         if budget <= 0 or keys:
             removal.purging = progress
@@ -447,14 +451,19 @@ class PartitionMachine:
         """Store a note for future leaders of the partition. An empty value deletes the note."""
         self.change_setting(token, Response(200), SetDraft(key, value))
 
+    def record_drop(self, drop: Drop) -> None:
+        """Pass a committed drop to the node, unless it is empty or concerns a topic's own log."""
+        if drop.count and not drop.queue.startswith(TOPIC_LOG_PREFIX):
+            self.drops.append(drop)
+
     def _add(self, item: Proposal) -> None:
         self._batched.append(item)
         self.batched += 1
 
     def _add_removal(
-        self, token: int, spans: LsnSpans, response: Response | None, expired: int = 0
+        self, token: int, spans: LsnSpans, response: Response | None, expired: Iterable[str] = ()
     ) -> None:
-        """Add spans to the pending removal, or start one. `expired` counts expired messages."""
+        """Add spans to the pending removal, or start one. See `RemovalBatch.expired`."""
         item = self._batched[-1] if self._batched else None
         if type(item) is not RemovalBatch:
             item = RemovalBatch()
@@ -474,7 +483,7 @@ class PartitionMachine:
         commit could have to remove too many messages at once.
         """
         pending = [*self._batched, *(item for _, item in self._proposed)]
-        if sum([item.expired for item in pending if type(item) is RemovalBatch]) < SLICE_SIZE:
+        if sum([len(item.expired) for item in pending if type(item) is RemovalBatch]) < SLICE_SIZE:
             self.queues.tick(now_ms)
         self.collect()
         expired_marks = [lsn for lsn in self.dedupe_window.expire(now_ms) if lsn]
@@ -598,6 +607,8 @@ class PartitionMachine:
                 self.queues.remove_all(item.spans, now_ms)
                 if item.purged is not None:
                     self.queues.commit_purged(item.purged)
+                if item.expired or item.purged_count:
+                    self._record_drops(item)
                 self.finished += item.responses
                 if self.partial_purges:
                     self.partial_purges -= {token for token, _ in item.responses}
@@ -613,6 +624,12 @@ class PartitionMachine:
                     item.on_commit()
                 self._finish(item, item.response)
         self.collect()
+
+    def _record_drops(self, removal: RemovalBatch) -> None:
+        for queue, count in Counter(removal.expired).items():
+            self.record_drop(Drop(DropReason.EXPIRED, queue, count))
+        if removal.purged_count is not None:
+            self.record_drop(Drop(DropReason.PURGED, *removal.purged_count))
 
     def _commit_produces(self, produce_batch: ProduceBatch, now_ms: int) -> None:
         """Enqueue the messages of a committed batch, and respond."""
@@ -679,9 +696,10 @@ class PartitionMachine:
         if grants:
             self.grants += grants
         if removals:
-            expired = [removal.entry.lsn for removal in removals if removal.reason is EXPIRED]
+            expired = [removal.entry for removal in removals if removal.reason is EXPIRED]
             if expired:
-                self._add_removal(0, single_spans(expired), None, len(expired))
+                spans = single_spans([entry.lsn for entry in expired])
+                self._add_removal(0, spans, None, [entry.queue for entry in expired])
             self.dead_letters += [
                 removal.entry for removal in removals if removal.reason is EXHAUSTED
             ]

@@ -32,7 +32,7 @@ from typing import Final, final
 import msgspec
 from msgspec import Struct
 
-from message_queue.core.operations import NewMessage, Ticket
+from message_queue.core.operations import MAX_DELAY_MS, NewMessage, Ticket
 from message_queue.core.placement.ring import stable_hash
 
 MAX_LEASE_MS = 12 * 3600 * 1000
@@ -104,8 +104,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
         dead_letter: The queue that receives dead letters. Example: "jobs.dead"
         retention_ms: The age at which a message expires. Example: 86400000
         max_length: The number of messages at which produces are rejected. Example: 100000
-        sqs: The attributes and tags set through the SQS API, whose values the core does not
-            interpret. Example: {"DelaySeconds": "5"}
+        sqs: The attributes and tags set through the SQS API. Example: {"DelaySeconds": "5"}
     """
 
     visibility_ms: int = DEFAULT_VISIBILITY_MS
@@ -121,9 +120,20 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
         return self.sqs is not msgspec.UNSET
 
     @property
+    def delay_ms(self) -> int:
+        """The SQS attribute `DelaySeconds` in milliseconds, or 0 if it is not set or invalid."""
+        text = (self.sqs or {}).get("DelaySeconds", "")
+        return min(int(text[:12]) * 1000, MAX_DELAY_MS) if text.isdecimal() else 0
+
+    @property
     def is_dead_letter_kept(self) -> bool:
         """Whether the dead-letter queue was made permanent, so that only a deletion removes it."""
         return self.dead_letter is not None and (self.sqs or {}).get(KEPT_KEY) == self.dead_letter
+
+
+def is_fifo(name: str) -> bool:
+    """Return whether SQS and SNS treat a queue or topic as FIFO."""
+    return name.endswith(".fifo")
 
 
 def strict_dead_letter_queue(queue: str, settings: Settings) -> str | None:
@@ -411,15 +421,17 @@ def have_same_meta(first: NewMessage, second: NewMessage) -> bool:
         and first.group_id == second.group_id
         and first.origin == second.origin
         and first.wall_ms == second.wall_ms
+        and first.age_ms == second.age_ms
     )
 
 
 def build_meta(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> MessageMeta:
-    """Build the meta of a message that is enqueued now."""
+    """Build the meta of a message that is enqueued now. A copy is dated back to its publish."""
+    age_ms = min(message.age_ms or 0, now_ms)
     return MessageMeta(
         queue=queue,
-        enqueued_ms=now_ms,
-        wall_ms=message.wall_ms or wall_ms,
+        enqueued_ms=now_ms - age_ms,
+        wall_ms=message.wall_ms or wall_ms - age_ms,
         headers=message.headers,
         group=message.group_id,
         priority=message.priority,

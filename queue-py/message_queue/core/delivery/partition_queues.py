@@ -279,6 +279,8 @@ class PartitionQueues(LeasingQueues):
             else queue.is_exhausted(entry) and queue.spend(entry)
         ):
             self._begin_removal(queue, entry, EXHAUSTED)
+        elif lease.delayed_until_ms > now_ms:
+            self._delay_retry(queue, entry, lease.delayed_until_ms)
 
     def exhaust(self, lsn: int, attempts: int) -> None:
         """Resume dead-lettering a message that the previous leader may already have copied."""

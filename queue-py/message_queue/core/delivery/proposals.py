@@ -227,8 +227,10 @@ class RemovalBatch(Struct, eq=False):
     """Backlog messages that the same record removes."""
     purging: PurgeProgress | None = None
     """The purge to continue on commit."""
-    expired: int = 0
-    """The number of messages that are removed because they expired."""
+    expired: list[str] = []
+    """The queue of each message that is removed because it expired."""
+    purged_count: tuple[str, int] | None = None
+    """The queue and the number of the messages that a purge removes with this record."""
 
     def drafts(self) -> list[Draft]:
         """Return the single ack draft that removes all the messages."""

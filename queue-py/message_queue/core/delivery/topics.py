@@ -11,8 +11,9 @@ durable as a produce. The log is an internal queue that clients cannot name.
 
 The leader then sends the log to each subscriber separately (see `node/fanout.py`). The subscriber's
 leader stores the messages together with the *position* of the last one, which is its LSN in the
-log. It skips everything up to that position, so a transfer can be repeated after any failure. A
-message leaves the log when all subscribers have it.
+log (`inbox.py`). It skips everything up to that position, so a transfer can be repeated after any
+failure. A message leaves the log when all subscribers have it. `copies.py` has the rules for each
+subscriber's copy.
 
 While one subscriber lags, the log keeps messages that the others already have. The topic then
 stores its *progress*, the positions of all subscribers, so that the next leader does not start
@@ -21,7 +22,6 @@ over. The queue's own position is not enough, because deleting the queue deletes
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -30,24 +30,23 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from message_queue.core.delivery.copies import SEPARATOR, LoggedMessage
+from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import KEPT_KEY, TOPIC_LOG_PREFIX
-from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire
 from message_queue.core.operations import (
     MAX_BATCH,
     ConfigureTopic,
     DeleteTopic,
     NewMessage,
-    Produce,
     Publication,
     Publish,
     Purge,
     Response,
+    ShowTopic,
     Subscribe,
     Subscription,
-    Transfer,
     Unsubscribe,
-    definite_failure,
     error_response,
 )
 from message_queue.core.replication import SetDraft
@@ -55,12 +54,8 @@ from message_queue.core.topic_filter import Filter, parse_filter
 
 TOPIC_PREFIX: Final = "topic/"
 """The key prefix of a topic's attributes. Its subscriptions add `SEPARATOR` and the queue."""
-POSITION_PREFIX: Final = "position/"
-"""The key prefix of a queue's position in a topic, followed by queue, `SEPARATOR` and topic."""
 PROGRESS_PREFIX: Final = "progress/"
 """The key prefix of a topic's progress."""
-SEPARATOR: Final = "\0"
-"""A character that no name contains."""
 MAX_SUBSCRIPTIONS: Final = 1000
 MAX_COPIES: Final = 100_000
 """The limit on one publish's messages times its topic's subscriptions.
@@ -71,31 +66,12 @@ _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 
 
-class LoggedMessage(Struct, frozen=True, array_like=True):
-    """The body of an entry in a topic's log."""
+class LogEntry(Struct, frozen=True):
+    """A published message that is about to be stored in its topic's log."""
 
-    targets: str
-    """The queues that receive the message, each enclosed in `SEPARATOR`."""
-    published_ms: int
-    """The cluster time from which the message's delay and TTL count."""
     message: NewMessage
-    envelope: NewMessage | None = None
-
-    def copy_for(self, subscriber: Subscriber, topic: str, now_ms: int) -> NewMessage | None:
-        """Return a subscriber's copy, or None if it is not a target or the message has expired."""
-        if f"{SEPARATOR}{subscriber.queue}{SEPARATOR}" not in self.targets:
-            return None
-        message = self.envelope if subscriber.options.envelope and self.envelope else self.message
-        age_ms = max(0, now_ms - self.published_ms)
-        if 0 < message.ttl_ms <= age_ms:
-            return None
-        return replace(
-            message,
-            delay_ms=max(0, message.delay_ms - age_ms),
-            ttl_ms=max(0, message.ttl_ms - age_ms),
-            dedupe_id=None,
-            origin=b'"topic":' + _json.encode(topic),
-        )
+    copies: int
+    provisional_id: str
 
 
 class _StoredSubscription(Struct, frozen=True):
@@ -133,9 +109,6 @@ class Topic(Struct, eq=False):
     """The positions that were last stored, by queue."""
 
 
-logged_message_decoder: Final = msgspec.msgpack.Decoder(LoggedMessage)
-position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
-_stored_position_decoder = msgspec.msgpack.Decoder(tuple[int, WireLsn])
 _progress_decoder = msgspec.json.Decoder(dict[str, int])
 _subscription_decoder = msgspec.json.Decoder(_StoredSubscription)
 _attributes_decoder = msgspec.json.Decoder(dict[str, str])
@@ -241,8 +214,12 @@ class PartitionTopics:
         """Remove a subscription, if it exists."""
 
         def remove() -> None:
-            if op.topic in self.by_name:
-                self.by_name[op.topic].subscribers.pop(op.queue, None)
+            topic = self.by_name.get(op.topic)
+            if topic is not None and (subscriber := topic.subscribers.pop(op.queue, None)):
+                pending = self.pending(topic, subscriber)
+                self._machine.record_drop(
+                    Drop(DropReason.UNSUBSCRIBED, op.queue, pending, op.topic)
+                )
                 self._machine.changed_topics.add(op.topic)
 
         response = _status_response("unsubscribed", topic=op.topic, queue=op.queue)
@@ -297,31 +274,43 @@ class PartitionTopics:
         )
         return error_response(400, "Invalid field", field="messages", detail=detail)
 
-    def log_entries(self, op: Publish, now_ms: int) -> list[tuple[NewMessage, int]] | None:
-        """Return the log entry and the number of copies for each message that has a subscriber.
-
-        Return None if the topic does not exist.
-        """
+    def log_entries(self, op: Publish, now_ms: int) -> list[LogEntry] | None:
+        """Return the entry for each message that has a subscriber, or None if there is no topic."""
         topic = self.by_name.get(op.topic)
         if topic is None:
             return None
-        entries: list[tuple[NewMessage, int]] = []
+        entries: list[LogEntry] = []
         for publication in op.messages:
             if queues := _matching_queues(topic, publication):
                 targets = SEPARATOR.join(["", *queues, ""])
-                logged = LoggedMessage(targets, now_ms, publication.message, publication.envelope)
+                logged = LoggedMessage(
+                    targets,
+                    now_ms,
+                    publication.message,
+                    publication.envelope,
+                    publication.provisional_id,
+                )
                 entry = NewMessage(_msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
-                entries.append((entry, len(queues)))
+                entries.append(LogEntry(entry, len(queues), publication.provisional_id))
         return entries
 
-    def show(self, name: str) -> Response:
+    def show(self, op: ShowTopic) -> Response:
         """Return the response to a `ShowTopic`."""
-        topic = self.by_name.get(name)
-        return Response(200, _json.encode(self.describe(topic))) if topic else no_such_topic(name)
+        topic = self.by_name.get(op.topic)
+        if topic is None:
+            return no_such_topic(op.topic)
+        description = self.describe(topic)
+        if op.with_end:
+            description["end"] = self._machine.origin, self._machine.committed_lsn
+        return Response(200, _json.encode(description))
+
+    def pending(self, topic: Topic, subscriber: Subscriber) -> int:
+        """Return the length of the log after a subscriber's position, whatever its filter skips."""
+        log_name = TOPIC_LOG_PREFIX + topic.name
+        return self._machine.queues.backlog_count_after(log_name, subscriber.position)
 
     def describe(self, topic: Topic) -> dict[str, object]:
         """Return a topic in the format of `GET /topics/{topic}`."""
-        queues, log_name = self._machine.queues, TOPIC_LOG_PREFIX + topic.name
         subscriptions = [
             {
                 "queue": queue,
@@ -331,77 +320,11 @@ class PartitionTopics:
                     for name, text in subscriber.options.attributes.items()
                     if name != KEPT_KEY
                 },
-                "pending": queues.backlog_count_after(log_name, subscriber.position),
+                "pending": self.pending(topic, subscriber),
             }
             for queue, subscriber in sorted(topic.subscribers.items())
         ]
         return {"topic": topic.name, "attributes": topic.attributes, "subscriptions": subscriptions}
-
-
-class TopicInbox:
-    """The receiving side of transfers: the position of each queue in each of its topics."""
-
-    def __init__(self, machine: PartitionMachine) -> None:
-        self._machine = machine
-        self._positions: dict[str, tuple[int, int]] = {}
-        """The committed (origin, position) pairs, by the key of their setting."""
-        self._uncommitted: set[str] = set()
-
-    def restore(self, settings: Mapping[str, bytes]) -> list[str]:
-        """Restore the positions from a partition's settings, and describe any unreadable ones."""
-        unreadable: list[str] = []
-        for key, value in settings.items():
-            if key.startswith(POSITION_PREFIX) and value:
-                try:
-                    origin, position = _stored_position_decoder.decode(value)
-                    self._positions[key] = origin, lsn_from_wire(position)
-                except msgspec.MsgspecError as error:
-                    unreadable.append(f"the setting {key!r}: {error}")
-        return unreadable
-
-    def accept(self, token: int, op: Transfer, now_ms: int, wall_ms: int) -> Response | None:
-        """Store as many of the new messages as fit into the queue, together with their position."""
-        machine, key = self._machine, f"{POSITION_PREFIX}{op.queue}{SEPARATOR}{op.topic}"
-        if len(op.positions) != len(op.messages):
-            return error_response(400, "Invalid field", field="positions")
-        if key in self._uncommitted:
-            return definite_failure("An earlier transfer has not committed yet")
-        origin, position = self._positions.get(key, (op.origin, 0))
-        positions = list(map(lsn_from_wire, op.positions))
-        start = bisect_right(positions, position) if origin == op.origin else 0
-        free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
-        if start == len(op.messages) or (start and not free_slots):
-            return Response(200, _msgpack.encode(lsn_to_wire(position)))
-        # If the queue is full, offer it one message, so that `produce` builds the error response.
-        count = max(1, min(len(op.messages) - start, free_slots))
-        produce = Produce(op.queue, op.messages[start : start + count], True, op.must_exist)
-        rejection = machine.produce(0, produce, now_ms, wall_ms, op.ignores_limit)
-        if rejection is not None:
-            return rejection
-        position = positions[start + count - 1]
-        if op.must_exist:  # A message may have re-created the queue after a deletion.
-            machine.keep(op.queue)
-
-        def commit() -> None:
-            self._uncommitted.discard(key)
-            self._positions[key] = op.origin, position
-
-        self._uncommitted.add(key)
-        machine.change_setting(
-            token,
-            Response(201, _msgpack.encode(lsn_to_wire(position)), messages=count),
-            SetDraft(key, _msgpack.encode((op.origin, lsn_to_wire(position)))),
-            on_commit=commit,
-            on_reject=partial(self._uncommitted.discard, key),
-        )
-        return None
-
-    def forget(self, queue: str) -> None:
-        """Delete the positions of a queue that is being deleted."""
-        prefix = f"{POSITION_PREFIX}{queue}{SEPARATOR}"
-        for key in [key for key in self._positions if key.startswith(prefix)]:
-            forget = partial(self._positions.pop, key, None)
-            self._machine.change_setting(0, Response(200), SetDraft(key, b""), on_commit=forget)
 
 
 def no_such_topic(topic: str) -> Response:

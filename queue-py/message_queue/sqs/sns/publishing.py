@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from hashlib import sha256
 from time import time
 from typing import Any, Final
 from uuid import uuid4
@@ -57,8 +58,8 @@ class PublishActions:
         message_id = str(uuid4())
         options = await self._load_options(topic, [params])
         publication = _prepare(params, options, request.topic_arn(topic), message_id)
-        await execute(self._service, Publish(topic, (publication,)))
-        request.respond({"MessageId": message_id})
+        final_ids = await self._store(topic, [publication])
+        request.respond({"MessageId": final_ids.get(message_id, message_id)})
 
     async def publish_batch(self, request: SnsRequest, params: PublishBatch) -> None:
         """Handle `PublishBatch`. The valid entries are stored atomically."""
@@ -78,8 +79,16 @@ class PublishActions:
             else:
                 successes.append(PublishResult(entry.Id, message_id))
         if publications:
-            await execute(self._service, Publish(topic, tuple(publications)))
+            final_ids = await self._store(topic, publications)
+            for success in successes:
+                success.MessageId = final_ids.get(success.MessageId, success.MessageId)
         request.respond(BatchResult(successes, failures))
+
+    async def _store(self, topic: str, publications: Sequence[Publication]) -> dict[str, str]:
+        """Publish messages, and return the final IDs of a FIFO topic's messages by their first."""
+        result = await execute(self._service, Publish(topic, tuple(publications)))
+        final_ids: dict[str, str] = result.get("ids", {})
+        return final_ids
 
     async def _load_options(self, topic: str, messages: Sequence[Notification]) -> QueueOptions:
         """Return a topic's rules for sizes, groups and deduplication."""
@@ -113,10 +122,14 @@ def _prepare(
     ):
         reason = f"It must be one line of 1 to {MAX_SUBJECT_CHARS} characters."
         raise invalid("Subject", f"{reason} Control characters are not allowed.")
+    dedupe_id = params.MessageDeduplicationId
+    if options.dedupe_by_content and not dedupe_id:
+        # Pass the ID explicitly, because a subscriber cannot derive it from the envelope.
+        dedupe_id = sha256(text.encode()).hexdigest()
     send = SendMessage(
         MessageBody=text,
         MessageAttributes=params.MessageAttributes,
-        MessageDeduplicationId=params.MessageDeduplicationId,
+        MessageDeduplicationId=dedupe_id,
         MessageGroupId=params.MessageGroupId,
     )
     raw = prepare_message(send, options).message
@@ -128,8 +141,10 @@ def _prepare(
         "Message": text,
         "Timestamp": format_timestamp(int(time() * 1000)).decode(),
     }
+    provisional_id = message_id if options.is_fifo else ""
     if not params.MessageAttributes:
-        return Publication(raw, replace(raw, body=_encode(_encode(envelope).decode())), b"{}")
+        wrapped = replace(raw, body=_encode(_encode(envelope).decode()))
+        return Publication(raw, wrapped, b"{}", provisional_id)
     envelope["MessageAttributes"] = {
         name: {"Type": value.DataType, "Value": value.StringValue or value.BinaryValue}
         for name, value in params.MessageAttributes.items()
@@ -142,7 +157,7 @@ def _prepare(
         if value.StringValue is not None  # Filters ignore binary attributes.
     }
     wrapped = replace(bare, body=_encode(_encode(envelope).decode()))
-    return Publication(raw, wrapped, _encode(filter_values))
+    return Publication(raw, wrapped, _encode(filter_values), provisional_id)
 
 
 def _select_text(params: Notification) -> str:

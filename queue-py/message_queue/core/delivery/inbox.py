@@ -1,0 +1,156 @@
+"""The receiving side of the transfers from topics. `topics.py` describes the protocol."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from message_queue.core.delivery.copies import SEPARATOR, admit
+from message_queue.core.delivery.drops import Drop, DropReason
+from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire
+from message_queue.core.operations import (
+    MAX_BATCH,
+    NewMessage,
+    Produce,
+    Response,
+    Transfer,
+    definite_failure,
+    error_response,
+)
+from message_queue.core.replication import SetDraft
+
+POSITION_PREFIX: Final = "position/"
+"""The key prefix of a queue's position in a topic, followed by queue, `SEPARATOR` and topic."""
+Position = tuple[int, int]
+"""The origin of a topic's partition, and the LSN up to which a queue has the topic's messages."""
+position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
+_stored_position_decoder = msgspec.msgpack.Decoder(tuple[int, WireLsn])
+_msgpack = msgspec.msgpack.Encoder()
+
+
+class TopicInbox:
+    """The position of each of a partition's queues in each of its topics."""
+
+    def __init__(self, machine: PartitionMachine) -> None:
+        self._machine = machine
+        self._positions: dict[str, Position] = {}
+        """The committed positions, by the key of their setting."""
+        self._uncommitted: dict[str, Position] = {}
+        """The latest position that is being stored under each key."""
+        self._rejected: set[str] = set()
+        """The keys whose last transfer was rejected. They may have no position yet."""
+
+    def restore(self, settings: Mapping[str, bytes]) -> list[str]:
+        """Restore the positions from a partition's settings, and describe any unreadable ones."""
+        unreadable: list[str] = []
+        for key, value in settings.items():
+            if key.startswith(POSITION_PREFIX) and value:
+                try:
+                    origin, position = _stored_position_decoder.decode(value)
+                    self._positions[key] = origin, lsn_from_wire(position)
+                except msgspec.MsgspecError as error:
+                    unreadable.append(f"the setting {key!r}: {error}")
+        return unreadable
+
+    def accept(self, token: int, op: Transfer, now_ms: int, wall_ms: int) -> Response | None:
+        """Store as many of the new messages as fit into the queue, together with their position.
+
+        Expired copies need no space, so even a full queue advances past them.
+        """
+        machine, key = self._machine, _key(op.queue, op.topic)
+        if len(op.positions) != len(op.messages):
+            return error_response(400, "Invalid field", field="positions")
+        if key in self._uncommitted:
+            return definite_failure("An earlier transfer has not committed yet")
+        origin, position = self._positions.get(key, (op.origin, 0))
+        positions = list(map(lsn_from_wire, op.positions))
+        start = bisect_right(positions, position) if origin == op.origin else 0
+        free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
+        messages, end = self._admit_leading(op, start, free_slots)
+        if end == start:
+            if start:
+                return Response(200, _msgpack.encode(lsn_to_wire(position)))
+            # The queue is full. Offer it one message, so that `produce` builds the error response.
+            messages = [op.messages[0]]
+        if messages:
+            produce = Produce(op.queue, tuple(messages), True, op.must_exist)
+            rejection = machine.produce(0, produce, now_ms, wall_ms, op.ignores_limit)
+            if rejection is not None:
+                if rejection.status == 429:
+                    self._rejected.add(key)
+                return rejection
+            if op.must_exist:  # A message may have re-created the queue after a deletion.
+                machine.keep(op.queue)
+        position = positions[end - 1]
+        response = Response(201, _msgpack.encode(lsn_to_wire(position)), messages=len(messages))
+        expired = Drop(DropReason.COPY_EXPIRED, op.queue, end - start - len(messages), op.topic)
+        self._store(token, response, key, (op.origin, position), expired)
+        return None
+
+    def _admit_leading(
+        self, op: Transfer, start: int, free_slots: int
+    ) -> tuple[list[NewMessage], int]:
+        """Return the messages to store, and the index of the first message that does not fit."""
+        settings = self._machine.queues.settings(op.queue)
+        messages: list[NewMessage] = []
+        for index in range(start, len(op.messages)):
+            if (message := admit(op.messages[index], settings)) is not None:
+                if len(messages) == free_slots:
+                    return messages, index
+                messages.append(message)
+        return messages, len(op.messages)
+
+    def topics_of(self, queue: str) -> list[str]:
+        """Return the topics that have transferred messages to a queue, or tried to."""
+        prefix = _key(queue, "")
+        keys = self._positions.keys() | self._uncommitted.keys() | self._rejected
+        return sorted([key.removeprefix(prefix) for key in keys if key.startswith(prefix)])
+
+    def skip(
+        self, token: int, queue: str, topic: str, position: Position, pending: int
+    ) -> Response | None:
+        """Advance a queue to a position, past `pending` copies that it then never receives."""
+        key = _key(queue, topic)
+        origin, lsn = self._uncommitted.get(key) or self._positions.get(key, (position[0], 0))
+        if not pending:
+            return Response(200)
+        if origin == position[0]:  # A transfer may have passed the position meanwhile.
+            position = origin, max(lsn, position[1])
+        purged = Drop(DropReason.COPY_PURGED, queue, pending, topic)
+        self._store(token, Response(200), key, position, purged)
+        return None
+
+    def _store(
+        self, token: int, response: Response, key: str, position: Position, drop: Drop
+    ) -> None:
+        def finish() -> None:
+            if self._uncommitted.get(key) is position:
+                del self._uncommitted[key]
+
+        def commit() -> None:
+            finish()
+            self._positions[key] = position
+            self._machine.record_drop(drop)
+
+        self._rejected.discard(key)
+        self._uncommitted[key] = position
+        draft = SetDraft(key, _msgpack.encode((position[0], lsn_to_wire(position[1]))))
+        self._machine.change_setting(token, response, draft, on_commit=commit, on_reject=finish)
+
+    def forget(self, queue: str) -> None:
+        """Delete the positions of a queue that is being deleted."""
+        for topic in self.topics_of(queue):
+            key = _key(queue, topic)
+            self._rejected.discard(key)
+            if key in self._positions:
+                forget = partial(self._positions.pop, key, None)
+                self._machine.change_setting(0, Response(200), SetDraft(key, b""), on_commit=forget)
+
+
+def _key(queue: str, topic: str) -> str:
+    return f"{POSITION_PREFIX}{queue}{SEPARATOR}{topic}"

@@ -1,0 +1,158 @@
+"""Simulations of the rules that a queue applies to a topic's copies, and of dropped messages."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from message_queue.core.operations import (
+    DeleteTopic,
+    NewMessage,
+    Publication,
+    Publish,
+    Purge,
+    ShowQueue,
+    ShowTopic,
+    Subscribe,
+    Unsubscribe,
+)
+from message_queue.node.service import NodeService
+from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+
+def publish(*values: object, topic: str = "ticks", **fields: Any) -> Publish:
+    messages = [NewMessage(json.dumps(value).encode(), **fields) for value in values]
+    return Publish(topic, tuple(map(Publication, messages)))
+
+
+async def subscribe(cluster: ScriptedCluster, queue: str, **settings: object) -> None:
+    await cluster.configure(queue, **settings)
+    await cluster.call(Subscribe("ticks", queue))
+
+
+async def pending(cluster: ScriptedCluster) -> list[int]:
+    return [item["pending"] for item in (await cluster.call(ShowTopic("ticks")))["subscriptions"]]
+
+
+def total(cluster: ScriptedCluster, counter: str) -> int:
+    nodes = [machine.node for machine in cluster.machines if machine.node]
+    return sum(node.metrics.as_json()[counter] for node in nodes)
+
+
+def logged_drops(caplog: pytest.LogCaptureFixture, queue: str) -> int:
+    records = [record for record in caplog.records if record.name.endswith("drop_reporter")]
+    return sum(
+        argument
+        for record in records
+        for argument in record.args
+        if queue in record.args and isinstance(argument, int)
+    )
+
+
+def test_pending_copies_expire_with_the_retention_of_their_queue(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe(cluster, "slow", max_length=2, retention_ms=3000)
+        await cluster.call(publish(*range(1000)))
+        await cluster.call(publish(*range(1000)))
+        assert await pending(cluster) == [1998]
+        owner = cluster.roles("ticks")[0].node
+        assert b'queue_pending{queue="slow",topic="ticks"} 1998' in (
+            NodeService(owner).metrics_prometheus()
+        )
+        await cluster.sleep(4.5)
+        assert await pending(cluster) == [0]
+        assert await cluster.consume("slow") == []
+        assert total(cluster, "copies_dropped") + total(cluster, "messages_expired") == 2000
+        await cluster.call(publish("fresh"))
+        [fresh] = await cluster.consume("slow")
+        assert fresh["body"] == "fresh"
+        await cluster.ack(fresh["id"])
+        await cluster.sleep(60)
+        assert logged_drops(caplog, "slow") == 2000
+
+    run_script(tmp_path, script)
+
+
+def test_retention_counts_from_the_publish_even_across_a_power_cut(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe(cluster, "slow", max_length=1, retention_ms=20_000)
+        await cluster.call(publish("first", "late"))
+        expires_s = cluster.loop.time() + 20
+        [first] = await cluster.consume("slow")
+        await cluster.sleep(10)
+        await cluster.ack(first["id"])
+        await cluster.sleep(1.5)
+        assert (await cluster.call(ShowQueue("slow")))["oldest_age_ms"] >= 11_000
+        cluster.power_cut()
+        await cluster.start_all()
+        assert bodies(await cluster.consume("slow", visibility_ms=0)) == ["late"]
+        await cluster.sleep(expires_s + 2 - cluster.loop.time())
+        assert await cluster.consume("slow") == []
+
+    run_script(tmp_path, script)
+
+
+def test_each_queue_delays_its_own_copies(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe(cluster, "delayed", sqs={"DelaySeconds": "5"})
+        await subscribe(cluster, "invalid", sqs={"DelaySeconds": "soon"})
+        await cluster.call(publish("plain"))
+        await cluster.call(publish("longer", delay_ms=8000))
+        assert bodies(await cluster.consume("invalid")) == ["plain"]
+        await cluster.sleep(4.7)
+        assert await cluster.consume("delayed") == []
+        await cluster.sleep(0.6)
+        assert bodies(await cluster.consume("delayed")) == ["plain"]
+        await cluster.sleep(3)
+        assert bodies(await cluster.consume("delayed")) == ["longer"]
+
+    run_script(tmp_path, script)
+
+
+@pytest.mark.parametrize("is_full_at_first", [False, True])
+def test_purge_also_discards_pending_copies(tmp_path: Path, is_full_at_first: bool) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe(cluster, "slow", max_length=2)
+        await subscribe(cluster, "other", max_length=2)
+        if is_full_at_first:
+            await cluster.produce("slow", "a", "b")
+        for number in range(10):
+            await cluster.call(publish(number))
+        assert (await cluster.call(Purge("slow")))["messages"] == 2
+        await cluster.call(publish("after"))
+        assert total(cluster, "messages_purged") == 2
+        assert total(cluster, "copies_dropped") == (10 if is_full_at_first else 8)
+        cluster.power_cut()
+        await cluster.start_all()
+        await cluster.sleep(1.5)
+        assert bodies(await cluster.consume("slow")) == ["after"]
+        assert await pending(cluster) == [9, 0]
+
+    run_script(tmp_path, script)
+
+
+def test_every_other_drop_of_a_copy_is_counted_and_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for queue in ("a", "b"):
+            await subscribe(cluster, queue, max_length=1)
+        await cluster.call(publish(0))
+        await cluster.call(publish(1, ttl_ms=500))
+        await cluster.call(publish(2, 3))
+        await cluster.sleep(2)
+        assert total(cluster, "copies_dropped") == 2
+        await cluster.call(Unsubscribe("ticks", "a"))
+        await cluster.call(DeleteTopic("ticks"))
+        await cluster.sleep(0.5)
+        assert (total(cluster, "copies_dropped"), total(cluster, "messages_purged")) == (6, 0)
+        assert (logged_drops(caplog, "a"), logged_drops(caplog, "b")) == (3, 3)
+
+    run_script(tmp_path, script)
