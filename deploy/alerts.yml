@@ -48,6 +48,17 @@ groups:
         for: 0s
         annotations:
           summary: "Messages have reached their delivery limit. Check the queues whose names end in .dead."
+      - alert: MessageQueueSubscriberBehind
+        # A busy topic always has some messages pending, but their number often falls.
+        expr: max by (job, topic, queue) (queue_pending > 1000 or (queue_pending > 0 and resets(queue_pending[2m]) == 0))
+        for: 3m
+        annotations:
+          summary: "Messages of the topic {{ $labels.topic }} are waiting for the queue {{ $labels.queue }}. Consume from that queue, or raise its max_length."
+      - alert: MessageQueueMessagesDropped
+        expr: sum by (job) (increase(queue_copies_dropped_total[15m])) > 0
+        for: 0s
+        annotations:
+          summary: "Published messages never reached a subscribed queue. The nodes' logs name the topic, the queue and the reason."
       - alert: MessageQueueDamage
         expr: increase(queue_damaged_records_total[1h]) > 0
         for: 0s

@@ -51,6 +51,18 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="NodeDown"}) > bool 0
         eval_time: 2m
         exp_samples: []
+  - name: a subscriber is full and loses messages
+    interval: 15s
+    input_series:
+      - {series: 'queue_pending{job="message-queue", topic="t", queue="slow"}', values: 10+10x20}
+      - {series: 'queue_pending{job="message-queue", topic="t", queue="fast"}', values: 9 3 8 1 2 7 5 6 1 1 4 2 9 4 8 1 3 2 7 1 1}
+      - {series: 'queue_copies_dropped_total{job="message-queue", instance="a"}', values: 0x10 5x10}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"}) > bool 0
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueSubscriberBehind", queue="slow"}', value: 1}
+          - {labels: '{alertname="MessageQueueMessagesDropped"}', value: 1}
   - name: one queue node is partitioned
     interval: 15s
     input_series:

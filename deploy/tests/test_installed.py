@@ -274,9 +274,11 @@ def test_systemd_units_are_valid(installation: Installation, tmp_path: Path) -> 
 
 
 def test_alerts_and_dashboard_use_exported_metrics(cluster_env: Mapping[str, str]) -> None:
-    # Per-queue metrics are exported only if a queue exists.
+    # Per-queue metrics are exported only if a queue and a subscription exist.
     produce_url = f"{cluster_env['MESSAGE_QUEUE_URL']}/produce"
     urllib.request.urlopen(produce_url, b'{"queue": "watched", "body": 1}').close()  # noqa: S310
+    subscription_url = f"{cluster_env['MESSAGE_QUEUE_URL']}/topics/watched/subscriptions/watched"
+    urllib.request.urlopen(urllib.request.Request(subscription_url, method="PUT")).close()  # noqa: S310
     exported = {"up"}  # Prometheus adds this metric itself.
     for name in NODE_COUNTS:
         url = cluster_env[f"{name.replace('-', '_').upper()}_URL"].partition(",")[0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from itertools import permutations
 from typing import Any
 
 import click
@@ -103,6 +104,19 @@ def _merge_changes(options: dict[str, dict[str, object]]) -> dict[str, object]:
     return {name: value for change in options.values() for name, value in change.items()}
 
 
+def _change_settings(
+    url: tuple[str, ...], token: Token | None, queue: str, changes: dict[str, object]
+) -> dict[str, Any]:
+    """Store settings, and warn if one of them has no effect without another."""
+    response: dict[str, Any] = call(url, token, "PUT", path_of("queues", queue), body=changes)
+    flags = {"max_deliveries": "--max-deliveries", "dead_letter": "--dead-letter"}
+    for name, other in permutations(flags):
+        if changes.get(name) is not None and response["settings"][other] is None:
+            warning = f"warning: {flags[name]} has no effect until {flags[other]} is set too"
+            terminal.echo(warning, error=True)
+    return response
+
+
 def _print_settings(response: dict[str, Any], as_json: bool) -> None:
     row = {"queue": response["queue"], **response["settings"]}
     terminal.print_table(("queue", *_SETTINGS), [row], always_json=as_json)
@@ -124,7 +138,7 @@ def create(
     message-queue create jobs --visibility 120 --max-deliveries 3
     """  # noqa: D301 - click's \b marker needs a regular string
     changes = _merge_changes(options)
-    _print_settings(call(url, token, "PUT", path_of("queues", queue), body=changes), as_json)
+    _print_settings(_change_settings(url, token, queue, changes), as_json)
 
 
 @main.command(short_help="Change or show the settings of a queue.")
@@ -140,10 +154,9 @@ def configure(
     \b
     message-queue configure jobs --retention 86400 --max-length none
     """  # noqa: D301 - click's \b marker needs a regular string
-    path = path_of("queues", queue)
-    response = call(url, token, "GET", path)
+    response = call(url, token, "GET", path_of("queues", queue))
     if changes := _merge_changes(options):
-        response = call(url, token, "PUT", path, body=changes)
+        response = _change_settings(url, token, queue, changes)
     _print_settings(response, as_json)
 
 

@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Struct
 
 from message_queue.api.schemas import SettingsBody, SubscriptionBody, check_name
-from message_queue.core.delivery.message import default_settings
+from message_queue.core.delivery.message import default_settings, is_fifo
 from message_queue.core.operations import (
     ConfigureTopic,
     Response,
@@ -189,12 +189,24 @@ class DeclaringService(NodeService):
     async def _configure_queue(self, queue: str) -> Response:
         """Store a queue's settings. A new queue with SQS attributes starts with SQS's defaults."""
         changes = self._declarations.queues[queue]
+        target = changes.get("dead_letter")
+        if "sqs" in changes and target is not None and is_fifo(target) != is_fifo(queue):
+            log.warning(
+                "--queues_file: only one of %s and its dead-letter queue %s is a FIFO queue, which "
+                "SQS and CreateQueue would reject",
+                queue,
+                target,
+            )
         if "sqs" in changes:
             response = await self.execute(ShowQueue(queue))
             if response.status not in (200, 404):
                 return response
             if response.status == 404:
-                changes = {**attributes.NEW_QUEUE_SETTINGS, **changes}
+                defaults = dict(attributes.NEW_QUEUE_SETTINGS)
+                if changes.get("max_deliveries") or changes.get("dead_letter"):
+                    # One of the two needs the other, which therefore keeps its native default.
+                    del defaults["max_deliveries"], defaults["dead_letter"]
+                changes = {**defaults, **changes}
             stored = msgspec.json.decode(response.body)["settings"].get("sqs") or {}
             if attributes.CREATED_KEY not in stored:
                 keys = attributes.CREATED_KEY, attributes.MODIFIED_KEY

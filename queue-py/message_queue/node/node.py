@@ -26,7 +26,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from message_queue.api.rendering import encode_json_list
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
 from message_queue.core.delivery.machine import PartitionMachine
@@ -68,6 +67,7 @@ from message_queue.node.bootstrap import RingAssignment
 from message_queue.node.events import EventReporter
 from message_queue.node.explain import ReplicationExplainer, with_classroom_timings
 from message_queue.node.forwarding import ForwardHandler
+from message_queue.node.listing import list_share
 from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
@@ -308,12 +308,12 @@ class QueueNode:
     def begin(self, partition: int, op: Operation, done: ResponseCallback) -> Cancel | None:
         """Start an operation locally. Call `done` with None if this node is not the leader."""
         leader = self.serving_leader(partition)
-        if leader is not None:
+        is_list = type(op) is ListQueues or type(op) is ListTopics
+        if leader is not None and not is_list:
             return leader.begin(op, done)
-        if isinstance(op, ListQueues):
-            self.spawn(reply_when_done(self.list_queues, done))
-        elif isinstance(op, ListTopics):
-            self.spawn(reply_when_done(self.list_topics, done))
+        if isinstance(op, (ListQueues, ListTopics)) and (leader or op.partition is None):
+            leaders = list(filter(None, map(self.serving_leader, self.leaders)))
+            self.spawn(reply_when_done(partial(list_share, leaders, op), done))
         elif isinstance(op, ChangeRing) and not self.stopping:
             self.spawn(reply_when_done(partial(self.membership.change, op), done))
         else:
@@ -324,19 +324,6 @@ class QueueNode:
         """Yield the statistics of each queue that this node leads."""
         for leader in list(self.leaders.values()):
             yield from map(leader.queue_stats, leader.queue_names())
-
-    async def list_queues(self) -> Response:
-        """Return a response with the statistics of each queue that this node leads."""
-        return Response(200, await encode_json_list(self.local_queue_stats()))
-
-    async def list_topics(self) -> Response:
-        """Return a response with the description of each topic that this node leads."""
-        descriptions = (
-            leader.fanout.topics.describe(topic)
-            for leader in list(self.leaders.values())
-            for topic in list(leader.fanout.topics.by_name.values())
-        )
-        return Response(200, await encode_json_list(descriptions))
 
     def find_relay(self, partition: int) -> int | None:
         """Return a peer that can reach the partition's leader, if there is one."""

@@ -233,20 +233,6 @@ class Router:
             pending.cancel()
             raise
 
-    async def execute_on(self, position: int, operation: Operation) -> Response:
-        """Run an operation on a specific peer, regardless of leadership and without retries."""
-        if position in self._node.silent_peers:
-            return NO_RESPONSE
-        future: asyncio.Future[Response] = self._loop.create_future()
-        cancel = self.forwards.begin(position, operation, partial(_resolve, future))
-        try:
-            return await asyncio.wait_for(future, RESPONSE_TIMEOUT_S + self._extra_timeout_s)
-        except TimeoutError:
-            return NO_RESPONSE
-        finally:
-            if cancel is not None:
-                cancel()
-
     def _submit(
         self, op: Operation, done: Callable[[Response], None], forward: bool, ordered: bool
     ) -> PendingOperation:
@@ -494,9 +480,9 @@ class Router:
         return [queue for queue in self._logged_leaders if partition_of(queue) == partition]
 
 
-def _resolve(future: asyncio.Future[Response], response: Response | None) -> None:
+def _resolve(future: asyncio.Future[Response], response: Response) -> None:
     if not future.done():  # The future is canceled if the client has disconnected.
-        future.set_result(NO_RESPONSE if response is None else response)
+        future.set_result(response)
 
 
 def _body_bytes(op: Operation) -> int:

@@ -7,15 +7,15 @@ operations, and the node's reports about itself.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
-from collections.abc import Awaitable
 from heapq import nlargest
 from operator import attrgetter
 from typing import Any
 
 import msgspec
 
-from message_queue.core.delivery.message import Settings
+from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import (
     ChangeRing,
     Configure,
@@ -32,15 +32,17 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
+from message_queue.node.listing import collect
 from message_queue.node.node import QueueNode
 from message_queue.step_scheduler import iter_chunks
+
+log = logging.getLogger(__name__)
 
 LEADERLESS_GRACE_S = 1.5
 """How long a partition may lack a leader, as in a failover, before the node is not ready."""
 MAX_DEAD_LETTER_CHAIN = 16
 MAX_QUEUES_IN_METRICS = 100
-"""A node exports per-queue metrics only for this many of its deepest queues."""
-_queue_list_decoder = msgspec.json.Decoder(list[msgspec.Raw])
+"""A node exports per-queue metrics only for this many of its deepest queues and subscriptions."""
 _peek_decoder = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
 """Bodies are left undecoded, because they can contain numbers that do not fit in a float."""
 
@@ -65,6 +67,15 @@ class NodeService:
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Response:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
         new_settings = msgspec.json.decode(changes, type=dict[str, Any])
+        if (new_settings.get("max_deliveries") is None) != (
+            new_settings.get("dead_letter") is None
+        ):
+            response = await self.execute(ShowQueue(queue))
+            if response.status not in (200, 404):
+                return response
+            old_settings = msgspec.convert(msgspec.json.decode(response.body)["settings"], Settings)
+            new_settings = _complete_dead_lettering(queue, old_settings, new_settings)
+            changes = msgspec.json.encode(new_settings)
         target = new_settings.get("dead_letter")
         path = [queue]
         while target is not None:
@@ -137,17 +148,7 @@ class NodeService:
 
     async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Collect the queues from all nodes, and return one page of them, sorted by name."""
-        node = self._node
-        responses = await asyncio.gather(node.list_queues(), *self._ask_peers(ListQueues()))
-        stats_by_name: dict[str, dict[str, Any]] = {}
-        for response in responses:
-            async for texts in iter_chunks(
-                _queue_list_decoder.decode(response.body) if response.status == 200 else ()
-            ):
-                stats_by_name.update(
-                    (queue_stats["queue"], queue_stats)
-                    for queue_stats in map(msgspec.json.decode, texts)
-                )
+        stats_by_name, complete = await collect(self._node, ListQueues, "queue")
         names = sorted([name for name in stats_by_name if name > after])
         page = [stats_by_name[name] for name in names[:limit]]
         placements = [self._describe_placement(partition) for partition in range(PARTITIONS)]
@@ -157,30 +158,13 @@ class NodeService:
                     stats_by_name.get(stats["settings"]["dead_letter"], {})
                 )
                 stats.update(placements[stats["partition"]])
-        all_responded = all(response.status == 200 for response in responses)
-        complete = all_responded and all(placement["owner"] for placement in placements)
         cursor = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
         return {"queues": page, "complete": complete, **cursor}
 
     async def topics(self) -> dict[str, Any]:
         """Collect the topics from all nodes, and return them sorted by name."""
-        responses = await asyncio.gather(self._node.list_topics(), *self._ask_peers(ListTopics()))
-        by_name = {
-            topic["topic"]: topic
-            for response in responses
-            if response.status == 200
-            for topic in msgspec.json.decode(response.body)
-        }
-        complete = all(response.status == 200 for response in responses) and all(self.owners())
+        by_name, complete = await collect(self._node, ListTopics, "topic")
         return {"topics": [by_name[name] for name in sorted(by_name)], "complete": complete}
-
-    def _ask_peers(self, operation: ListQueues | ListTopics) -> list[Awaitable[Response]]:
-        node = self._node
-        return [
-            node.router.execute_on(position, operation)
-            for position in node.addresses
-            if position != node.position
-        ]
 
     # --- Node status ------------------------------------------------------------------------------
 
@@ -277,7 +261,20 @@ class NodeService:
         ]
         deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
         stats = [leaders[partition_of(queue.name)].queue_stats(queue.name) for queue in deepest]
-        return self._current_metrics().as_prometheus(stats, len(queues_led))
+        return self._current_metrics().as_prometheus(stats, len(queues_led), self._most_pending())
+
+    def _most_pending(self) -> dict[str, dict[str, int]]:
+        """Return the pending messages of the subscriptions that lag most, by topic and queue."""
+        counts = (
+            (leader.fanout.topics.pending(topic, subscriber), topic.name, queue)
+            for leader in self._node.leaders.values()
+            for topic in leader.fanout.topics.by_name.values()
+            for queue, subscriber in topic.subscribers.items()
+        )
+        pending: dict[str, dict[str, int]] = {}
+        for count, topic, queue in nlargest(MAX_QUEUES_IN_METRICS, counts):
+            pending.setdefault(topic, {})[queue] = count
+        return pending
 
     def _current_metrics(self) -> Metrics:
         self._node.links.update_metrics(self._node.metrics)
@@ -314,6 +311,23 @@ class NodeService:
         if response.status in (200, 202):
             await self._node.membership.wait_for_ring(response)
         return response
+
+
+def _complete_dead_lettering(queue: str, old: Settings, changes: dict[str, Any]) -> dict[str, Any]:
+    """Complete changes that set only one of `max_deliveries` and `dead_letter`.
+
+    Neither has an effect without the other. An SQS queue starts with neither, so the missing one
+    receives its native default. In any other case a client has disabled it, so only log a warning.
+    """
+    has_limit = changes.get("max_deliveries") is not None
+    name, other = (
+        ("max_deliveries", "dead_letter") if has_limit else ("dead_letter", "max_deliveries")
+    )
+    if old.follows_sqs and other not in changes and getattr(old, other) is None:
+        changes = {**changes, other: getattr(default_settings(queue), other)}
+    if changes.get(other, getattr(old, other)) is None:
+        log.warning("queue %s: %s has no effect until %s is set too", queue, name, other)
+    return changes
 
 
 def _count_messages(stats: dict[str, Any]) -> int:

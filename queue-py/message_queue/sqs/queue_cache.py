@@ -6,8 +6,6 @@ A queue's *owner* is the node that leads its partition, and therefore has its cu
 from __future__ import annotations
 
 import asyncio
-from functools import cache
-from itertools import count
 from typing import Any, Final
 
 import msgspec
@@ -15,8 +13,7 @@ import msgspec
 from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import Response, ShowQueue
-from message_queue.core.placement.ring import PARTITIONS, partition_of
-from message_queue.sqs.errors import no_such_queue, to_sqs_error
+from message_queue.sqs.errors import SqsError, no_such_queue, to_sqs_error
 from message_queue.sqs.messages import QueueOptions, queue_options
 
 CACHE_TTL_S: Final = 1.0
@@ -77,7 +74,7 @@ class QueueCache:
         """Return the same as `stats`, or None if the queue does not exist."""
         if not 0 < len(queue.encode()) <= 256 or "\x00" in queue:
             return None
-        response: Response = await self._service.execute(ShowQueue(queue))
+        response: Response = await self._service.execute(ShowQueue(queue, with_configured=True))
         if response.status == 404:
             return None
         if response.status != 200:
@@ -92,28 +89,9 @@ class QueueCache:
         """
         listing: Any = await self._service.queues()
         if not listing["complete"]:
-            # A node is unreachable. The list is still complete if every partition has a responsive
-            # leader, so check that and list again.
-            requests = [
-                self._service.execute(ShowQueue(name)) for name in _one_name_per_partition()
-            ]
-            for response in await asyncio.gather(*requests):
-                if response.status not in (200, 404):
-                    raise to_sqs_error(response)
-            listing = await self._service.queues()
+            raise SqsError("ServiceUnavailable", "Some queues cannot be listed at the moment.", 503)
         return {stats["queue"]: stats["settings"]["dead_letter"] for stats in listing["queues"]}
 
     def invalidate(self, queue: str) -> None:
         """Drop the cached options of a queue that has changed."""
         self._remote.pop(queue, None)
-
-
-@cache
-def _one_name_per_partition() -> tuple[str, ...]:
-    """Return one queue name for each partition. The queues need not exist."""
-    names: dict[int, str] = {}
-    candidates = map(str, count())
-    while len(names) < PARTITIONS:
-        name = next(candidates)
-        names[partition_of(name)] = name
-    return tuple(names.values())
