@@ -61,10 +61,15 @@ class QueueActions:
         stats = await self._cache.find(name)
         if stats is None:
             changes = {**attributes.NEW_QUEUE_SETTINGS, **changes}
+        elif stats.get("configured") and not request.is_admin:
+            # Changing a queue that has stored settings needs `admin`, as in `SetQueueAttributes`.
+            _check_conflict(requested, attributes.from_stats(stats, request.region))
+            changes = {}
         elif requested and msgspec.convert(stats["settings"], Settings) == default_settings(name):
-            # The queue was created by its first message, so it receives the requested attributes.
-            # The default retention period is omitted, because it would expire existing messages.
-            changes = {**attributes.NEW_QUEUE_SETTINGS, "retention_ms": None, **changes}
+            # The queue has no settings of its own, so it receives the requested attributes. The
+            # default retention period is omitted, because it would expire existing messages.
+            if not stats.get("configured"):
+                changes = {**attributes.NEW_QUEUE_SETTINGS, "retention_ms": None, **changes}
         else:
             _check_conflict(requested, attributes.from_stats(stats, request.region))
             # A queue from the native API keeps its settings. Storing the SQS properties makes the

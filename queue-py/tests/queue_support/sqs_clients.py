@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 
 import boto3
 import pytest
@@ -96,3 +97,19 @@ def native_request(url: str, body: object = None, method: str | None = None) -> 
     request = urllib.request.Request(url, data, method=method)  # noqa: S310 - the tests' own nodes
     with urllib.request.urlopen(request, timeout=20) as response:  # noqa: S310
         return json.loads(response.read() or b"null")
+
+
+def call(
+    cluster: Cluster, token: str, method: str, path: str, body: object = None, node: int = 0
+) -> tuple[int, Any]:
+    """Send a native request, and return the status and the decoded body."""
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(  # noqa: S310
+        cluster.url(node, path), data, {"Authorization": f"Bearer {token}"}, method=method
+    )
+    try:
+        response = urllib.request.urlopen(request, timeout=20)  # noqa: S310
+    except HTTPError as error:
+        response = error
+    with response:
+        return response.status, json.loads(response.read() or b"null")

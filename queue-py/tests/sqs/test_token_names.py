@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import boto3
@@ -17,7 +16,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from message_queue import QueueClient, Refused
-from queue_support.sqs_clients import KEY, SECRET, queue_arn, sqs_client, sqs_cluster
+from queue_support.sqs_clients import KEY, SECRET, call, queue_arn, sqs_client, sqs_cluster
 from queue_support.stream_client import DEADLINE_S, StreamClient
 from testkit.cluster import Cluster
 
@@ -62,22 +61,6 @@ def cluster(root: Path) -> Iterator[Cluster]:
                 call(cluster, "ops", "PUT", f"/topics/{topic}/subscriptions/{queue}")
         call(cluster, "ops", "PUT", "/queues/shop-dead", {})
         yield cluster
-
-
-def call(
-    cluster: Cluster, token: str, method: str, path: str, body: object = None, node: int = 0
-) -> tuple[int, Any]:
-    """Send a native request, and return the status and the decoded body."""
-    data = None if body is None else json.dumps(body).encode()
-    request = Request(  # noqa: S310
-        cluster.url(node, path), data, {"Authorization": f"Bearer {token}"}, method=method
-    )
-    try:
-        response = urlopen(request, timeout=20)  # noqa: S310
-    except HTTPError as error:
-        response = error
-    with response:
-        return response.status, json.loads(response.read() or b"null")
 
 
 def lease_other_message(cluster: Cluster) -> dict[str, str]:

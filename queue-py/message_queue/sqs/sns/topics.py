@@ -86,6 +86,10 @@ class TopicActions:
             if error.shape != "NotFound":
                 raise
             stored = {}
+        else:
+            # Only `admin` may make an existing topic reject messages, as in `SetTopicAttributes`.
+            if not (stored or request.is_admin) and changes.get("MaximumMessageSize"):
+                raise invalid("Attributes", "Topic already exists with different attributes")
         if not stored:  # The topic is new, or was created through the native API.
             await execute(
                 self._service, ConfigureTopic(topic, {"Owner": ACCOUNT, **changes, **tags})
