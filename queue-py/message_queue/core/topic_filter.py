@@ -7,62 +7,178 @@ conditions, and a message matches if each named header satisfies at least one of
 
 A single condition may be written without the list. The key `$or` holds a list of filters, of which
 at least one must match. If a header is a list, as SNS's `String.Array` is, any element may match.
+
+A *body filter* applies a policy to the fields of the message's body instead. Its policy can be
+nested, so its conditions always need the list:
+
+    {"$body": {"matches": {"customer": {"country": ["ID", "SG"]}}}}
+
+Earlier releases reject `matches` as an unknown operator. They therefore cannot mistake a body
+filter for one on headers, and no filter that they stored has changed its meaning.
 """
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Callable, Mapping
-from decimal import Decimal
-from math import isfinite
-from typing import Any, Final, TypeGuard
+from collections.abc import Mapping
+from functools import cached_property
+from itertools import accumulate
+from typing import Any, Final
 
 import msgspec
 
-MAX_CONDITIONS: Final = 150
-"""The limit of SNS. It bounds the time that matching one message takes."""
+from message_queue.core.filter_conditions import (
+    MAX_CONDITIONS,
+    MISSING,
+    Condition,
+    parse_conditions,
+)
+
 MAX_OR_DEPTH: Final = 5
+MAX_POLICY_DEPTH: Final = 16
+"""The limit on the nesting of the fields in a body filter."""
+MAX_BODY_DEPTH: Final = 100
+"""A body with deeper nesting matches no body filter.
+
+The decoder's own limit depends on the Python version and on the depth of the call stack.
+"""
 MAX_FILTER_BYTES: Final = 32 << 10
 """The limit on a filter's JSON text. Every election transfers all filters of the partition."""
-_MISSING: Final = object()
-"""Stands for the value of a header that the message does not have."""
-_COMPARISONS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
-    "=": operator.eq,
-    "<": operator.lt,
-    "<=": operator.le,
-    ">": operator.gt,
-    ">=": operator.ge,
-}
-_TEXT_TESTS: Final[Mapping[str, Callable[[str, str], bool]]] = {
-    "prefix": str.startswith,
-    "suffix": str.endswith,
-    "equals-ignore-case": lambda value, text: value.casefold() == text.casefold(),
-}
-_OPERATORS: Final = sorted([*_TEXT_TESTS, "anything-but", "exists", "numeric"])
+MAX_STEPS: Final = 300_000
+"""The budget of one publish. Matching blocks the event loop, which must renew leader leases."""
+_CHARS_PER_STEP: Final = 16
+_VISIT_STEPS: Final = 4
+"""The cost of looking up a field, without that of its conditions."""
+_BODY_KEY: Final = "$body"
+_BODY_OPERATOR: Final = "matches"
+_NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
+_DEPTH_CHANGES: Final = dict(zip(b"[]{}", (1, -1, 1, -1), strict=True))
+_decoder: Final = msgspec.json.Decoder(float_hook=float)  # The hook turns 1e999 into infinity.
 
-_Condition = Callable[[object], bool]
+
+class BudgetExceededError(Exception):
+    """Matching the messages of one publish would take more than `MAX_STEPS`."""
+
+
+class Budget:
+    """The steps that are left for matching one publish.
+
+    Only the work that grows with the size of a message counts: matching bodies, the elements of
+    lists, and searches in strings. The limits on conditions and subscriptions bound the rest.
+    """
+
+    def __init__(self) -> None:
+        self._steps = MAX_STEPS
+
+    def spend(self, steps: int) -> None:
+        """Deduct the cost of work that is about to start, or raise `BudgetExceededError`."""
+        self._steps -= steps
+        if self._steps < 0:
+            raise BudgetExceededError
+
+
+class Candidate:
+    """A message to be matched. Its JSON is decoded at most once, when a filter first needs it."""
+
+    def __init__(self, headers: bytes | None, body: bytes) -> None:
+        self._headers = headers
+        self._body = body
+
+    @cached_property
+    def headers(self) -> Mapping[str, object]:
+        """The headers by name."""
+        headers = _decode(self._headers or b"{}")
+        return headers if isinstance(headers, dict) else {}
+
+    @cached_property
+    def body(self) -> Mapping[str, object] | None:
+        """The body's fields, or None unless it is a JSON object or a string that contains one."""
+        text, body = self._body, _decode(self._body)
+        if isinstance(body, str):  # The body of an SNS message is always a string.
+            text = body.encode()
+            body = _decode(text)
+        return body if isinstance(body, dict) and not _is_too_deep(text) else None
+
+
+class _Policy:
+    """The rules for the fields of one object: a message's headers, its body or a part of that."""
+
+    def __init__(self) -> None:
+        self.conditions: dict[str, Condition] = {}
+        self.nested: dict[str, _Policy] = {}
+        self.alternatives: list[_Policy] = []
+        self.condition_count = 0
+        """The number of conditions, including those in `nested` and `alternatives`."""
+
+    def matches_headers(self, headers: Mapping[str, object], budget: Budget) -> bool:
+        for name, condition in self.conditions.items():
+            value = headers.get(name, MISSING)
+            if isinstance(value, list):
+                is_match = _matches_any(condition, value, budget)
+            elif condition.needs_version_3:
+                is_match = _matches_any(condition, [value], budget)
+            else:
+                is_match = condition.test(value)
+            if not is_match:
+                return False
+        return not self.alternatives or any(
+            policy.matches_headers(headers, budget) for policy in self.alternatives
+        )
+
+    def matches_fields(self, fields: Mapping[str, object], budget: Budget) -> bool:
+        """Match an object of the body. In a list of objects, one element must satisfy all rules."""
+        budget.spend(_VISIT_STEPS)
+        for name, condition in self.conditions.items():
+            # As in SNS, conditions see only leaves. An object or an empty list counts as missing.
+            items = _flatten(fields.get(name, MISSING), budget)
+            leaves = [item for item in items if not isinstance(item, dict)]
+            if not _matches_any(condition, leaves or [MISSING], budget):
+                return False
+        for name, nested in self.nested.items():
+            items = _flatten(fields.get(name), budget)
+            objects = [item for item in items if isinstance(item, dict)]
+            if not any(nested.matches_fields(item, budget) for item in objects or [{}]):
+                return False
+        return not self.alternatives or any(
+            policy.matches_fields(fields, budget) for policy in self.alternatives
+        )
+
+    def needs_version_3(self) -> bool:
+        return any(condition.needs_version_3 for condition in self.conditions.values()) or any(
+            policy.needs_version_3() for policy in self.alternatives
+        )
 
 
 class Filter:
-    """A parsed filter. Create it with `parse_filter`."""
+    """A parsed filter. Create it with `parse_filter`.
 
-    def __init__(self, conditions: dict[str, list[_Condition]], alternatives: list[Filter]) -> None:
-        self._conditions = conditions
-        self._alternatives = alternatives
+    Attributes:
+        needs_version_3: Whether nodes with an older peer protocol cannot parse the filter.
+    """
 
-    def matches(self, headers: Mapping[str, object]) -> bool:
-        """Return whether a message with these headers passes the filter."""
-        for name, conditions in self._conditions.items():
-            value = headers.get(name, _MISSING)
-            values = value if isinstance(value, list) else (value,)
-            if not any(condition(item) for condition in conditions for item in values):
-                return False
-        return not self._alternatives or any(item.matches(headers) for item in self._alternatives)
+    def __init__(self, policy: _Policy, is_for_body: bool) -> None:
+        self._policy = policy
+        self._is_for_body = is_for_body
+        self.needs_version_3 = is_for_body or policy.needs_version_3()
 
-    def count_conditions(self) -> int:
-        """Return the total number of conditions."""
-        own_count = sum(map(len, self._conditions.values()))
-        return own_count + sum(item.count_conditions() for item in self._alternatives)
+    def matches(self, message: Candidate, budget: Budget) -> bool:
+        """Return whether a message passes the filter, or raise `BudgetExceededError`."""
+        if not self._policy.condition_count:
+            return True
+        if not self._is_for_body:
+            return self._policy.matches_headers(message.headers, budget)
+        return message.body is not None and self._policy.matches_fields(message.body, budget)
+
+
+def body_filter(policy: dict[str, Any]) -> dict[str, Any]:
+    """Return the filter that applies a policy to the message's body."""
+    return {_BODY_KEY: {_BODY_OPERATOR: policy}}
+
+
+def body_policy(document: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the policy in a body filter, or None for any other filter."""
+    condition = document.get(_BODY_KEY)
+    policy = condition.get(_BODY_OPERATOR) if isinstance(condition, dict) else None
+    return policy if isinstance(policy, dict) and document == body_filter(policy) else None
 
 
 def parse_filter(document: object) -> Filter:
@@ -71,113 +187,79 @@ def parse_filter(document: object) -> Filter:
     Raises:
         ValueError: The filter is invalid. The message names the header and the cause.
     """
-    result = _parse(document, depth=0)
-    if result.count_conditions() > MAX_CONDITIONS:
+    fields = body_policy(document) if isinstance(document, dict) else None
+    policy = _parse(document if fields is None else fields, fields is not None, 0, 0)
+    if policy.condition_count > MAX_CONDITIONS:
         raise ValueError(f"A filter can have at most {MAX_CONDITIONS} conditions")
     if len(msgspec.json.encode(document)) > MAX_FILTER_BYTES:
         raise ValueError(f"A filter can have at most {MAX_FILTER_BYTES:,} bytes")
-    return result
+    return Filter(policy, fields is not None)
 
 
-def _parse(document: object, depth: int) -> Filter:
+def _parse(document: object, is_for_body: bool, depth: int, or_depth: int) -> _Policy:
     if not isinstance(document, dict):
-        raise ValueError("A filter must be an object that maps header names to conditions")  # noqa: TRY004
-    conditions: dict[str, list[_Condition]] = {}
-    alternatives: list[Filter] = []
+        raise ValueError("A filter must be an object that maps names to conditions")  # noqa: TRY004
+    policy = _Policy()
     for name, value in document.items():
-        if name == "$or":
-            if not (isinstance(value, list) and value and all(value)):
-                raise ValueError("$or: Expected a list of filters, none of which is empty")
-            if depth == MAX_OR_DEPTH:
-                raise ValueError(f"$or: Cannot be nested more than {MAX_OR_DEPTH} levels deep")
-            alternatives = [_parse(item, depth + 1) for item in value]
-            continue
         try:
-            conditions[name] = [_parse_condition(item) for item in _as_list(value)]
+            if name == "$or":
+                if not (isinstance(value, list) and value and all(value)):
+                    raise ValueError("Expected a list of filters, none of which is empty")
+                if or_depth == MAX_OR_DEPTH:
+                    raise ValueError(f"Cannot be nested more than {MAX_OR_DEPTH} levels deep")
+                policy.alternatives = [
+                    _parse(item, is_for_body, depth, or_depth + 1) for item in value
+                ]
+            elif is_for_body and not isinstance(value, list):
+                if not (isinstance(value, dict) and value):
+                    raise ValueError("Expected a list of conditions, or an object with fields")
+                if depth == MAX_POLICY_DEPTH:
+                    raise ValueError(f"Cannot be nested more than {MAX_POLICY_DEPTH} levels deep")
+                policy.nested[name] = _parse(value, is_for_body, depth + 1, or_depth)
+            else:
+                policy.conditions[name] = parse_conditions(value)
+                policy.condition_count += len(value) if isinstance(value, list) else 1
         except ValueError as error:
             raise ValueError(f"{name[:256]}: {error}") from None
-    return Filter(conditions, alternatives)
+    for part in (*policy.nested.values(), *policy.alternatives):
+        policy.condition_count += part.condition_count
+    return policy
 
 
-def _as_list(value: object) -> list[object]:
-    if value == []:
-        raise ValueError("An empty list matches no message")
-    return value if isinstance(value, list) else [value]
+def _matches_any(condition: Condition, values: list[object], budget: Budget) -> bool:
+    budget.spend(_VISIT_STEPS + condition.steps * len(values))
+    if condition.scans:
+        chars = sum(len(value) for value in values if isinstance(value, str))
+        budget.spend(condition.scans * chars // _CHARS_PER_STEP)
+    return any(map(condition.test, values))
 
 
-def _parse_condition(condition: object) -> _Condition:
-    if not isinstance(condition, dict):
-        return _parse_constant(condition)
-    if len(condition) != 1:
-        raise ValueError("A condition must have exactly one operator")
-    [(name, operand)] = condition.items()
-    if name in _TEXT_TESTS:
-        return _parse_text_test(name, operand)
-    if name == "numeric":
-        return _parse_range(operand)
-    if name == "anything-but":
-        return _parse_exclusion(operand)
-    if name == "exists":
-        if not isinstance(operand, bool):
-            raise ValueError("exists: Expected true or false")
-        return lambda value: (value is not _MISSING) is operand
-    raise ValueError(f"Unknown operator {name[:64]!r}. Use one of {', '.join(_OPERATORS)}")
+def _flatten(value: object, budget: Budget) -> list[object]:
+    """Return the elements of a list and of the lists in it, or else the value alone."""
+    items: list[object] = []
+    lists: list[list[object]] = [[value]]
+    while lists:
+        elements = lists.pop()
+        budget.spend(1 + len(elements))
+        for element in elements:
+            if isinstance(element, list):
+                lists.append(element)
+            else:
+                items.append(element)
+    return items
 
 
-def _parse_constant(constant: object) -> _Condition:
-    if _is_number(constant):
-        return _parse_range(["=", constant])
-    if constant is None or isinstance(constant, str | bool):
-        # Compare the types too, because Python considers True equal to 1.
-        return lambda value: type(value) is type(constant) and value == constant
-    raise ValueError("Expected a string, a finite number, true, false, null or an operator")
+def _decode(text: bytes) -> object:
+    try:
+        return _decoder.decode(text)
+    except (msgspec.MsgspecError, RecursionError):
+        return None
 
 
-def _parse_text_test(name: str, text: object) -> _Condition:
-    if not isinstance(text, str):
-        raise ValueError(f"{name}: Expected a string")  # noqa: TRY004
-    test = _TEXT_TESTS[name]
-    return lambda value: isinstance(value, str) and test(value, text)
-
-
-def _parse_range(operand: object) -> _Condition:
-    """Parse a list such as `[">", 0, "<=", 5]`."""
-    if not (
-        isinstance(operand, list)
-        and len(operand) in (2, 4)
-        and all(isinstance(name, str) and name in _COMPARISONS for name in operand[::2])
-        and all(map(_is_number, operand[1::2]))
-    ):
-        raise ValueError('numeric: Expected one or two comparisons, such as [">", 0, "<=", 5]')
-    if any(type(bound) is int and bound.bit_length() > 63 for bound in operand[1::2]):
-        raise ValueError("An integer must fit in 64 bits")  # Peers exchange filters as MessagePack.
-    bounds = [
-        (_COMPARISONS[name], _to_comparable(bound))
-        for name, bound in zip(operand[::2], operand[1::2], strict=True)
-    ]
-    return lambda value: (
-        _is_number(value) and all(test(_to_comparable(value), bound) for test, bound in bounds)
-    )
-
-
-def _parse_exclusion(operand: object) -> _Condition:
-    """Parse the operand of `anything-but`. A missing header does not match, as in SNS."""
-    if isinstance(operand, dict):
-        if len(operand) != 1 or not operand.keys() <= _TEXT_TESTS.keys():
-            raise ValueError(f"anything-but: Expected values, or one of {', '.join(_TEXT_TESTS)}")
-        [(name, texts)] = operand.items()
-        excluded = [_parse_text_test(name, text) for text in _as_list(texts)]
-    else:
-        excluded = [_parse_constant(constant) for constant in _as_list(operand)]
-    if len(excluded) > MAX_CONDITIONS:
-        raise ValueError(f"anything-but: Expected at most {MAX_CONDITIONS} values")
-    return lambda value: value is not _MISSING and not any(test(value) for test in excluded)
-
-
-def _is_number(value: object) -> TypeGuard[int | float | Decimal]:
-    return type(value) is int or (isinstance(value, float | Decimal) and isfinite(value))
-
-
-def _to_comparable(number: int | float | Decimal) -> int | float:
-    """Convert a `Decimal` to a float, because `Decimal("0.1")` does not equal the float 0.1."""
-    return float(number) if isinstance(number, Decimal) else number
+def _is_too_deep(text: bytes) -> bool:
+    """Return whether valid JSON is nested more than `MAX_BODY_DEPTH` levels deep."""
+    if text.count(b"[") + text.count(b"{") <= MAX_BODY_DEPTH:
+        return False
+    outside_strings = text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2]
+    brackets = b"".join(outside_strings).translate(None, _NOT_BRACKETS)
+    return max(accumulate(map(_DEPTH_CHANGES.__getitem__, brackets))) > MAX_BODY_DEPTH

@@ -37,6 +37,8 @@ from message_queue.node.node import QueueNode
 from message_queue.node.service import NodeService
 from message_queue.sqs import attributes
 from message_queue.sqs.errors import SqsError
+from message_queue.sqs.protections import warn_if_requested
+from message_queue.sqs.sns.attributes import CREATED_BY_SNS, to_new_topic_changes
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.formats import strict_json
 from message_queue.vendor.nodekit.http.errors import ApiError
@@ -62,9 +64,10 @@ class QueueDeclaration(SettingsBody, frozen=True, forbid_unknown_fields=True):
 
 
 class TopicDeclaration(Struct, frozen=True, forbid_unknown_fields=True):
-    """A topic's subscriptions by queue, each with the fields of the route that creates it."""
+    """A topic's SNS attributes, and its subscriptions with the fields of their route, by queue."""
 
     subscriptions: dict[str, dict[str, Any]] = {}
+    sns: dict[str, str | int | bool | dict[str, Any]] = {}
 
 
 class _Document(Struct, frozen=True, forbid_unknown_fields=True):
@@ -80,11 +83,13 @@ class Declarations:
     Attributes:
         queues: The changes to the settings of each queue.
         topics: The subscriptions of each topic, by queue.
+        topic_attributes: The changes to the attributes of each topic.
     """
 
     def __init__(self) -> None:
         self.queues: dict[str, dict[str, Any]] = {}
         self.topics: dict[str, dict[str, Subscription]] = {}
+        self.topic_attributes: dict[str, dict[str, str | None]] = {}
 
     @classmethod
     def load(cls, path: Path) -> Declarations:
@@ -98,6 +103,9 @@ class Declarations:
                 )
             for name, entry in document.topics.items():
                 declarations.topics[name] = _parse_entry("topic", name, partial(_topic, entry))
+                declarations.topic_attributes[name] = _parse_entry(
+                    "topic", name, partial(_topic_attributes, name, entry)
+                )
             declarations._add_named_queues()
             declarations.queues_in_stages()  # Check for dead-letter cycles.
         except OSError as error:
@@ -161,6 +169,8 @@ class DeclaringService(NodeService):
             await asyncio.sleep(POLL_INTERVAL_S)
         self._not_ready_until_s = asyncio.get_running_loop().time() + MAX_NOT_READY_S
         queues, topics = self._declarations.queues, self._declarations.topics
+        for name, changes in queues.items():
+            warn_if_requested(f"queue {name}", changes.get("sqs", {}))
         for stage in self._declarations.queues_in_stages():
             await asyncio.gather(
                 *(
@@ -173,7 +183,9 @@ class DeclaringService(NodeService):
         log.info("--queues_file: applied %d queues and %d topics", len(queues), len(topics))
 
     async def _store_topic(self, topic: str) -> None:
-        await self._store(f"topic {topic}", partial(self.execute, ConfigureTopic(topic)))
+        changes = self._declarations.topic_attributes[topic]
+        warn_if_requested(f"topic {topic}", changes)
+        await self._store(f"topic {topic}", partial(self.execute, ConfigureTopic(topic, changes)))
         for queue, options in self._declarations.topics[topic].items():
             request = partial(self.execute, Subscribe(topic, queue, options))
             await self._store(f"the subscription of {queue} to {topic}", request)
@@ -233,12 +245,7 @@ def _queue(name: str, entry: Any) -> dict[str, Any]:
     declaration = msgspec.convert(entry, QueueDeclaration)
     changes = {key: value for key, value in entry.items() if key != "sqs"}
     if "sqs" in entry:
-        requested = attributes.normalize(
-            {
-                key: value if isinstance(value, str) else msgspec.json.encode(value).decode()
-                for key, value in declaration.sqs.items()
-            }
-        )
+        requested = attributes.normalize(_to_strings(declaration.sqs))
         attributes.check_queue_name(
             name, {"FifoQueue": str(name.endswith(".fifo")).lower()} | requested
         )
@@ -258,6 +265,23 @@ def _topic(entry: Any) -> dict[str, Subscription]:
     return {
         queue: _parse_entry("subscription of", queue, partial(_subscription, options))
         for queue, options in msgspec.convert(entry, TopicDeclaration).subscriptions.items()
+    }
+
+
+def _topic_attributes(name: str, entry: Any) -> dict[str, str | None]:
+    """Convert the declaration of a topic into the changes for a `ConfigureTopic` operation."""
+    if "sns" not in entry:
+        return {}
+    requested = _to_strings(msgspec.convert(entry, TopicDeclaration).sns)
+    requested.setdefault("FifoTopic", str(name.endswith(".fifo")))
+    return {**CREATED_BY_SNS, **to_new_topic_changes(name, requested)}
+
+
+def _to_strings(values: dict[str, Any]) -> dict[str, str]:
+    """Convert JSON values into the strings that SQS and SNS expect as attributes."""
+    return {
+        name: value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        for name, value in values.items()
     }
 
 

@@ -19,6 +19,7 @@ from message_queue.core.ids import tag_lsn, untag_lsn
 from message_queue.core.operations import (
     RESUME_ORDER,
     Cancel,
+    ConfigureTopic,
     Consume,
     Extend,
     Forward,
@@ -33,6 +34,7 @@ from message_queue.core.operations import (
     Revoke,
     Settle,
     SettleRuns,
+    Subscribe,
     Ticket,
     Version2Operation,
     definite_failure,
@@ -40,6 +42,7 @@ from message_queue.core.operations import (
     unknown_outcome,
 )
 from message_queue.core.placement.ring import stable_hash
+from message_queue.core.topic_versions import NOT_UPGRADED, needs_version_3
 
 MAX_FORWARDS = 20_000
 """Maximum number of forwarded operations in flight."""
@@ -110,6 +113,13 @@ class ForwardSender:
             wire_operation, tags = _split_tags(operation)
         elif type(operation) in _VERSION_2_TYPES and self._protocol_version(position) < 2:
             done(_response_of_older_release(operation))
+            return None
+        elif (
+            isinstance(operation, (Subscribe, ConfigureTopic))
+            and self._protocol_version(position) < 3
+            and needs_version_3(operation)
+        ):
+            done(NOT_UPGRADED)
             return None
         forward = Forward(number, wire_operation, order, tags, relay, relayed_for)
         if len(self._waiting) >= MAX_FORWARDS or not self._send(position, forward):

@@ -518,6 +518,10 @@ class QueueNode:
         """Return the protocol version of the connection to a peer."""
         return self.links.version(position)
 
+    def all_peers_support(self, version: int) -> bool:
+        """Return whether all peers are known to support a protocol version."""
+        return self.links.all_support(version)
+
     def on_batch(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
         """Handle a frame of messages from a peer."""
         if self.config.classroom:

@@ -68,6 +68,8 @@ from message_queue.core.operations import (
     unknown_outcome,
 )
 from message_queue.core.sequence_sets import Spans
+from message_queue.core.topic_filter import BudgetExceededError
+from message_queue.core.topic_versions import NOT_UPGRADED, needs_version_3, uses_version_3
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover, MovingNode
@@ -100,6 +102,13 @@ _NEVER_MS = 1 << 62
 _NO_CONTENT = Response(204)
 _UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
 _REVOKED = error_response(409, "Consumer was replaced")
+_TOO_COSTLY = error_response(
+    400,
+    "Invalid field",
+    field="messages",
+    detail="Matching the subscriptions' filters would take too long. Publish fewer messages at "
+    "once, or shorten the lists and strings that the filters examine",
+)
 _json = msgspec.json.Encoder()
 
 
@@ -153,6 +162,9 @@ class LeadingNode(MovingNode, Protocol):
 
     def may_serve(self, partition: int) -> bool:
         """Return whether the node currently holds the partition's leader lease."""
+
+    def all_peers_support(self, version: int) -> bool:
+        """Return whether all peers are known to support a protocol version."""
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Report a new operation, and schedule a proposal of the leader's next batch."""
@@ -249,6 +261,8 @@ class PartitionLeader:
         elif isinstance(op, Purge) and (topics := self._topics_to_purge(op)):
             node.spawn(reply_when_done(partial(self._purge_with_pending, op, topics), done))
             return None
+        elif isinstance(op, (Subscribe, ConfigureTopic)) and self._must_wait_for_upgrade(op):
+            response = NOT_UPGRADED
         else:
             if isinstance(op, (Subscribe, Configure)):
                 queue, op = self._keeper.plan(op)
@@ -304,6 +318,12 @@ class PartitionLeader:
                 response = topics.show(op)
         return response
 
+    def _must_wait_for_upgrade(self, op: Subscribe | ConfigureTopic) -> bool:
+        if self.node.all_peers_support(3) or not needs_version_3(op):
+            return False
+        topic = self.fanout.topics.by_name.get(op.topic)
+        return topic is None or not uses_version_3(topic)
+
     async def _keep_and_run(self, queue: str, op: Subscribe | Configure) -> Response | None:
         """Make a queue permanent, and then run the marked operation that refers to it."""
         response = await self._keeper.keep(queue)
@@ -353,7 +373,11 @@ class PartitionLeader:
         if (rejection := self.fanout.topics.check_publish(op)) is not None:
             done(rejection)
             return
-        entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
+        try:
+            entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
+        except BudgetExceededError:
+            done(_TOO_COSTLY)
+            return
         if entries is None:
             done(no_such_topic(op.topic))
             return

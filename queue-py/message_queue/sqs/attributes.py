@@ -15,6 +15,7 @@ import msgspec
 from message_queue.core.delivery.message import Settings
 from message_queue.sqs.errors import SqsError, invalid_parameter, invalid_value
 from message_queue.sqs.messages import MAX_MESSAGE_BYTES, arn
+from message_queue.sqs.protections import UNREPORTED_ATTRIBUTES, storage_key
 
 TAG_PREFIX: Final = "tag."
 MOVE_TASKS_KEY: Final = "MoveTasks"
@@ -64,11 +65,6 @@ _FIFO_DEFAULTS: Final[Mapping[str, str]] = {
     "DeduplicationScope": "queue",
     "FifoThroughputLimit": "perQueue",
 }
-ENCRYPTION_ATTRIBUTES: Final = ("KmsMasterKeyId", "SqsManagedSseEnabled")
-"""Attributes that are accepted, so that programs written for SQS run, but are never reported.
-
-Messages are not encrypted at rest, and an audit must not conclude that they are.
-"""
 SETTABLE_ATTRIBUTES: Final = frozenset({*_RANGES, *_CHOICES, *_TEXT_ATTRIBUTES})
 KNOWN_ATTRIBUTES: Final = SETTABLE_ATTRIBUTES | {
     *_COUNT_ATTRIBUTES,
@@ -196,8 +192,9 @@ def to_settings_changes(attributes: Mapping[str, str], now_s: int) -> dict[str, 
             target = queue_from_arn(policy.deadLetterTargetArn) if policy is not None else None
             changes["dead_letter"] = target
             changes["max_deliveries"] = policy.maxReceiveCount if policy is not None else None
-        elif name in ENCRYPTION_ATTRIBUTES:
+        elif name in UNREPORTED_ATTRIBUTES:
             sqs_settings[name] = None  # Remove the value that an earlier release may have stored.
+            sqs_settings[storage_key(name)] = value or None
         elif name != "FifoQueue":  # The `.fifo` suffix of the name already implies it.
             sqs_settings[name] = value or None  # None removes the attribute.
     return changes
@@ -220,7 +217,7 @@ def from_stats(stats: Mapping[str, Any], region: str) -> dict[str, str]:
     return result | {
         name: value
         for name, value in (settings.sqs or {}).items()
-        if name in KNOWN_ATTRIBUTES and name not in ENCRYPTION_ATTRIBUTES
+        if name in KNOWN_ATTRIBUTES and name not in UNREPORTED_ATTRIBUTES
     }
 
 
@@ -254,7 +251,7 @@ def find_conflict(attributes: Mapping[str, str], existing: Mapping[str, str]) ->
         elif name == "RedriveAllowPolicy":
             is_same = parse_redrive_allow_policy(value) == parse_redrive_allow_policy(current)
         else:
-            is_same = value == current or name in ENCRYPTION_ATTRIBUTES
+            is_same = value == current or name in UNREPORTED_ATTRIBUTES
         if not is_same:
             return name
     return None

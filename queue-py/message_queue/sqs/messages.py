@@ -73,6 +73,7 @@ class QueueOptions(Struct, frozen=True):
     visibility_ms: int = DEFAULT_VISIBILITY_MS
     allows_any_character: bool = False
     """Whether a body may contain control characters, as in SNS."""
+    max_attributes: int = MAX_ATTRIBUTES
 
 
 def queue_options(queue: str, settings: Settings) -> QueueOptions:
@@ -116,7 +117,7 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
     attributes_md5: str | UnsetType = UNSET
     system_md5: str | UnsetType = UNSET
     if params.MessageAttributes:
-        _add_attribute_headers(params.MessageAttributes, headers)
+        _add_attribute_headers(params.MessageAttributes, options.max_attributes, headers)
         size += attributes_size(params.MessageAttributes)
         attributes_md5 = attributes_digest(params.MessageAttributes)
     if params.MessageSystemAttributes:
@@ -208,11 +209,13 @@ def attributes_size(attributes: AttributeValues | None) -> int:
     )
 
 
-def _add_attribute_headers(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
-    if len(attributes) > MAX_ATTRIBUTES:
+def _add_attribute_headers(
+    attributes: AttributeValues, limit: int, headers: dict[str, Scalar]
+) -> None:
+    if len(attributes) > limit:
         raise invalid_parameter(
             f"Number of message attributes [{len(attributes)}] exceeds the allowed maximum "
-            f"[{MAX_ATTRIBUTES}]."
+            f"[{limit}]."
         )
     for name, value in attributes.items():
         _check_name(name)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from time import time
 from typing import Any, Final
@@ -12,7 +11,7 @@ import msgspec
 from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import Purge
-from message_queue.sqs import attributes
+from message_queue.sqs import attributes, protections
 from message_queue.sqs.errors import (
     SqsError,
     invalid_parameter,
@@ -35,8 +34,6 @@ from message_queue.sqs.schemas import (
     TagQueue,
     UntagQueue,
 )
-
-log = logging.getLogger(__name__)
 
 MAX_LIST_RESULTS: Final = 1000
 _encode: Final = msgspec.json.Encoder().encode
@@ -106,6 +103,8 @@ class QueueActions:
         """Handle `GetQueueAttributes`."""
         stats = await self._cache.stats(request.queue_name(params.QueueUrl))
         all_attributes = attributes.from_stats(stats, request.region)
+        stored = stats["settings"].get("sqs") or {}
+        all_attributes |= protections.read_back(stored, request.user_agent)
         result = attributes.select(all_attributes, params.AttributeNames)
         request.respond({"Attributes": result} if result else {})
 
@@ -133,13 +132,7 @@ class QueueActions:
             attributes.parse_redrive_allow_policy(requested["RedriveAllowPolicy"])
         if changes.get("dead_letter") is not None:
             await self._check_dead_letter_target(request, queue, changes["dead_letter"])
-        for name in attributes.ENCRYPTION_ATTRIBUTES:
-            if requested.get(name, "") not in ("", "false"):
-                log.warning(
-                    "queue %s: ignoring %s, because messages are not encrypted", queue, name
-                )
-        if requested.get("Policy"):
-            log.warning("queue %s: the attribute Policy is stored but has no effect", queue)
+        protections.warn_if_requested(f"queue {queue}", changes.get("sqs", {}))
         response = await self._service.configure(queue, _encode(changes))
         if response.status != 200:
             raise to_sqs_error(response)

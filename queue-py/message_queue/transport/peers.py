@@ -24,12 +24,13 @@ from message_queue.vendor.nodekit.peers import connections
 
 LINK_PATH = "/peer/link"
 SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - This is the header's name, not a secret.
-VERSIONS = (1, 2)
+VERSIONS = (1, 3)
 """The oldest and newest protocol versions that this release supports.
 
 Consecutive releases share at least one. Appending a field to a message needs no new version,
 because older nodes ignore it. A new message type does, so check the link's `version` before sending
-one. Version 2 added the operations in `Version2Operation`, and tags in message IDs.
+one. Version 2 added the operations in `Version2Operation`, and tags in message IDs. Version 3
+added the options in `core/topic_versions.py`.
 """
 MAX_PEER_URLS = 4
 """The number of candidate URLs at which a peer is tried in turn."""
@@ -164,6 +165,10 @@ class PeerTransport(Generic[M]):
     def oldest_version(self) -> int:
         """The lowest `version` of any peer."""
         return min(map(self.version, self._urls), default=VERSIONS[1])
+
+    def all_support(self, version: int) -> bool:
+        """Return whether every peer has connected, and did so with at least this version."""
+        return all(self._versions.get(position, 0) >= version for position in self._urls)
 
     def update_metrics(self, metrics: Metrics) -> None:
         """Copy the links' counters into `metrics`."""

@@ -56,6 +56,12 @@ def send_when_all_are_ready(**_):
     if sum(name.startswith("ready-") for name in os.listdir()) == 2:
         reload.apply_async(("é",), queue="everyone", declare=[everyone.exchange])
 """
+DECLARED_TOPICS = {
+    "declared.fifo": {
+        "sns": {"ContentBasedDeduplication": True, "FifoThroughputScope": "MessageGroup"},
+        "subscriptions": {"declared.fifo": {"filter": {"$body": {"matches": {"n": [1, 2]}}}}},
+    }
+}
 SUPPORTED_ACTIONS = """
 CreateTopic DeleteTopic GetSubscriptionAttributes GetTopicAttributes ListSubscriptions
 ListSubscriptionsByTopic ListTagsForResource ListTopics Publish PublishBatch
@@ -65,7 +71,9 @@ SetSubscriptionAttributes SetTopicAttributes Subscribe TagResource Unsubscribe U
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with sqs_cluster(tmp_path_factory.mktemp("sns"), 3) as cluster:
+    root = tmp_path_factory.mktemp("sns")
+    (root / "queues.json").write_text(json.dumps({"topics": DECLARED_TOPICS}), "utf-8")
+    with sqs_cluster(root, 3, f"--queues_file={root / 'queues.json'}") as cluster:
         yield cluster
 
 
@@ -118,6 +126,8 @@ def test_subscribers_receive_the_envelope_or_the_raw_message(sns: Any, sqs: Any)
     assert (raw["Body"], raw["MessageAttributes"]) == ('é\r\n"', attributes)
     envelope = json.loads(wrapped["Body"])
     assert envelope.pop("Timestamp").endswith("Z")
+    for name in ("SigningCertURL", "UnsubscribeURL"):
+        assert envelope.pop(name).startswith("https://sns.invalid/")
     assert "MessageAttributes" not in wrapped
     assert envelope == {
         "Type": "Notification",
@@ -125,6 +135,8 @@ def test_subscribers_receive_the_envelope_or_the_raw_message(sns: Any, sqs: Any)
         "TopicArn": topic,
         "Subject": "News",
         "Message": 'é\r\n"',
+        "SignatureVersion": "0",
+        "Signature": "UNSIGNED",
         "MessageAttributes": {
             "kind": {"Type": "String", "Value": "<a&b>"},
             "data": {"Type": "Binary", "Value": "AP8="},
@@ -177,6 +189,114 @@ def test_fifo_topic_keeps_groups_and_deduplicates(sns: Any, sqs: Any) -> None:
     assert messages[0]["Attributes"]["MessageGroupId"] == "g"
     with pytest.raises(sns.exceptions.InvalidParameterException, match="MessageGroupId"):
         sns.publish(TopicArn=topic, Message="d")
+
+
+def test_declared_topic_has_its_attributes(sns: Any, sqs: Any) -> None:
+    topic = sns.create_topic(Name="declared.fifo", Attributes={"FifoTopic": "true"})["TopicArn"]
+    for number, group in ((0, "a"), (1, "a"), (1, "a"), (1, "b"), (2, "a")):
+        sns.publish(TopicArn=topic, Message=json.dumps({"n": number}), MessageGroupId=group)
+    assert sorted(
+        (json.loads(message["Body"])["n"], message["Attributes"]["MessageGroupId"])
+        for message in receive(sqs, "declared.fifo", 3)
+    ) == [(1, "a"), (1, "b"), (2, "a")]
+
+
+def test_error_for_a_missing_deduplication_id_refers_to_the_topic(sns: Any) -> None:
+    topic = sns.create_topic(Name="explicit.fifo", Attributes={"FifoTopic": "true"})["TopicArn"]
+    with pytest.raises(sns.exceptions.InvalidParameterException, match="The topic should"):
+        sns.publish(TopicArn=topic, Message="a", MessageGroupId="g")
+
+
+def test_filter_policy_and_its_scope_can_be_set_in_either_order(sns: Any, sqs: Any) -> None:
+    topic = sns.create_topic(Name="scoped")["TopicArn"]
+    subscription = subscribe(sns, sqs, topic, "scoped", RawMessageDelivery="true")
+
+    def change(**attributes: str) -> tuple[str | None, str | None]:
+        for name, value in attributes.items():
+            sns.set_subscription_attributes(
+                SubscriptionArn=subscription, AttributeName=name, AttributeValue=value
+            )
+        result = sns.get_subscription_attributes(SubscriptionArn=subscription)["Attributes"]
+        return result.get("FilterPolicy"), result.get("FilterPolicyScope")
+
+    nested, flat = '{"client":{"ip":[{"cidr":"10.0.0.0/8"}]}}', '{"a":[{"wildcard":"b*"}]}'
+    assert change(FilterPolicyScope="MessageBody", FilterPolicy=nested) == (nested, "MessageBody")
+    texts = ["not JSON", '{"client": {"ip": "11.0.0.1"}}', '{"client": {"ip": "10.0.0.1"}}']
+    for text in texts:
+        sns.publish(TopicArn=topic, Message=text)
+    assert receive(sqs, "scoped", 1)[0]["Body"] == texts[-1]
+    with pytest.raises(sns.exceptions.InvalidParameterException, match="too long"):
+        sns.publish(TopicArn=topic, Message=json.dumps({"client": {"ip": [0] * 10_000}}))
+    with pytest.raises(sns.exceptions.InvalidParameterException, match="MessageAttributes"):
+        change(FilterPolicyScope="MessageAttributes")
+    assert change(FilterPolicy="{}") == (None, None)
+    assert change(FilterPolicy=flat) == (flat, "MessageAttributes")
+    assert change(FilterPolicyScope="MessageBody") == (flat, "MessageBody")
+
+
+def test_message_can_have_more_attributes_than_in_sqs(sns: Any, sqs: Any) -> None:
+    topic = sns.create_topic(Name="annotated")["TopicArn"]
+    subscribe(sns, sqs, topic, "annotated")
+    subscribe(sns, sqs, topic, "annotated-raw", RawMessageDelivery="true")
+    attributes = {f"a{index}": {"DataType": "String", "StringValue": "b"} for index in range(11)}
+    sns.publish(TopicArn=topic, Message="a", MessageAttributes=attributes)
+    envelope = json.loads(receive(sqs, "annotated", 1)[0]["Body"])
+    assert envelope["MessageAttributes"].keys() == attributes.keys()
+    assert receive(sqs, "annotated-raw", 1)[0]["MessageAttributes"] == attributes
+
+
+def test_attributes_of_infrastructure_code_are_read_back(sns: Any, sqs: Any) -> None:
+    requested = {
+        "DeliveryPolicy": '{"http": {}}',
+        "SQSSuccessFeedbackRoleArn": "arn:aws:iam::000000000000:role/logs",
+        "SQSSuccessFeedbackSampleRate": "50",
+        "TracingConfig": "Active",
+    }
+    for _ in range(2):
+        topic = sns.create_topic(Name="provisioned", Attributes=requested)["TopicArn"]
+    attributes = sns.get_topic_attributes(TopicArn=topic)["Attributes"]
+    assert requested.items() <= attributes.items()
+    assert json.loads(attributes["Policy"])["Statement"][0]["Resource"] == topic
+    for name in requested:
+        sns.set_topic_attributes(TopicArn=topic, AttributeName=name, AttributeValue="")
+    attributes = sns.get_topic_attributes(TopicArn=topic)["Attributes"]
+    assert not requested.items() & attributes.items()
+    assert "http" in json.loads(attributes["EffectiveDeliveryPolicy"])
+
+    policy = json.dumps({"deadLetterTargetArn": queue_arn("failed")})
+    for _ in range(2):
+        arn = subscribe(sns, sqs, topic, "provisioned", RedrivePolicy=policy)
+    attributes = sns.get_subscription_attributes(SubscriptionArn=arn)["Attributes"]
+    assert attributes["RedrivePolicy"] == policy
+    sns.set_subscription_attributes(SubscriptionArn=arn, AttributeName="RedrivePolicy")
+    assert "RedrivePolicy" not in sns.get_subscription_attributes(SubscriptionArn=arn)["Attributes"]
+
+
+def test_only_terraform_reads_back_encryption_and_signatures(
+    cluster: Cluster, sns: Any, sqs: Any
+) -> None:
+    of_topic = {"KmsMasterKeyId": "alias/key", "SignatureVersion": "2"}
+    of_queue = {"KmsMasterKeyId": "alias/key", "SqsManagedSseEnabled": "true"}
+    for _ in range(2):
+        topic = sns.create_topic(Name="protected", Attributes=of_topic)["TopicArn"]
+        url = sqs.create_queue(QueueName="protected", Attributes=of_queue)["QueueUrl"]
+
+    def read(user_agent: str) -> list[dict[str, str]]:
+        options = {"endpoint_url": cluster.urls[0], "config": Config(user_agent_extra=user_agent)}
+        results = (
+            boto3.client("sns", **options).get_topic_attributes(TopicArn=topic),
+            boto3.client("sqs", **options).get_queue_attributes(
+                QueueUrl=url, AttributeNames=["All"]
+            ),
+        )
+        names = (*of_topic, *of_queue)
+        return [
+            {name: value for name, value in result["Attributes"].items() if name.endswith(names)}
+            for result in results
+        ]
+
+    assert read("audit/1.0") == [{}, {"SqsManagedSseEnabled": "false"}]
+    assert read("terraform-provider-aws/6.46.0") == [of_topic, of_queue]
 
 
 def test_topics_and_subscriptions_can_be_managed(cluster: Cluster, sns: Any, sqs: Any) -> None:
@@ -257,8 +377,13 @@ def test_everything_else_is_refused_by_name(sns: Any, sqs: Any) -> None:
     calls = {
         "email": lambda: sns.subscribe(TopicArn=topic, Protocol="email", Endpoint="a@example.org"),
         "SMS": lambda: sns.publish(PhoneNumber="+1", Message="a"),
-        "KmsMasterKeyId": lambda: sns.create_topic(Name="a", Attributes={"KmsMasterKeyId": "k"}),
-        "MessageBody": lambda: subscribe(sns, sqs, topic, "q", FilterPolicyScope="MessageBody"),
+        "Archive": lambda: sns.create_topic(Name="a", Attributes={"ArchivePolicy": '{"a": 1}'}),
+        "Tracing": lambda: sns.create_topic(Name="a", Attributes={"TracingConfig": "On"}),
+        "Delivery": lambda: sns.create_topic(Name="a", Attributes={"DeliveryPolicy": "{"}),
+        "Replay": lambda: subscribe(sns, sqs, topic, "q", ReplayPolicy='{"a": 1}'),
+        "Redrive": lambda: subscribe(sns, sqs, topic, "q", RedrivePolicy="[]"),
+        "Scope": lambda: subscribe(sns, sqs, topic, "q", FilterPolicyScope="Subject"),
+        "topic type": lambda: sns.publish(TopicArn=topic, Message="a", MessageDeduplicationId="a"),
         "regex": lambda: subscribe(sns, sqs, topic, "q", FilterPolicy='{"a": [{"regex": "b"}]}'),
         "shorter": lambda: sns.publish(TopicArn=topic, Message="x" * (8 << 20)),
     }

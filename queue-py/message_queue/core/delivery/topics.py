@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -50,7 +50,7 @@ from message_queue.core.operations import (
     error_response,
 )
 from message_queue.core.replication import SetDraft
-from message_queue.core.topic_filter import Filter, parse_filter
+from message_queue.core.topic_filter import Budget, Candidate, Filter, parse_filter
 
 TOPIC_PREFIX: Final = "topic/"
 """The key prefix of a topic's attributes. Its subscriptions add `SEPARATOR` and the queue."""
@@ -112,7 +112,6 @@ class Topic(Struct, eq=False):
 _progress_decoder = msgspec.json.Decoder(dict[str, int])
 _subscription_decoder = msgspec.json.Decoder(_StoredSubscription)
 _attributes_decoder = msgspec.json.Decoder(dict[str, str])
-_headers_decoder = msgspec.json.Decoder(dict[str, Any])
 
 
 class PartitionTopics:
@@ -275,13 +274,18 @@ class PartitionTopics:
         return error_response(400, "Invalid field", field="messages", detail=detail)
 
     def log_entries(self, op: Publish, now_ms: int) -> list[LogEntry] | None:
-        """Return the entry for each message that has a subscriber, or None if there is no topic."""
+        """Return the entry for each message that has a subscriber, or None if there is no topic.
+
+        Raises:
+            BudgetExceededError: Matching the filters would take too long.
+        """
         topic = self.by_name.get(op.topic)
         if topic is None:
             return None
         entries: list[LogEntry] = []
+        budget = Budget()
         for publication in op.messages:
-            if queues := _matching_queues(topic, publication):
+            if queues := _matching_queues(topic, publication, budget):
                 targets = SEPARATOR.join(["", *queues, ""])
                 logged = LoggedMessage(
                     targets,
@@ -340,18 +344,14 @@ def _status_response(status: str, **fields: str) -> Response:
     return Response(200, _json.encode({"status": status, **fields}))
 
 
-def _matching_queues(topic: Topic, publication: Publication) -> Sequence[str]:
+def _matching_queues(topic: Topic, publication: Publication, budget: Budget) -> Sequence[str]:
     subscribers = topic.subscribers.values()
     if all(subscriber.filter is None for subscriber in subscribers):
         return list(topic.subscribers)
-    try:
-        headers = _headers_decoder.decode(
-            publication.attributes or publication.message.headers or b"{}"
-        )
-    except msgspec.MsgspecError:  # A header holds a number that does not fit in a float.
-        headers = {}
+    message = publication.message
+    candidate = Candidate(publication.attributes or message.headers, message.body)
     return [
         subscriber.queue
         for subscriber in subscribers
-        if subscriber.filter is None or subscriber.filter.matches(headers)
+        if subscriber.filter is None or subscriber.filter.matches(candidate, budget)
     ]

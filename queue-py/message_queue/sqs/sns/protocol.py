@@ -22,6 +22,11 @@ _CODES: Final[Mapping[str, str]] = {
     "RequestThrottled": "Throttling",
 }
 """The SNS code for each error that the code shared with SQS raises, where the two differ."""
+_MESSAGES: Final[Mapping[str, str]] = {
+    "BatchEntryIdsNotDistinct": "Two or more batch entries in the request have the same Id.",
+    "TooManyEntriesInBatchRequest": "The batch request contains more entries than permissible.",
+}
+"""The SNS message for the errors that SQS words differently."""
 
 
 class SnsRequest(QueryRequest):
@@ -41,6 +46,11 @@ class SnsRequest(QueryRequest):
     def error_code(self, error: SqsError) -> str:
         """Return the code by which SDKs recognize an error."""
         return sns_code(error)
+
+    def reject(self, error: SqsError) -> None:
+        """Send an error response."""
+        message = _MESSAGES.get(error.shape, error.message)
+        super().reject(SqsError(error.shape, message, error.status))
 
     def topic_name(self, arn: str, parameter: str = "TopicArn") -> str:
         """Return the topic in an ARN, or raise `SqsError` if the caller may not use it."""

@@ -20,7 +20,7 @@ from message_queue.api.rendering import format_timestamp
 from message_queue.api.service import Service
 from message_queue.core.operations import Publication, Publish, ShowTopic
 from message_queue.sqs.batches import BatchResult, check_entries, check_total_size, error_entry
-from message_queue.sqs.errors import SqsError, missing_parameter
+from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
     MAX_MESSAGE_BYTES,
     QueueOptions,
@@ -28,12 +28,26 @@ from message_queue.sqs.messages import (
     prepare_message,
 )
 from message_queue.sqs.schemas import AttributeValue, SendMessage
+from message_queue.sqs.sns.attributes import MIN_MESSAGE_LIMIT_BYTES
 from message_queue.sqs.sns.protocol import SnsRequest, invalid, sns_code
 from message_queue.sqs.sns.schemas import Notification, PublishBatch, PublishParams
-from message_queue.sqs.sns.topics import MIN_MESSAGE_LIMIT_BYTES, execute
+from message_queue.sqs.sns.topics import execute
 
 MAX_SUBJECT_CHARS: Final = 100
 _CONTROL_OR_LINE_BREAK: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
+MAX_ATTRIBUTES: Final = 100
+"""SNS drops a raw copy that has more than SQS's ten attributes. Here, the copy keeps them all."""
+_PLACEHOLDERS: Final = {
+    "SignatureVersion": "0",
+    "Signature": "UNSIGNED",
+    "SigningCertURL": "https://sns.invalid/messages-are-not-signed",
+    "UnsubscribeURL": "https://sns.invalid/use-the-unsubscribe-action",
+}
+"""The fields of the envelope that parsers require, although messages are not signed.
+
+No verifier accepts them: SNS has no signature version 0, and the domain `invalid` never resolves
+(RFC 6761, section 6.4).
+"""
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -68,7 +82,8 @@ class PublishActions:
         check_total_size(map(_size_bytes, entries))
         options, topic_arn = await self._load_options(topic, entries), request.topic_arn(topic)
         if options.is_fifo and not all(entry.MessageGroupId for entry in entries):
-            raise missing_parameter("MessageGroupId")  # This fails the whole batch.
+            text = "Invalid parameter: The MessageGroupId parameter is required for FIFO topics"
+            raise SqsError("InvalidParameter", text)  # This fails the whole batch.
         publications, successes, failures = [], [], []
         for entry in entries:
             message_id = str(uuid4())
@@ -101,7 +116,9 @@ class PublishActions:
             is_fifo,
             max_bytes=int(attributes.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
             dedupe_by_content=attributes.get("ContentBasedDeduplication") == "true",
+            dedupe_per_group=attributes.get("FifoThroughputScope") == "MessageGroup",
             allows_any_character=True,
+            max_attributes=MAX_ATTRIBUTES,
         )
 
 
@@ -122,6 +139,7 @@ def _prepare(
     ):
         reason = f"It must be one line of 1 to {MAX_SUBJECT_CHARS} characters."
         raise invalid("Subject", f"{reason} Control characters are not allowed.")
+    _check_fifo_parameters(params, options)
     dedupe_id = params.MessageDeduplicationId
     if options.dedupe_by_content and not dedupe_id:
         # Pass the ID explicitly, because a subscriber cannot derive it from the envelope.
@@ -140,6 +158,7 @@ def _prepare(
         **({} if params.Subject is None else {"Subject": params.Subject}),
         "Message": text,
         "Timestamp": format_timestamp(int(time() * 1000)).decode(),
+        **_PLACEHOLDERS,
     }
     provisional_id = message_id if options.is_fifo else ""
     if not params.MessageAttributes:
@@ -160,6 +179,23 @@ def _prepare(
     return Publication(raw, wrapped, _encode(filter_values), provisional_id)
 
 
+def _check_fifo_parameters(params: Notification, options: QueueOptions) -> None:
+    """Reject what `prepare_message` would reject with an error that refers to a queue."""
+    if not options.is_fifo:
+        if params.MessageDeduplicationId is not None:
+            reason = (
+                "The request includes MessageDeduplicationId parameter that is not valid for this "
+                "topic type"
+            )
+            raise invalid("MessageDeduplicationId", reason)
+    elif params.MessageGroupId and not (params.MessageDeduplicationId or options.dedupe_by_content):
+        raise SqsError(
+            "InvalidParameter",
+            "Invalid parameter: The topic should either have ContentBasedDeduplication enabled or "
+            "MessageDeduplicationId provided explicitly",
+        )
+
+
 def _select_text(params: Notification) -> str:
     """Return the text for SQS queues. With `MessageStructure`, each protocol has its own."""
     if not params.MessageStructure:
@@ -167,7 +203,9 @@ def _select_text(params: Notification) -> str:
     if params.MessageStructure != "json":
         raise invalid("MessageStructure", "The value must be json.")
     texts = _decode_or_none(params.Message)
-    if not (isinstance(texts, dict) and isinstance(texts.get("default"), str)):
+    if not isinstance(texts, dict):
+        raise invalid("Message Structure", "JSON message body failed to parse")
+    if not isinstance(texts.get("default"), str):
         raise invalid("Message Structure", "No default entry in JSON message body")
     text: str = texts["sqs"] if isinstance(texts.get("sqs"), str) else texts["default"]
     return text

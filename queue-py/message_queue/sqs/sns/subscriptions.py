@@ -7,16 +7,16 @@ from typing import Any, Final
 from uuid import NAMESPACE_URL, uuid5
 
 import msgspec
-from msgspec.structs import replace
 
 from message_queue.api.service import Service
 from message_queue.core.operations import Configure, ShowTopic, Subscribe, Subscription, Unsubscribe
-from message_queue.core.topic_filter import parse_filter
-from message_queue.sqs.attributes import MAX_VALUE_CHARS, queue_from_arn
+from message_queue.sqs.attributes import queue_from_arn
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import ACCOUNT, arn
 from message_queue.sqs.paging import split_page
+from message_queue.sqs.protections import warn_if_requested
 from message_queue.sqs.queue_cache import QueueCache
+from message_queue.sqs.sns.attributes import apply_to_subscription, from_subscription
 from message_queue.sqs.sns.protocol import SnsRequest, invalid
 from message_queue.sqs.sns.schemas import (
     ListParams,
@@ -43,18 +43,19 @@ class SubscriptionActions:
         if params.Protocol.lower() != "sqs":
             reason = f"The protocol {params.Protocol[:64]} is not supported. Only sqs is."
             raise invalid("Protocol", reason)
-        queue = request.require(queue_from_arn(params.Endpoint))
+        queue = request.require(_endpoint_queue(params.Endpoint))
         if queue.endswith(".fifo") and not topic.endswith(".fifo"):
             raise invalid(
                 "Endpoint", "FIFO SQS Queues can not be subscribed to standard SNS topics"
             )
-        subscription = _apply_attributes(_DEFAULT_SUBSCRIPTION, params.Attributes)
+        subscription = apply_to_subscription(_DEFAULT_SUBSCRIPTION, params.Attributes)
         existing = (await self._load(topic)).get(queue)
         if existing is None:
             if await self._cache.find(queue) is None:
                 raise invalid("Endpoint", f"The queue {queue[:256]} does not exist.")
             await execute(self._service, Subscribe(topic, queue, subscription, create_topic=False))
-        elif _apply_attributes(existing, params.Attributes) != existing:
+            warn_if_requested(f"subscription of {queue} to {topic}", subscription.attributes)
+        elif apply_to_subscription(existing, params.Attributes) != existing:
             raise invalid("Attributes", "Subscription already exists with different attributes")
         elif await self._cache.find(queue) is not None:
             # A message may have re-created the queue after a deletion, so make it permanent.
@@ -88,18 +89,18 @@ class SubscriptionActions:
         attributes = _describe(request, topic, queue) | {
             "ConfirmationWasAuthenticated": "true",
             "PendingConfirmation": "false",
-            "RawMessageDelivery": "false" if subscription.envelope else "true",
+            **from_subscription(subscription),
         }
-        if subscription.filter:
-            attributes["FilterPolicy"] = msgspec.json.encode(subscription.filter).decode()
-            attributes["FilterPolicyScope"] = "MessageAttributes"
         request.respond({"Attributes": attributes})
 
     async def set_attribute(self, request: SnsRequest, params: SetSubscriptionAttributes) -> None:
         """Handle `SetSubscriptionAttributes`."""
         topic, queue, subscription = await self._find(request, params.SubscriptionArn)
-        changed = _apply_attributes(subscription, {params.AttributeName: params.AttributeValue})
+        changes = {params.AttributeName: params.AttributeValue}
+        changed = apply_to_subscription(subscription, changes)
         await execute(self._service, Subscribe(topic, queue, changed, create_topic=False))
+        if params.AttributeName in changed.attributes:
+            warn_if_requested(f"subscription of {queue} to {topic}", changes)
         request.respond({})
 
     async def _load(self, topic: str) -> dict[str, Subscription]:
@@ -115,6 +116,13 @@ class SubscriptionActions:
             if _subscription_id(topic, queue) == subscription_id:
                 return topic, request.require(queue), subscription
         raise SqsError("NotFound", "Subscription does not exist", 404)
+
+
+def _endpoint_queue(endpoint: str) -> str:
+    try:
+        return queue_from_arn(endpoint)
+    except SqsError:
+        raise SqsError("InvalidParameter", "Invalid parameter: SQS endpoint ARN") from None
 
 
 def _subscription_id(topic: str, queue: str) -> str:
@@ -147,33 +155,3 @@ def _build_page(request: SnsRequest, topics: Sequence[Mapping[str, Any]], token:
     ]
     page, next_token = split_page(keys, PAGE_SIZE, token)
     return {"Subscriptions": [_describe(request, *key.split("\x00")) for key in page], **next_token}
-
-
-def _apply_attributes(subscription: Subscription, attributes: Mapping[str, str]) -> Subscription:
-    """Return `subscription` with the SNS attributes applied, or raise `SqsError`."""
-    for name, value in attributes.items():
-        if name == "RawMessageDelivery":
-            if value.lower() not in ("true", "false"):
-                raise invalid(name, "The value must be true or false.")
-            subscription = replace(subscription, envelope=value.lower() == "false")
-        elif name == "FilterPolicy":
-            subscription = replace(subscription, filter=_parse_filter_policy(value))
-        elif name == "FilterPolicyScope":
-            if value not in ("", "MessageAttributes"):
-                reason = f"The scope {value[:64]} is not supported. Only MessageAttributes is."
-                raise invalid(name, reason)
-        elif value:
-            reason = f"The subscription attribute {name[:128]} is not supported."
-            raise invalid("AttributeName", reason)
-    return subscription
-
-
-def _parse_filter_policy(text: str) -> dict[str, Any] | None:
-    if len(text) > MAX_VALUE_CHARS:
-        raise invalid("FilterPolicy", f"It is longer than {MAX_VALUE_CHARS} characters.")
-    try:
-        document = msgspec.json.decode(text.strip() or "{}", type=dict[str, Any])
-        parse_filter(document)
-    except (ValueError, msgspec.MsgspecError, RecursionError) as error:
-        raise invalid("FilterPolicy", str(error)) from None
-    return document or None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
@@ -16,16 +16,11 @@ from message_queue.core.operations import (
     ShowTopic,
     TopicOperation,
 )
-from message_queue.sqs.attributes import (
-    MAX_TAGS,
-    MAX_VALUE_CHARS,
-    TAG_PREFIX,
-    prepare_tags,
-    tags_in,
-)
+from message_queue.sqs import protections
+from message_queue.sqs.attributes import MAX_TAGS, TAG_PREFIX, prepare_tags, tags_in
 from message_queue.sqs.errors import SqsError, to_sqs_error
-from message_queue.sqs.messages import ACCOUNT, MAX_MESSAGE_BYTES
 from message_queue.sqs.paging import split_page
+from message_queue.sqs.sns import attributes
 from message_queue.sqs.sns.protocol import SnsRequest, invalid
 from message_queue.sqs.sns.schemas import (
     CreateTopic,
@@ -37,11 +32,7 @@ from message_queue.sqs.sns.schemas import (
 )
 
 PAGE_SIZE: Final = 100
-MIN_MESSAGE_LIMIT_BYTES: Final = 1024
-"""The lowest value of `MaximumMessageSize`."""
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}|[A-Za-z0-9_-]{1,251}\.fifo", re.ASCII)
-_TEXT_ATTRIBUTES: Final = ("DisplayName", "Policy")
-"""Attributes that are stored but have no effect."""
 
 
 async def execute(service: Service, operation: TopicOperation | Configure) -> dict[str, Any]:
@@ -74,11 +65,7 @@ class TopicActions:
         topic = request.require(params.Name)
         if params.DataProtectionPolicy:
             raise invalid("DataProtectionPolicy", "Data protection policies are not supported.")
-        requested = dict(params.Attributes)
-        if (requested.pop("FifoTopic", "").lower() == "true") != topic.endswith(".fifo"):
-            reason = "The name must end with .fifo if and only if FifoTopic is true."
-            raise invalid("Topic Name", reason)
-        changes = _to_changes(topic, requested)
+        changes = attributes.to_new_topic_changes(topic, params.Attributes)
         tags = _prepare_tags(topic, params.Tags)
         try:
             stored = (await execute(self._service, ShowTopic(topic)))["attributes"]
@@ -91,9 +78,7 @@ class TopicActions:
             if not (stored or request.is_admin) and changes.get("MaximumMessageSize"):
                 raise invalid("Attributes", "Topic already exists with different attributes")
         if not stored:  # The topic is new, or was created through the native API.
-            await execute(
-                self._service, ConfigureTopic(topic, {"Owner": ACCOUNT, **changes, **tags})
-            )
+            await self._configure(topic, {**attributes.CREATED_BY_SNS, **changes, **tags})
         elif any(stored.get(name) != value for name, value in changes.items()):
             raise invalid("Attributes", "Topic already exists with different attributes")
         request.respond({"TopicArn": request.topic_arn(topic)})
@@ -114,29 +99,21 @@ class TopicActions:
         """Handle `GetTopicAttributes`."""
         topic = request.topic_name(params.TopicArn)
         description = await execute(self._service, ShowTopic(topic))
-        attributes = {
-            "TopicArn": request.topic_arn(topic),
-            "Owner": ACCOUNT,
-            "DisplayName": "",
-            "TracingConfig": "PassThrough",
-            "SubscriptionsConfirmed": str(len(description["subscriptions"])),
-            "SubscriptionsPending": "0",
-            "SubscriptionsDeleted": "0",
-        }
-        if topic.endswith(".fifo"):
-            attributes |= {"FifoTopic": "true", "ContentBasedDeduplication": "false"}
-        for name, value in description["attributes"].items():
-            if not name.startswith(TAG_PREFIX):
-                attributes[name] = value
-        request.respond({"Attributes": attributes})
+        result = attributes.from_topic(description, request.topic_arn(topic))
+        result |= protections.read_back(description["attributes"], request.user_agent)
+        request.respond({"Attributes": result})
 
     async def set_attribute(self, request: SnsRequest, params: SetTopicAttributes) -> None:
         """Handle `SetTopicAttributes`."""
         topic = request.topic_name(params.TopicArn)
-        changes = _to_changes(topic, {params.AttributeName: params.AttributeValue})
+        changes = attributes.to_topic_changes(topic, {params.AttributeName: params.AttributeValue})
         await execute(self._service, ShowTopic(topic))
-        await execute(self._service, ConfigureTopic(topic, changes))
+        await self._configure(topic, changes)
         request.respond({})
+
+    async def _configure(self, topic: str, changes: dict[str, str | None]) -> None:
+        await execute(self._service, ConfigureTopic(topic, changes))
+        protections.warn_if_requested(f"topic {topic}", changes)
 
     # --- Tags -------------------------------------------------------------------------------------
 
@@ -176,35 +153,3 @@ def _prepare_tags(topic: str, tags: Sequence[Tag]) -> dict[str, str]:
     if len(values) > MAX_TAGS:
         raise SqsError("TagLimitExceeded", f"A topic can have at most {MAX_TAGS} tags.")
     return prepare_tags(f"topic {topic}", values)
-
-
-def _parse_message_limit(value: str) -> str | None:
-    """Return `MaximumMessageSize` in stored form, or raise `SqsError`."""
-    if value in ("", "0"):
-        return None
-    size = int(value) if re.fullmatch(r"[0-9]{1,9}", value) else 0
-    if not MIN_MESSAGE_LIMIT_BYTES <= size <= MAX_MESSAGE_BYTES:
-        reason = f"It must be between {MIN_MESSAGE_LIMIT_BYTES} and {MAX_MESSAGE_BYTES}."
-        raise invalid("MaximumMessageSize", reason)
-    return str(size)
-
-
-def _to_changes(topic: str, attributes: Mapping[str, str]) -> dict[str, str | None]:
-    """Validate a topic's attributes, and return them in stored form. None is the default value."""
-    changes: dict[str, str | None] = {}
-    for name, value in attributes.items():
-        if name == "ContentBasedDeduplication" and value.lower() in ("true", "false"):
-            if value.lower() == "true" and not topic.endswith(".fifo"):
-                raise invalid(name, "It can only be enabled for FIFO topics.")
-            changes[name] = "true" if value.lower() == "true" else None
-        elif name in _TEXT_ATTRIBUTES and len(value) <= MAX_VALUE_CHARS:
-            changes[name] = value or None
-        elif name == "MaximumMessageSize":
-            changes[name] = _parse_message_limit(value)
-        elif name == "TracingConfig" and value == "PassThrough":
-            continue  # This is the default, and turns tracing off.
-        elif name in ("ContentBasedDeduplication", *_TEXT_ATTRIBUTES):
-            raise invalid(name, "The value is not valid.")
-        elif value not in ("", "0"):  # Tools send these values for the features that are off.
-            raise invalid("AttributeName", f"The topic attribute {name[:128]} is not supported.")
-    return changes

@@ -73,6 +73,9 @@ class SimTransport:
     def version(self, _: int) -> int:
         return VERSIONS[1]
 
+    def all_support(self, version: int) -> bool:
+        return version <= VERSIONS[1]
+
     @property
     def connected(self) -> frozenset[int]:
         return frozenset(self.up)

@@ -2,11 +2,31 @@
 
 from __future__ import annotations
 
-from decimal import Decimal
+import json
+from typing import Any
 
 import pytest
 
-from message_queue.core.topic_filter import parse_filter
+from message_queue.core.topic_filter import (
+    MAX_BODY_DEPTH,
+    MAX_STEPS,
+    Budget,
+    BudgetExceededError,
+    Candidate,
+    body_filter,
+    parse_filter,
+)
+
+
+def matches(document: object, headers: object = None, body: object = None) -> bool:
+    message = Candidate(json.dumps(headers).encode(), json.dumps(body).encode())
+    return parse_filter(document).matches(message, Budget())
+
+
+def nest(value: object, depth: int) -> Any:
+    for _ in range(depth):
+        value = {"a": value}
+    return value
 
 
 @pytest.mark.parametrize(
@@ -16,7 +36,7 @@ from message_queue.core.topic_filter import parse_filter
         (["a", 1], ["a", 1, 1.0], ["1", True]),
         (True, [True], [1, "true"]),
         (None, [None], [0, ""]),
-        (0.1, [0.1, Decimal("0.10")], [0.2]),
+        (0.1, [0.1], [0.2]),
         ({"prefix": "eu-"}, ["eu-", "eu-west"], ["us-eu-", 1]),
         ({"suffix": ".png"}, ["a.png"], ["a.png.gz"]),
         ({"equals-ignore-case": "Straße"}, ["STRASSE"], ["street"]),
@@ -24,23 +44,103 @@ from message_queue.core.topic_filter import parse_filter
         ({"anything-but": ["a", 1]}, ["b", 2, ["a", "b"]], ["a", 1]),
         ({"anything-but": {"prefix": "a"}}, ["ba"], ["ab"]),
         ({"exists": True}, ["", None], []),
+        ({"cidr": "10.0.0.0/24"}, ["10.0.0.0", "10.0.0.255"], ["10.0.1.0", "::1", "x", 167772161]),
+        ({"cidr": "2001:db8::1/32"}, ["2001:DB8::7"], ["2001:db9::", "10.0.0.1"]),
+        ({"wildcard": "a*b*c"}, ["abc", "a\nbbc", "acbc"], ["ac", "abcd", "Abc", 1]),
+        ({"wildcard": "ab*ba"}, ["abba"], ["aba"]),
+        ({"wildcard": "*b*bc"}, ["bbc"], ["bc"]),
+        ({"wildcard": "*"}, ["", "a"], [None]),
+        ({"wildcard": r"?.\*\\"}, ["?.*\\"], ["a.*\\", "?.a\\"]),
+        ({"wildcard": "*a" * 100 + "*b*"}, ["a" * 100 + "b"], ["a" * 10_000]),
+        ({"anything-but": {"wildcard": ["*.png", "*.gif"]}}, ["a.txt"], ["a.gif"]),
     ],
 )
-def test_condition_selects_values_and_requires_the_header(
+def test_condition_selects_values_and_requires_the_header_or_field(
     conditions: object, matching: list[object], other: list[object]
 ) -> None:
-    matches = parse_filter({"h": conditions}).matches
-    assert [value for value in matching + other if matches({"h": value})] == matching
-    assert not matches({"unrelated": "a"})
+    values, on_headers = matching + other, {"h": conditions}
+    assert [value for value in values if matches(on_headers, {"h": value})] == matching
+    assert not matches(on_headers, {"unrelated": "a"}, body={"h": matching[0]})
+    on_body = body_filter({"h": conditions if isinstance(conditions, list) else [conditions]})
+    assert [value for value in values if matches(on_body, body={"h": value})] == matching
+    assert not matches(on_body, {"h": matching[0]}, body={"unrelated": "a"})
 
 
 def test_all_headers_and_one_alternative_must_match() -> None:
-    matches = parse_filter({"a": 1, "$or": [{"b": 2}, {"c": {"exists": False}}]}).matches
-    assert matches({"a": 1})
-    assert matches({"a": 1, "b": 2, "c": 3})
-    assert not matches({"a": 1, "c": 3})
-    assert not matches({"b": 2})
-    assert parse_filter({}).matches({})
+    document = {"a": 1, "$or": [{"b": 2}, {"c": {"exists": False}}]}
+    assert matches(document, {"a": 1})
+    assert matches(document, {"a": 1, "b": 2, "c": 3})
+    assert not matches(document, {"a": 1, "c": 3})
+    assert not matches(document, {"b": 2})
+    assert matches({}, {})
+
+
+@pytest.mark.parametrize(
+    ("policy", "matching", "other"),
+    [
+        ({}, [{}, "not JSON"], []),
+        (
+            {"a": {"b": [1], "c": [2]}},
+            [{"a": {"b": 1, "c": [[2]]}}, {"a": [0, [{"b": 1, "c": 2}]]}],
+            [{"a": [{"b": 1}, {"c": 2}]}, {"a": 1}, {"b": 1, "c": 2}],
+        ),
+        (
+            {"a": {"b": [{"exists": False}]}},
+            [{}, {"a": 1}, {"a": {"b": []}}, {"a": {"b": {"c": 1}}}],
+            [{"a": {"b": None}}, "not JSON", "[]", 1],
+        ),
+        ({"a": {"$or": [{"b": [1]}, {"c": [2]}]}}, [{"a": {"c": 2}}], [{"c": 2}]),
+        ({"prefix": {"numeric": [">", 1]}}, [{"prefix": {"numeric": 1}}], [{"prefix": 2}]),
+        (
+            {"n": [1]},
+            [
+                '{"n": 1, "huge": 1e999}',
+                {"n": 1, "text": '\\"' + "[" * 500},
+                {"n": 1, **nest(0, MAX_BODY_DEPTH)},
+            ],
+            ['{"n": 1', {"n": 1, **nest(0, MAX_BODY_DEPTH + 1)}, '{"n": 1, "a": ' + "[" * 100_000],
+        ),
+    ],
+)
+def test_body_filter_selects_bodies(
+    policy: dict[str, Any], matching: list[object], other: list[object]
+) -> None:
+    document = body_filter(policy)
+    assert [body for body in matching + other if matches(document, body=body)] == matching
+
+
+def test_header_may_have_the_name_that_marks_a_body_filter() -> None:
+    assert matches({"$body": {"prefix": "a"}}, {"$body": "ab"})
+
+
+@pytest.mark.parametrize(
+    ("document", "fields"),
+    [
+        ({"h": [{"prefix": "b"}] * 100}, {"h": ["a"] * (MAX_STEPS // 100)}),
+        ({"h": [{"wildcard": "*b*"}] * 100}, {"h": "a" * (MAX_STEPS // 5)}),
+        (body_filter({"$or": [{"h": {"i": [1]}}] * 100}), {"h": [{}] * (MAX_STEPS // 100)}),
+    ],
+)
+def test_matching_stops_at_the_budget(document: object, fields: object) -> None:
+    with pytest.raises(BudgetExceededError):
+        matches(document, fields, fields)
+
+
+def test_number_of_constants_does_not_count_toward_the_budget() -> None:
+    assert matches({"h": list(range(150))}, {"h": [-1] * (MAX_STEPS // 100) + [149]})
+
+
+@pytest.mark.parametrize(
+    ("document", "is_new"),
+    [
+        ({"h": ["a", {"anything-but": {"prefix": "a"}}], "$body": "a"}, False),
+        ({"h": ["a", {"cidr": "::/0"}]}, True),
+        ({"$or": [{"h": {"anything-but": {"wildcard": "a"}}}]}, True),
+        (body_filter({}), True),
+    ],
+)
+def test_filter_reports_whether_older_nodes_can_parse_it(document: object, is_new: bool) -> None:
+    assert parse_filter(document).needs_version_3 is is_new
 
 
 @pytest.mark.parametrize(
@@ -67,6 +167,16 @@ def test_all_headers_and_one_alternative_must_match() -> None:
         {"$or": []},
         {"$or": [{}]},
         {"$or": ["a"]},
+        {"h": {"cidr": "10.0.0.0/33"}},
+        {"h": {"cidr": 1}},
+        {"h": {"wildcard": "a\\"}},
+        {"h": {"wildcard": "\\a"}},
+        {"h": {"nested": ["a"]}},
+        {"h": "a", **body_filter({"h": ["a"]})},
+        body_filter({"h": {"prefix": "a"}}),
+        body_filter({"h": {}}),
+        body_filter({"a": {"b": list(range(100))}, "c": list(range(51))}),
+        body_filter(nest(["a"], 100)),
     ],
 )
 def test_invalid_filter_raises(document: object) -> None:

@@ -54,6 +54,9 @@ def test_every_named_queue_is_declared(tmp_path: Path, encoding: str) -> None:
         ('{"queues": {"a": {"sqs": {"FifoQueue": true}}}}', r"\.fifo"),
         ('{"queues": {"a": {"visibility_ms": 1, "sqs": {"VisibilityTimeout": 1}}}}', "also set"),
         ('{"topics": {"t": {"subscriptions": {"q": {"filter": {"h": []}}}}}}', "topic 't'.*'q'.*h"),
+        ('{"topics": {"t": {"sns": {"Colour": "red"}}}}', "topic 't'.*Colour"),
+        ('{"topics": {"t": {"sns": {"ContentBasedDeduplication": true}}}}', "topic 't'.*FIFO"),
+        ('{"topics": {"t.fifo": {"sns": {"FifoTopic": false}}}}', r"\.fifo"),
     ],
 )
 def test_invalid_file_is_rejected_with_the_entry(tmp_path: Path, text: str, pattern: str) -> None:
