@@ -6,15 +6,18 @@ After each upgrade, requests go to every node, so old and new nodes must exchang
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
-from testkit.cluster import Cluster
+from testkit.cluster import Cluster, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -116,3 +119,37 @@ async def test_lock_is_revoked_only_once_all_nodes_support_it(tmp_path: Path) ->
         await release_as_operator(0)
         with pytest.raises(AssertionError, match="Lease lost"):
             await send(cluster, 0, "/keepalive", {"client_id": "a"})
+
+
+async def test_new_topic_filters_are_stored_only_once_all_nodes_support_them(
+    tmp_path: Path,
+) -> None:
+    topics = "abcdefgh"  # Several topics, so that nodes of both releases own one.
+    filters = ({"$body": {"matches": {"n": [1]}}}, {"ip": {"cidr": "10.0.0.0/8"}})
+
+    async def subscribe(node_index: int, topic: str, document: object) -> int | None:
+        async with cluster.client(node_index) as client:
+            path = f"/topics/{topic}/subscriptions/q"
+            reply = await client.request(
+                "PUT", path, body=json.dumps({"filter": document}).encode()
+            )
+        return reply.status if isinstance(reply, Reply) else None
+
+    async def subscribe_all(document: object) -> bool:
+        return {await subscribe(0, topic, document) for topic in topics} == {200}
+
+    old_main_file = extract_release("2dff7b7d", MAIN_FILES["queue"], tmp_path)
+    async with service_cluster("queue", old_main_file, tmp_path) as cluster:
+        for index, node in enumerate(cluster.nodes):
+            await until(partial(subscribe_all, {"kind": "a"}), "ordinary subscriptions")
+            for node_index, topic, document in product(range(cluster.size), topics, filters):
+                expected = 503 if node_index < index else 400
+                assert await subscribe(node_index, topic, document) == expected
+            assert await node.terminate() == 0
+            node.argv[1] = str(ROOT / MAIN_FILES["queue"])
+            node.start()
+            await cluster.ready(index)
+        await until(partial(subscribe_all, filters[0]), "subscriptions with a body filter")
+        messages = [{"body": {"n": number}} for number in range(2)]
+        await send(cluster, 1, "/publish", {"topic": "a", "messages": messages})
+        assert (await send(cluster, 2, "/consume?queue=q&wait_ms=9000"))["body"] == {"n": 1}

@@ -255,3 +255,21 @@ async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None
         assert isinstance(late_ack, Reply)
         assert late_ack.status == 409
         await check_filled(client)
+
+
+async def test_data_directory_with_body_filters_opens(tmp_path: Path) -> None:
+    """The fixture is one node after SIGKILL, with a topic and two queues from the SNS API."""
+    with tarfile.open(FIXTURES / "format_body_filters.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    messages = [
+        {"body": {"client": {"ip": "11.0.0.1"}}, "headers": {"file": "cat.png"}},
+        {"body": {"client": {"ip": "10.0.0.1"}}, "headers": {"file": "cat.gif"}},
+    ]
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        topic = (await call(client, "GET", "/topics/events")).json
+        assert topic["attributes"]["ignored.KmsMasterKeyId"] == "alias/key"
+        reply = await call(client, "POST", "/publish", {"topic": "events", "messages": messages})
+        assert reply.json["copies"] == 2
+        for queue, message in zip(("by-header", "by-body"), messages, strict=True):
+            [copy] = await consume(client, queue, "&wait_ms=10000")
+            assert copy["body"] == message["body"]
