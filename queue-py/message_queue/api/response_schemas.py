@@ -320,8 +320,9 @@ class TopicSubscription(Struct, forbid_unknown_fields=True):
 
     Attributes:
         queue: The name of the queue. Example: "jobs"
-        filter: The headers that a message must have, in the syntax of an SNS filter policy, or null
-            to accept every message. Example: {"kind": ["image", {"prefix": "video."}]}
+        filter: The headers or body fields that a message must have, in the syntax of an SNS filter
+            policy, or null to accept every message.
+            Example: {"kind": ["image", {"prefix": "video."}]}
         envelope: Whether a message that was published through the SNS API arrives in SNS's JSON
             envelope.
         must_exist: Whether copies are dropped if the queue was deleted, as they are for an SNS

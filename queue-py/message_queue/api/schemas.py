@@ -292,8 +292,9 @@ class SubscriptionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The options of a queue's subscription to a topic.
 
     Attributes:
-        filter: The headers that a message must have, in the syntax of an SNS filter policy, or null
-            to accept every message. Example: {"kind": ["image", {"prefix": "video."}]}
+        filter: The headers or body fields that a message must have, in the syntax of an SNS filter
+            policy, or null to accept every message.
+            Example: {"kind": ["image", {"prefix": "video."}]}
         envelope: Whether a message that was published through the SNS API arrives in SNS's JSON
             envelope.
     """

@@ -490,6 +490,7 @@ class QueueClient:
             topic: Name of the topic. It is created if it does not exist.
             queue: Name of the queue that receives a copy of each later message.
             filter: The headers that a message must have, such as `{"kind": ["order", "refund"]}`.
+                With `{"$body": {"matches": {...}}}`, it applies to the fields of the body instead.
                 By default, the queue receives every message.
 
         Raises:

@@ -258,7 +258,7 @@ class Subscription(Struct, frozen=True):
     """The options with which a queue subscribes to a topic.
 
     Attributes:
-        filter: The conditions on a message's headers, if any. Example: {"kind": "image"}
+        filter: The conditions on a message's headers or body, if any. Example: {"kind": "image"}
         envelope: Whether the queue receives a message's SNS envelope instead of the message itself.
         must_exist: Whether to drop messages if the queue was deleted, instead of re-creating it.
         attributes: The attributes set through the SNS API, which the core does not interpret.
