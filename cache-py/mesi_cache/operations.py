@@ -13,7 +13,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import EllipsisType
 from typing import Any
 
-from mesi_cache.core.records import KEEP_TTL, Cas, Delete, Incr, Operation, Outcome, Write
+from mesi_cache.core.records import (
+    KEEP_TTL,
+    Cas,
+    Delete,
+    Incr,
+    IncrExisting,
+    Operation,
+    Outcome,
+    Write,
+)
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.errors import CacheUnavailable, Entry, KeyReused, NotAnInteger, VersionMismatch
 from mesi_cache.serializers import Serializer, ValueCodec
@@ -305,6 +314,20 @@ class CacheOperations(ABC):
         if outcome.status == "not_integer" or outcome.value is None:
             raise NotAnInteger(f"the value of {key!r} is not an integer in range")
         return int(outcome.value)
+
+    async def _incr_existing(self, key: str, by: object) -> int | None:
+        """Add to an integer with one request, or raise KeyError if the key is absent.
+
+        Returns:
+            The sum, or None if nothing was changed because the nodes cannot compute it. That is the
+            case if a number is not an integer in range, or if a member runs an earlier release.
+        """
+        if type(by) is not int or abs(by) > MAX_INCREMENT:
+            return None
+        outcome = await self._apply(key, IncrExisting(by))
+        if outcome.status == "absent":
+            raise KeyError(key)
+        return None if outcome.value is None else int(outcome.value)
 
     async def set_many(
         self, values: Mapping[str, Any], *, ttl: Duration | None = None

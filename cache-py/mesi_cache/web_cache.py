@@ -7,13 +7,17 @@ Python API would raise an exception about the value.
 from __future__ import annotations
 
 import logging
+import random
 import re
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from mesi_cache.blocking import CacheClient, CacheNode
 from mesi_cache.blocking.base import BlockingCache
+from mesi_cache.client.http_client import DEFAULT_TIMEOUT_S
+from mesi_cache.core.step import Unavailable
 from mesi_cache.errors import (
     CacheUnavailable,
     Entry,
@@ -25,12 +29,16 @@ from mesi_cache.log_labels import describe_without_key, label_key
 from mesi_cache.operations import MAX_VERSION
 from mesi_cache.serializers import PickleSerializer
 from mesi_cache.validation import MAX_TTL_S, check_prefix
+from mesi_cache.vendor.nodekit.client.arguments import read_timeout
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Secrets = tuple[str | bytes | None, Iterable[str | bytes]]
 """The framework's secret key, and its earlier secret keys."""
+
+MAX_CONFLICT_PAUSE_S = 0.02  # Before a compare-and-set is repeated.
+MAX_UNREADABLE_KEYS = 1_000
 
 _ABSENT = object()
 # The frameworks allow NUL and lone surrogates in keys. U+FFFF starts their escape sequences.
@@ -93,6 +101,11 @@ class WebCache:
         else:
             self.cache = _get_client(addresses, defaults | arguments)
         self._misses_on_outage = arguments.get("miss_on_outage", False)
+        self._timeout_s = read_timeout(
+            arguments.get("timeout"), arguments.get("timeout_s", DEFAULT_TIMEOUT_S)
+        )
+        # The cache keys that `get` has reported as misses because their values are unreadable.
+        self._unreadable_keys: set[str] = set()
 
     def _to_cache_key(self, key: str) -> str:
         cache_key = f"{self._namespace}{key}"
@@ -102,10 +115,14 @@ class WebCache:
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent or cannot be decoded."""
+        cache_key = self._to_cache_key(key)
         try:
-            return self.cache.get(self._to_cache_key(key), default)
+            return self.cache.get(cache_key, default)
         except UnreadableValue as error:
             log.warning("treating a value as a miss: %s", describe_without_key(error))
+            if len(self._unreadable_keys) >= MAX_UNREADABLE_KEYS:
+                self._unreadable_keys.clear()
+            self._unreadable_keys.add(cache_key)
             return default
 
     def has(self, key: str) -> bool:
@@ -144,15 +161,41 @@ class WebCache:
         return self._attempt(write, False)
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
-        """Write a value if the key is absent, and return whether it was written."""
+        """Write a value if the key is absent, and return whether it was written.
+
+        An unreadable value counts as absent only after `get` has reported it as a miss. Otherwise
+        it may be a lock that a process with another secret holds.
+        """
         if _has_expired(ttl):
             return not self.has(key)
         cache_key = self._to_cache_key(key)
+        write = self._replace_unreadable if cache_key in self._unreadable_keys else self.cache.add
+        self._unreadable_keys.discard(cache_key)
         try:
-            return self._attempt(lambda: self.cache.add(cache_key, value, ttl=_limit(ttl)), False)
+            return self._attempt(lambda: write(cache_key, value, ttl=_limit(ttl)), False)
         except ValueTooLarge as error:
             log.warning("not caching %s: %s", label_key(cache_key), error)
             return False
+
+    def _replace_unreadable(self, key: str, value: Any, *, ttl: float | None) -> bool:
+        """Atomically write a value if the cache key `key` is absent or its value is unreadable."""
+        try:
+            self.cache.cas(key, 0, value, ttl=ttl)
+        except VersionMismatch as mismatch:
+            version = mismatch.version
+        else:
+            return True
+        try:
+            if self.cache.entry(key) is not None:
+                return False
+            version = 0  # The value has expired or was deleted.
+        except UnreadableValue:
+            pass  # If this is a later value than `version`, the write below fails.
+        try:
+            self.cache.cas(key, version, value, ttl=ttl)
+        except VersionMismatch:
+            return False
+        return True
 
     def get_or_set(self, key: str, create_value: Callable[[], Any], ttl: float | None) -> Any:
         """Return the value of `key`. If it is absent or cannot be decoded, write a new value."""
@@ -205,14 +248,21 @@ class WebCache:
     def increment_existing(self, key: str, delta: Any) -> Any:
         """Atomically add to a number and keep its expiry time. Raise KeyError if it is absent."""
         cache_key = self._to_cache_key(key)
+        total = self.cache._incr_existing(cache_key, delta)
+        return self._increment_with_cas(cache_key, delta) if total is None else total
+
+    def _increment_with_cas(self, cache_key: str, delta: Any) -> Any:
+        """Compute the sum in this process, and retry after conflicts until the timeout."""
+        deadline_s = time.monotonic() + self._timeout_s
         while (entry := self._read_for_update(cache_key)) is not None:
             total = entry.value + delta
-            try:
+            with suppress(VersionMismatch):
                 self.cache.cas(cache_key, entry.version, total)
-            except VersionMismatch:
-                continue
-            return total
-        raise KeyError(key)
+                return total
+            if time.monotonic() >= deadline_s:
+                raise CacheUnavailable(Unavailable(True, "The key keeps changing"), cache_key)
+            time.sleep(random.uniform(0, MAX_CONFLICT_PAUSE_S))  # noqa: S311 - jitter
+        raise KeyError(cache_key)
 
     def _read_for_update(self, cache_key: str) -> Entry | None:
         """Return the entry, or None if it is absent or unreadable. Raise during an outage."""
@@ -238,6 +288,14 @@ class WebCache:
 
     def clear(self, prefix: str = "") -> int:
         """Delete the keys of this namespace that start with `prefix`, and return their number."""
+        if not prefix and (not self._namespace or self._namespace[-1].isalnum()):
+            # Appending a separator here would hide the stored values, and during a deployment the
+            # old and the new workers would not see each other's writes.
+            log.warning(
+                "clearing every key that starts with %r, including those of other applications: "
+                "end CACHE_KEY_PREFIX with a colon, or set the namespace option",
+                self._namespace,
+            )
         return self.cache.clear(self._to_cache_key(prefix))
 
 

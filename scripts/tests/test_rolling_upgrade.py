@@ -10,11 +10,12 @@ import json
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import product
+from itertools import count, product
 from pathlib import Path
 
 import pytest
 
+from mesi_cache.web_cache import WebCache
 from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, Reply, until
@@ -153,3 +154,28 @@ async def test_new_topic_filters_are_stored_only_once_all_nodes_support_them(
         messages = [{"body": {"n": number}} for number in range(2)]
         await send(cluster, 1, "/publish", {"topic": "a", "messages": messages})
         assert (await send(cluster, 2, "/consume?queue=q&wait_ms=9000"))["body"] == {"n": 1}
+
+
+async def test_web_counters_stay_exact_during_an_upgrade(tmp_path: Path) -> None:
+    keys = [f"k{number}" for number in range(8)]  # Enough keys to cover every home.
+
+    def increment_through(url: str, expected: int) -> None:
+        cache = WebCache(url, {"route_to_home": False}, "", lambda: ("s", ()), is_embedded=False)
+        for key in keys:
+            cache.add(key, 0, None)
+            assert cache.increment_existing(key, 1) == expected
+            with pytest.raises(KeyError):
+                cache.increment_existing(f"absent {key}", 1)
+        cache.cache.close()
+
+    old_main_file = extract_release("2dff7b7d", MAIN_FILES["cache"], tmp_path)
+    counts = count(1)
+    async with service_cluster("cache", old_main_file, tmp_path) as cluster:
+        for index, node in enumerate(cluster.nodes):
+            assert await node.terminate() == 0
+            node.argv[1] = str(ROOT / MAIN_FILES["cache"])
+            node.start()
+            await cluster.ready(index)
+            for url in cluster.urls:
+                await asyncio.to_thread(increment_through, url, next(counts))
+        assert (await send(cluster, 0, "/incr", {"key": "k0", "create": False}))["value"] == 10

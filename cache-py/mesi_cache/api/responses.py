@@ -10,7 +10,17 @@ from typing import Literal, assert_never
 
 import msgspec
 
-from mesi_cache.core.records import Cancel, Cas, Claim, Delete, Incr, Operation, Outcome, Write
+from mesi_cache.core.records import (
+    Cancel,
+    Cas,
+    Claim,
+    Delete,
+    Incr,
+    IncrExisting,
+    Operation,
+    Outcome,
+    Write,
+)
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
 from mesi_cache.vendor.nodekit.http.errors import ApiError
@@ -167,12 +177,17 @@ def _build_write_body(key: str, operation: Operation, response: WriteResult) -> 
         raise ApiError(409, "Version mismatch", key=key, version=outcome.version)
     if outcome.status == "reused":
         raise ApiError(422, "Idempotency-Key was used for another request", key=key)
+    if outcome.status == "unsupported":
+        detail = "A member may run an earlier release: use GET /read and POST /cas"
+        raise ApiError(409, "Not supported by all members", key=key, detail=detail)
     match operation:
+        case IncrExisting() if outcome.status == "absent":
+            raise ApiError(404, "Key not found")
         case Delete():
             return DeleteResponse("ok", key, outcome.status == "done")
         case Write(value) | Cas(_, value):
             return WriteResponse("ok", key, msgspec.Raw(value), "M", outcome.version)
-        case Incr() | Claim() | Cancel():
+        case Incr() | IncrExisting() | Claim() | Cancel():
             if outcome.status == "not_integer" or outcome.value is None:
                 error = "Value is not an integer in range"
                 raise ApiError(409, error, key=key, version=outcome.version)

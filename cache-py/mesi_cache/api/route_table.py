@@ -134,7 +134,12 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             body=schemas.Incr,
             headers=_IDEMPOTENT,
             response_types=(responses.WriteResponse,),
-            responses={200: "The new value", 409: "Not an integer", **_WRITE_ERRORS},
+            responses={
+                200: "The new value",
+                404: "The key is absent, and `create` is false",
+                409: "Not an integer, or a member's release lacks `create`",
+                **_WRITE_ERRORS,
+            },
         ),
     )
 

@@ -93,14 +93,16 @@ class Incr(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /incr`.
 
     Attributes:
-        key: The key. If it is absent, it counts as 0. Example: "visits"
+        key: The key. Example: "visits"
         by: The amount to add, which may be negative. Example: 1
         ttl_ms: Milliseconds until the value expires, if the key is created. Example: 60000
+        create: Whether an absent key counts as 0. If false, it causes a 404. Example: true
     """
 
     key: Key
     by: Annotated[int, Meta(ge=-(1 << 53), le=1 << 53)] = 1
     ttl_ms: Ttl | None = None
+    create: bool = True
 
 
 class Touch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -335,6 +337,8 @@ def decode_delete(body: bytes) -> KeyOperation:
 def decode_incr(body: bytes) -> KeyOperation:
     """Decode the body of `POST /incr`."""
     incr = decode_json(body, _incr_decoder)
+    if not incr.create:
+        return check_key(incr.key), records.IncrExisting(incr.by)
     return check_key(incr.key), records.Incr(incr.by, incr.ttl_ms or 0)
 
 

@@ -52,6 +52,7 @@ class BlockingCache(ABC):
     touch = _in_calling_thread(CacheOperations.touch)
     delete = _in_calling_thread(CacheOperations.delete)
     incr = _in_calling_thread(CacheOperations.incr)
+    _incr_existing = _in_calling_thread(CacheOperations._incr_existing)
     set_many = _in_calling_thread(CacheOperations.set_many)
     delete_many = _in_calling_thread(CacheOperations.delete_many)
     clear = _in_calling_thread(CacheOperations.clear)

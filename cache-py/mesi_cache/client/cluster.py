@@ -114,7 +114,7 @@ class Cluster:
             self._record_response(url, response)
         if self._down_homes:
             self._down_homes.discard(router.home(key))
-        row = parse_response(response)
+        row = parse_response(request, response)
         return row if row.key == key or not row.key else _WRONG_KEY
 
     async def _cancel(
@@ -172,7 +172,7 @@ class Cluster:
         except NodeError as error:
             return self._interpret_failure(error), ""
         self._record_response(request.prefer, response)
-        return parse_response(response), response.url
+        return parse_response(request, response), response.url
 
     def _record_response(self, chosen_url: str | None, response: Response) -> None:
         if not self._limits.retry_unreachable:

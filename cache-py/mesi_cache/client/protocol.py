@@ -9,7 +9,16 @@ from urllib.parse import quote
 
 import msgspec
 
-from mesi_cache.core.records import KEEP_TTL, Cas, Delete, Incr, Operation, Outcome, Write
+from mesi_cache.core.records import (
+    KEEP_TTL,
+    Cas,
+    Delete,
+    Incr,
+    IncrExisting,
+    Operation,
+    Outcome,
+    Write,
+)
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE
 from mesi_cache.errors import CacheError, ListingUnsupportedError, ValueTooLarge, WrongService
@@ -21,6 +30,7 @@ NOT_FOUND = "Key not found"
 RESPONSE_FULL = "Answer is full"
 CANNOT_READ = "Value cannot be read"
 KEY_REUSED = "Idempotency-Key was used for another request"
+UNSUPPORTED = "Not supported by all members"
 APPLIED = "applied"  # The `status` of a write that was applied before it could be canceled.
 
 _URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
@@ -35,6 +45,7 @@ class Row(msgspec.Struct, frozen=True):
     `value` is JSON text, and is empty if the key is absent. `definite` is None if the node served
     the request. If the key was unavailable, `definite` is True when the request certainly had no
     effect, and False when it may have been applied. `deleted` is a count for `clear`.
+    `limit` is the node's `--max_body_bytes`, if the request exceeded it.
     """
 
     key: str = ""
@@ -50,6 +61,7 @@ class Row(msgspec.Struct, frozen=True):
     definite: bool | None = None
     status: str | int = ""
     next: str | None = None
+    limit: int = 0
 
 
 encode_json = msgspec.json.Encoder().encode
@@ -91,6 +103,9 @@ def encode_write(key: str, operation: Operation) -> tuple[str, bytes]:
         case Incr(by, ttl_ms):
             path = "/incr"
             fields |= {"by": by, "ttl_ms": ttl_ms or None}
+        case IncrExisting(by):
+            path = "/incr"
+            fields |= {"by": by, "create": False}
         case Delete():
             path = "/delete"
         case _:
@@ -98,7 +113,7 @@ def encode_write(key: str, operation: Operation) -> tuple[str, bytes]:
     return path, encode_json(fields)
 
 
-def parse_response(response: Response) -> Row:
+def parse_response(request: Request, response: Response) -> Row:
     """Return the row of a response that reports a result or the state of a key.
 
     Raises:
@@ -114,10 +129,14 @@ def parse_response(response: Response) -> Row:
         return row
     if (status == 409 and row.key) or row.error in (NOT_FOUND, KEY_REUSED):
         return row
+    if status == 400 and row.field == "create":  # The node runs a release that lacks this field.
+        return Row(error=UNSUPPORTED)
     message = ": ".join(filter(None, (row.error, row.field, row.detail)))
-    if status in (400, 413):
-        error_type = ValueError if status == 400 else ValueTooLarge
-        raise error_type(message or f"{response.url} returned HTTP {status}")
+    if status == 400:
+        raise ValueError(message or f"{response.url} returned HTTP {status}")
+    if status == 413:
+        limit = f"the node's --max_body_bytes={row.limit}" if row.limit else "a proxy's limit"
+        raise ValueTooLarge(f"Request body too large: {len(request.body)} bytes exceed {limit}")
     if status >= 500 and status != 501:
         return Row(definite=bool(row.definite), reason=message or f"HTTP status {status}")
     if not message:
@@ -146,7 +165,11 @@ def to_write_response(operation: Operation, row: Row) -> WriteResult | Unavailab
         return WriteResult(Outcome("reused", 0))
     if isinstance(operation, Delete):
         return WriteResult(Outcome("done" if row.deleted or row.status == APPLIED else "absent", 0))
-    if isinstance(operation, Incr):
+    if row.error == UNSUPPORTED:
+        return WriteResult(Outcome("unsupported", 0))
+    if isinstance(operation, IncrExisting) and row.error == NOT_FOUND:
+        return WriteResult(Outcome("absent", 0))
+    if isinstance(operation, Incr | IncrExisting):
         value = bytes(row.value) or None
         return WriteResult(Outcome("not_integer" if row.error else "done", row.version, value))
     return WriteResult(Outcome("mismatch" if row.error else "done", row.version))

@@ -76,6 +76,15 @@ class Incr(msgspec.Struct, frozen=True, array_like=True, tag=True):
     ttl_ms: int = 0  # Applies only if the key is created. 0 means no expiry.
 
 
+class IncrExisting(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Add to an integer value. An absent key stays absent.
+
+    This is not a field of `Incr`, because an earlier release would ignore it and create the key.
+    """
+
+    by: int
+
+
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Set the value if the key is absent, and return the current value. No copy is granted."""
 
@@ -96,7 +105,7 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=True):
     write_id: WriteId
 
 
-Operation = Write | Cas | Delete | Incr | Claim | Cancel
+Operation = Write | Cas | Delete | Incr | IncrExisting | Claim | Cancel
 
 
 class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
@@ -121,7 +130,10 @@ class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 # "taken" is the result of a Claim on an existing key. "reused" and "full" are rejections.
-Status = Literal["done", "mismatch", "absent", "not_integer", "taken", "reused", "full"]
+# "unsupported" means that a member runs a release that lacks the operation. It is never recorded.
+Status = Literal[
+    "done", "mismatch", "absent", "not_integer", "taken", "reused", "full", "unsupported"
+]
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
@@ -185,6 +197,10 @@ def evaluate(
             ttl_ms = ttl_ms if record.value is None else KEEP_TTL
             expires_ms = _expiry_ms(ttl_ms, record, cluster_ms)
             return Outcome("done", version, value), Record(value, version, expires_ms)
+        case IncrExisting(by):
+            if record.value is None:
+                return Outcome("absent", 0), None
+            return evaluate(Incr(by), record, cluster_ms)
         case Claim(value, ttl_ms):
             if record.value is not None:
                 return Outcome("taken", record.version, record.value), None

@@ -104,7 +104,13 @@ class NodeDriver(ClientCalls):
         conflicts = Conflicts()
         self.membership = MembershipChanges(config, machine, memory, executor, conflicts)
         super().__init__(
-            machine, executor, memory, node_metrics, conflicts, self.membership.rejection_reason
+            machine,
+            executor,
+            memory,
+            node_metrics,
+            conflicts,
+            self.membership.rejection_reason,
+            lambda: self._require_peers().supports_incr_existing,
         )
         self._config = config
         self._events = events

@@ -15,7 +15,8 @@ from typing import Protocol
 
 import msgspec
 
-from mesi_cache.core.messages import Relay
+from mesi_cache.core.messages import GetM, Relay
+from mesi_cache.core.records import IncrExisting
 from mesi_cache.core.replication.messages import ReplicationMessage
 from mesi_cache.transport.wire import NewIncarnation, StartAnnouncement, StartRecord, WireMessage
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
@@ -28,8 +29,9 @@ REJECT_DUPLICATE = "is another process, at"
 REJECT_CLOCK_BEHIND = (
     "has a new data directory and a clock that is behind: set the clock, and restart it"
 )
-PROTOCOL_VERSIONS = (1, 3)  # Versions of the peer protocol that this node supports.
+PROTOCOL_VERSIONS = (1, 4)  # Versions of the peer protocol that this node supports.
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
+MIN_INCR_EXISTING_VERSION = 4  # The first version that has the operation `IncrExisting`.
 MIN_REPLICATION_VERSION = 3  # The first version that has the following messages.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord, StartAnnouncement)
 _TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
@@ -129,6 +131,8 @@ class Peers:
         self._hints: Sequence[str] = ()  # URLs at which to look for members that have moved.
         self._untried: set[str] = set()
         self._unreachable: dict[str, str] = {}  # Member name -> reason.
+        # The members whose latest connection had a version below `MIN_INCR_EXISTING_VERSION`.
+        self._outdated: set[str] = set()
 
     def connect(
         self, addresses: Mapping[str, str], proxied: Mapping[str, str], hints: Collection[str]
@@ -142,6 +146,7 @@ class Peers:
         """
         self._untried |= {*addresses} - {*self.addresses}
         self._untried &= {*addresses}
+        self._outdated &= {*addresses}
         self.addresses, self._proxied = dict(addresses), proxied
         for name, link in self.links.incoming.items():  # These may predate the member list.
             if addresses.get(name, link.hello.url) != link.hello.url and name not in proxied:
@@ -160,6 +165,8 @@ class Peers:
 
     def send(self, name: str, message: WireMessage) -> None:
         """Send `message`, or drop it if the connection is down or congested. The core retries."""
+        if name in self._outdated and _has_incr_existing(message):
+            return  # The peer would close the connection, because it cannot decode the message.
         if not isinstance(message, _REPLICATION_MESSAGES):
             self.links.send(name, message)
             return
@@ -190,6 +197,11 @@ class Peers:
     def replicating(self) -> list[str]:
         """The connected members whose protocol version supports backups."""
         return self._connected_with(MIN_REPLICATION_VERSION)
+
+    @property
+    def supports_incr_existing(self) -> bool:
+        """Whether all members have been dialed, and none has a version without `IncrExisting`."""
+        return not (self._untried or self._outdated)
 
     @property
     def stopped(self) -> list[str]:
@@ -251,6 +263,10 @@ class Peers:
 
     def _on_up(self, link: PeerLink) -> None:
         name = link.key
+        if link.version < MIN_INCR_EXISTING_VERSION:
+            self._outdated.add(name)
+        else:
+            self._outdated.discard(name)
         if not link.is_outgoing:
             # An incoming connection shows that the peer is running.
             if self._unreachable.pop(name, None) is not None:
@@ -290,3 +306,9 @@ class Peers:
         self._untried.discard(name)
         if not self._untried:
             self.all_dialed.set()
+
+
+def _has_incr_existing(message: WireMessage) -> bool:
+    if isinstance(message, Relay):
+        return _has_incr_existing(message.message)
+    return isinstance(message, GetM) and isinstance(message.operation, IncrExisting)

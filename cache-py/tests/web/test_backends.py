@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from itertools import chain
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
@@ -65,6 +69,72 @@ def test_add_respects_a_lock_that_was_signed_with_another_secret(
 ) -> None:
     assert create_backend(url, signer="new").add("lock", "worker 1")
     assert not create_backend(url, signer="old").add("lock", "worker 2")
+
+
+def test_add_replaces_an_unreadable_value_after_a_miss(
+    create_backend: CreateBackend, url: str
+) -> None:
+    create_backend(url, signer="old").set("banner", "outdated", None)
+    first, second = (create_backend(url, signer="new") for _ in range(2))
+    assert (first.get("banner"), second.has_key("banner")) == (None, False)
+    assert (first.add("banner", "first"), second.add("banner", "second")) == (True, False)
+    assert second.get("banner") == "first"
+
+
+def test_incr_is_one_request_on_a_busy_counter(create_backend: CreateBackend, url: str) -> None:
+    def count_writes() -> tuple[int, int]:
+        with urlopen(f"{url}/metrics") as response:  # noqa: S310 - the test's own node
+            metrics = json.load(response)
+        return metrics["writes"], metrics["reads"]
+
+    cache = create_backend(url)
+    cache.set("busy", 0, 100)
+    writes, reads = count_writes()
+    with ThreadPoolExecutor(16) as threads:
+        assert sorted(threads.map(cache.incr, ["busy"] * 160)) == list(range(1, 161))
+    assert count_writes() == (writes + 160, reads)
+    assert cache._web_cache.cache.ttl("django::1:busy") is not None
+
+
+@pytest.mark.parametrize(
+    ("value", "delta"),
+    [(1.5, 1), (1, 0.5), (True, 1), (Decimal(2), 1), (2**63 - 1, 1), (2**70, -1), (1, 2**60)],
+)
+def test_incr_adds_numbers_that_a_node_cannot(
+    create_backend: CreateBackend, url: str, value: Any, delta: Any
+) -> None:
+    cache = create_backend(url)
+    cache.set("number", value)
+    assert cache.incr("number", delta) == cache.get("number") == value + delta
+
+
+def test_incr_does_not_create_a_key(create_backend: CreateBackend, url: str) -> None:
+    cache = create_backend(url)
+    cache.set("deleted", 1)
+    cache.delete("deleted")
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("deleted")
+    assert not cache.has_key("deleted")
+
+
+def test_warning_about_a_large_value_names_the_limit(
+    create_backend: CreateBackend, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    create_backend(url).set("page", "x" * 800_000)
+    assert "1066" in caplog.text  # The beginning of the size in base64.
+    assert "--max_body_bytes=1048576" in caplog.text
+
+
+@pytest.mark.parametrize(("prefix", "is_ambiguous"), [("shop", True), ("", True), ("shop_", False)])
+def test_clear_warns_about_a_prefix_without_a_separator(
+    create_backend: CreateBackend,
+    url: str,
+    caplog: pytest.LogCaptureFixture,
+    prefix: str,
+    is_ambiguous: bool,
+) -> None:
+    web_cache.WebCache(url, {}, prefix, lambda: ("s", ()), is_embedded=False).clear()
+    assert ("CACHE_KEY_PREFIX" in caplog.text) == is_ambiguous
 
 
 def test_incr_treats_an_unreadable_value_as_absent(create_backend: CreateBackend, url: str) -> None:

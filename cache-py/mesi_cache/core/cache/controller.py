@@ -39,6 +39,7 @@ from mesi_cache.core.records import (
     Claim,
     IdempotencyKey,
     Incr,
+    IncrExisting,
     Operation,
     Write,
     WriteId,
@@ -518,7 +519,7 @@ class CacheController(Requester):
         match call.operation:
             case Write(ttl_ms=ttl_ms) | Cas(ttl_ms=ttl_ms) if ttl_ms > 0:
                 ttl_deadline_ms = step.now_ms + usable_ms(ttl_ms)
-            case Incr() | Cas(ttl_ms=records.KEEP_TTL):
+            case Incr() | IncrExisting() | Cas(ttl_ms=records.KEEP_TTL):
                 ttl_deadline_ms = (
                     previous_write.ttl_deadline_ms if previous_write else line.ttl_deadline_ms
                 )
