@@ -23,6 +23,7 @@ wait. `replication/controller.py` describes backups and failover.
 """
 
 from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from typing import assert_never, get_args
 
 from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE, CacheController
@@ -263,15 +264,11 @@ class Machine:
                 membership.on_member_list(step, source, members)
             case HandoverComplete():
                 membership.on_handover_complete(step, source, message)
-            case OutcomesRequest(version):
+            case OutcomesRequest(version, after):
                 if self._can_hand_over(step, version):
-                    applied = tuple(self.directory.applied.rows())
-                    step.send.append(
-                        (
-                            source,
-                            OutcomesResponse(version, applied, self.directory.idempotency.rows()),
-                        )
-                    )
+                    export = partial(self.directory.outcomes.export, lambda _: True)
+                    page = membership.outcomes.read_page(source, after, self.epoch, export)
+                    step.send.append((source, OutcomesResponse(version, *page)))
             case RecordRequest(version) | PageRequest(version):
                 if self._can_hand_over(step, version):
                     step.hand_over.append((source, message))

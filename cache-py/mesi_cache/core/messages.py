@@ -21,6 +21,7 @@ from typing import Literal
 import msgspec
 
 from mesi_cache.core.membership.members import Members
+from mesi_cache.core.outcome_pages import AppliedRows, IdempotencyRows, OutcomeCursor
 from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome, Record, WriteId
 from mesi_cache.core.replication.messages import (
     AnyReplicationMessage,
@@ -210,22 +211,23 @@ class HandoverComplete(msgspec.Struct, frozen=True, array_like=True, tag="Handed
 
 
 class OutcomesRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakeHead"):
-    """New home to old home: request the recorded outcomes of operations."""
+    """New home to old home: request a page of the recorded outcomes of operations."""
 
     version: int  # In all handover messages, this is the version of the member list.
+    outcomes_after: OutcomeCursor | None = None  # None if the sender needs all outcomes at once.
 
 
 class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
-    """Old home to new home: the outcomes by operation ID and by idempotency key.
+    """Old home to new home: a page of outcomes by operation ID and by idempotency key.
 
     This also confirms that the old home no longer modifies the keys that it is handing over.
     """
 
     version: int
-    # Rows of (member, floor, operation ID, outcome).
-    applied: tuple[tuple[str, int, int, Outcome | None], ...]
-    # Rows of (idempotency key, fingerprint, expiry time, outcome).
-    idempotency_rows: tuple[tuple[str, str, int, Outcome], ...]
+    applied: AppliedRows
+    idempotency_rows: IdempotencyRows
+    after: OutcomeCursor | None = None  # Copied from the request. Earlier releases omit it.
+    next_cursor: OutcomeCursor | None = None  # None after the last page.
 
 
 class RecordRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakeOne"):

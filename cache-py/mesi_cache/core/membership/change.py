@@ -34,6 +34,7 @@ from mesi_cache.core.messages import (
     RecordRequest,
     RecordResponse,
 )
+from mesi_cache.core.outcome_pages import OutcomeTransfers
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
 
@@ -68,6 +69,7 @@ class Membership:
         self._cursors: dict[str, str | None] = {
             name: None for name in members.sources(self.me) if name not in {*received_from}
         }
+        self.outcomes = OutcomeTransfers()
         self._storing: set[str] = set()  # Old homes whose page is being stored.
         self._fetching: dict[str, float] = {}  # Keys requested on demand -> time of the request.
         # Members that are known to have received all of their keys.
@@ -150,12 +152,15 @@ class Membership:
             step.send.append((source, MemberList(self.members)))
 
     def on_outcomes(self, step: Step, source: str, response: OutcomesResponse) -> bool:
-        """Start requesting pages from `source`. Return False if the response was not expected."""
-        expected = response.version == self.members.version and not self.has_outcomes_from(source)
-        if expected:
+        """Request what follows a page of outcomes. Return False if the page was not expected."""
+        if response.version != self.members.version or self.has_outcomes_from(source):
+            return False
+        if not self.outcomes.accept_page(source, response.after, response.next_cursor):
+            return False
+        if response.next_cursor is None:
             self._cursors[source] = ""
-            self._request_next(step, source)
-        return expected
+        self._request_next(step, source)
+        return True
 
     def on_page(self, step: Step, source: str, page: PageResponse) -> None:
         """Schedule a page for storage if it is the next one from `source`."""
@@ -233,8 +238,10 @@ class Membership:
     def _request_next(self, step: Step, source: str) -> None:
         """Request the outcomes from `source`, or the next page if the outcomes have arrived."""
         after, version = self._cursors[source], self.members.version
-        request = OutcomesRequest(version) if after is None else PageRequest(version, after)
-        step.send.append((source, request))
+        if after is None:
+            step.send.append((source, OutcomesRequest(version, self.outcomes.cursor(source))))
+        else:
+            step.send.append((source, PageRequest(version, after)))
 
     def _report_complete(self, step: Step) -> None:
         """Report this node's completed handover to the coordinator, or to all if it is leaving."""

@@ -13,6 +13,7 @@ A cluster with one copy of each key stays in view 0, where none of this is activ
 """
 
 from collections.abc import Collection
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -379,14 +380,15 @@ class Replication:
 
     def _on_copy_message(self, step: Step, source: str, message: CopyMessage) -> None:
         match message:
-            case CopyRequest(version, number, None):
+            case CopyRequest(version, number, None, after):
                 self.shipper.learners.add(source)
-                applied, idempotency_rows = self._directory.outcomes.export(self.keys_for(source))
-                step.send.append((source, CopyOutcomes(version, number, applied, idempotency_rows)))
+                export = partial(self._directory.outcomes.export, self.keys_for(source))
+                page = self.copy.outcomes.read_page(source, after, self._start_epoch, export)
+                step.send.append((source, CopyOutcomes(version, number, *page)))
             case CopyRequest():
                 step.copy_out.append((source, message))
             case CopyOutcomes(_, _, applied, idempotency_rows):
-                if self.copy.on_outcomes(step, source):
+                if self.copy.on_outcomes(step, source, message):
                     step.replicated += self._directory.outcomes.restore(applied, idempotency_rows)
             case CopyPage():
                 self.copy.on_page(step, source, message)

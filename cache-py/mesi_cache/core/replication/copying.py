@@ -11,7 +11,8 @@
    also waits until the learner has confirmed the writes that it had logged by then.
 """
 
-from mesi_cache.core.replication.messages import CopyComplete, CopyPage, CopyRequest
+from mesi_cache.core.outcome_pages import OutcomeTransfers
+from mesi_cache.core.replication.messages import CopyComplete, CopyOutcomes, CopyPage, CopyRequest
 from mesi_cache.core.replication.shipping import LogShipper
 from mesi_cache.core.replication.view import View
 from mesi_cache.core.step import Step
@@ -31,6 +32,7 @@ class KeyCopy:
         self._resend_at_ms: dict[str, float] = {}  # By home. Absent while a page is being stored.
         self._completed: dict[str, int] = {}  # Learner -> the last batch that it must confirm.
         self.pages_stored = 0
+        self.outcomes = OutcomeTransfers()
 
     # --- As a learner ---
 
@@ -45,15 +47,20 @@ class KeyCopy:
         version, number = self._members_version, self._view.number
         self._resend_at_ms[home] = step.now_ms + self._resend_ms
         if home in self._cursors:
-            step.send.append((home, CopyRequest(version, number, self._cursors[home])))
+            after = self._cursors[home]
+            outcomes_after = self.outcomes.cursor(home) if after is None else None
+            step.send.append((home, CopyRequest(version, number, after, outcomes_after)))
         else:
             step.send.append((home, CopyComplete(version, number)))
 
-    def on_outcomes(self, step: Step, home: str) -> bool:
-        """Request the first page from `home`. Return False if its outcomes were not expected."""
+    def on_outcomes(self, step: Step, home: str, page: CopyOutcomes) -> bool:
+        """Request what follows a page of outcomes. Return False if the page was not expected."""
         if self._cursors.get(home, "") is not None:
             return False
-        self._cursors[home] = ""
+        if not self.outcomes.accept_page(home, page.after, page.next_cursor):
+            return False
+        if page.next_cursor is None:
+            self._cursors[home] = ""
         self.request_next(step, home)
         return True
 

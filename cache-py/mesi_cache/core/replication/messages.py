@@ -9,7 +9,7 @@ from enum import IntEnum
 
 import msgspec
 
-from mesi_cache.core.records import Outcome
+from mesi_cache.core.outcome_pages import AppliedRows, IdempotencyRows, OutcomeCursor
 from mesi_cache.core.replication.view import View
 
 Ballot = tuple[int, str]  # A round number, and the proposer's name to break ties.
@@ -100,18 +100,21 @@ class Replicated(ReplicationMessage, frozen=True):
 
 
 class CopyRequest(ReplicationMessage, frozen=True):
-    """Learner to home: request the page that follows `after`, or the outcomes if it is None."""
+    """Learner to home: request the page that follows `after`, or of outcomes if it is None."""
 
     view_number: int
     after: str | None
+    outcomes_after: OutcomeCursor | None = None  # None if the sender needs all outcomes at once.
 
 
 class CopyOutcomes(ReplicationMessage, frozen=True):
-    """Home to learner: the recorded outcomes. From now on, the learner receives every write."""
+    """Home to learner: a page of outcomes. From the first one on, the learner receives every write."""
 
     view_number: int
-    applied: tuple[tuple[str, int, int, Outcome | None], ...]
-    idempotency_rows: tuple[tuple[str, str, int, Outcome], ...]
+    applied: AppliedRows
+    idempotency_rows: IdempotencyRows
+    after: OutcomeCursor | None = None  # Copied from the request. Earlier releases omit it.
+    next_cursor: OutcomeCursor | None = None  # None after the last page.
 
 
 class CopyPage(ReplicationMessage, frozen=True):

@@ -206,7 +206,10 @@ class LogShipper:
 
 
 def _size(entry: LogEntry) -> int:
-    return ENTRY_OVERHEAD_BYTES + len(entry.record.value or b"" if entry.record else b"")
+    """Estimate the encoded size of `entry`. A key and an idempotency key add about 1 KB at most."""
+    value = entry.record and entry.record.value
+    result = entry.outcome and entry.outcome.value
+    return ENTRY_OVERHEAD_BYTES + len(value or b"") + len(result or b"")
 
 
 def _split(entries: list[LogEntry]) -> Iterator[list[LogEntry]]:

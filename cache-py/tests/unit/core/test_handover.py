@@ -19,6 +19,7 @@ from mesi_cache.core.messages import (
     PageRequest,
     Recalled,
 )
+from mesi_cache.core.outcome_pages import FIRST_CURSOR
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Incr, LogEntry, Outcome
 from mesi_cache.core.step import Step
@@ -84,7 +85,7 @@ def test_new_home_deduplicates_operation_of_old_home() -> None:
     net.now_ms += LEASE_MS
     step = net.step()
     machine.tick(step)
-    assert ("a", OutcomesRequest(2)) in step.send
+    assert ("a", OutcomesRequest(2, FIRST_CURSOR)) in step.send
     key = next(k for k in (f"k{i}" for i in range(99)) if Placement(["a", "b"]).home(k) == "b")
     outcome = Outcome("done", 4, b"7")
     # The old home reports the outcome of a's operation 5: (member, lowest pending operation ID,
