@@ -259,6 +259,7 @@ class PageResponse(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     after: str
     rows: bytes
     next_cursor: str | None  # None after the last page.
+    last_uses: dict[str, int] = {}  # By key. Earlier releases omit and ignore this field.
 
 
 class Replicate(ReplicationMessage, frozen=True):

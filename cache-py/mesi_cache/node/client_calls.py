@@ -18,7 +18,6 @@ from mesi_cache.core.directory.write_sessions import cancel_operation
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.records import (
     Claim,
-    Delete,
     IdempotencyKey,
     IncrExisting,
     Operation,
@@ -192,9 +191,11 @@ class ClientCalls:
         _observe(self._metrics.write_ms, started_ms, responses)
         return [_as_write_response(response) for response in responses]
 
-    async def delete_many(self, keys: Sequence[str]) -> list[WriteResult | Unavailable]:
-        """Delete several keys on the node's own behalf, without recording a latency."""
-        responses = await self._submit_many([(key, Delete(), None, None) for key in keys])
+    async def apply_to_all(
+        self, keys: Sequence[str], operation: Operation
+    ) -> list[WriteResult | Unavailable]:
+        """Apply `operation` to each key on the node's own behalf, without recording a latency."""
+        responses = await self._submit_many([(key, operation, None, None) for key in keys])
         return [_as_write_response(response) for response in responses]
 
     async def cancel_writes(

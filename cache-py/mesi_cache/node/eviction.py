@@ -5,6 +5,9 @@ key's backup, and keeps the key's version, so that no reader can see the value a
 
 Only a key's home knows when the key was last read, so a node prefers to evict its own keys. That
 also frees space on the nodes that hold their backups.
+
+When a member stops, the others copy its keys. They may exceed the limit by that member's share for
+a while, so that a restart does not evict values for which there is space again afterward.
 """
 
 from __future__ import annotations
@@ -12,10 +15,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from mesi_cache.clock import now_ms
 from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.step import Response, WriteResult
+from mesi_cache.core.records import Cas, Delete, Operation
+from mesi_cache.core.step import Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.failover import Failover
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.usage import StoreUsage
 
@@ -25,42 +31,86 @@ HEADROOM = 0.02  # The share of the limit to free in addition, so that rounds ar
 # backups on this node. If each freed its whole excess, a burst of writes could empty the cluster.
 ROUND_SHARE = 0.25
 RETRY_S = 0.25  # The pause after a round that could not delete anything.
+RESTART_GRACE_MS = 300_000  # How long the limit stays raised while a member is missing.
+# No key has this version. The home removes an expired value before it evaluates any operation, so
+# this has that effect alone. A delete could remove a value that a client has just written.
+_REMOVE_IF_EXPIRED = Cas(-1, b"null")
 
-DeleteMany = Callable[[Sequence[str]], Awaitable[Sequence[Response]]]
+ApplyToAll = Callable[[Sequence[str], Operation], Awaitable[Sequence[Response]]]
 
 
 class Evictor:
-    """The background task that deletes the least recently used values."""
+    """The background task that deletes expired values, and then the least recently used ones."""
 
     def __init__(
-        self, machine: Machine, memory: MainMemory, metrics: Metrics, delete_many: DeleteMany
+        self,
+        machine: Machine,
+        memory: MainMemory,
+        failover: Failover,
+        metrics: Metrics,
+        apply_to_all: ApplyToAll,
     ) -> None:
         self._machine = machine
         self._memory = memory
+        self._failover = failover
         self._metrics = metrics
-        self._delete_many = delete_many
+        self._apply_to_all = apply_to_all
         self._round_start = 0  # The value of `next_use()` in the previous round.
 
     async def run(self, usage: StoreUsage) -> None:
         """Evict values whenever `usage` exceeds its limit, until canceled."""
+        placement = self._machine.placement
         while True:
             await self._memory.wait_until_over_limit()
-            victims = self._choose_victims(usage)
-            responses = await self._delete_many(victims)
-            deleted = [
-                key
-                for key, response in zip(victims, responses, strict=True)
-                if isinstance(response, WriteResult) and response.outcome.status == "done"
-            ]
-            self._metrics.store_evictions += len(deleted)
-            for key in victims:
-                usage.touch(key)  # A key whose home is down must not block the others.
-            await asyncio.sleep(0 if deleted else RETRY_S)
+            has_progress = not self._failover.has_obsolete_keys and await self._remove_expired(usage)
+            if not has_progress and self._excess_bytes(usage) > 0:
+                # Under another placement, this node may be the home of keys that it has deferred.
+                if placement is not self._machine.placement or not usage.is_sorted:
+                    placement = self._machine.placement
+                    await usage.sort()
+                has_progress = await self._evict(usage)
+            await asyncio.sleep(0 if has_progress else RETRY_S)
 
-    def _choose_victims(self, usage: StoreUsage) -> list[str]:
+    def _excess_bytes(self, usage: StoreUsage) -> float:
+        """Return how much must be evicted now. The result is not positive if there is space."""
+        if self._failover.has_obsolete_keys:
+            return 0
+        since_ms, count = self._failover.degraded_since_ms, len(self._machine.placement.members)
+        is_in_grace = since_ms is not None and now_ms() < since_ms + RESTART_GRACE_MS
+        if is_in_grace and self._machine.replication.view.has_backups:
+            return usage.total_bytes - usage.limit_bytes * count / (count - 1)
+        return usage.excess_bytes
+
+    async def _remove_expired(self, usage: StoreUsage) -> bool:
+        """Remove some expired values. Return False if there are none or their homes are down."""
+        keys = usage.pop_expired(self._memory.clock.now_ms(), MAX_CANDIDATES)
+        responses = await self._apply_to_all(keys, _REMOVE_IF_EXPIRED)
+        failed_keys = [
+            key
+            for key, response in zip(keys, responses, strict=True)
+            if isinstance(response, Unavailable)
+        ]
+        for key in failed_keys:
+            usage.watch_expiry(key)
+        return len(failed_keys) < len(keys)
+
+    async def _evict(self, usage: StoreUsage) -> bool:
+        """Delete some of the least recently used values. Return whether any were deleted."""
+        excess_bytes = self._excess_bytes(usage)
+        victims = self._choose_victims(usage, excess_bytes) if excess_bytes > 0 else []
+        deleted = sum(
+            isinstance(response, WriteResult) and response.outcome.status == "done"
+            for response in await self._apply_to_all(victims, Delete())
+        )
+        self._metrics.store_evictions += deleted
+        for key in victims:
+            usage.defer(key)  # A key whose home is down must not block the others.
+        return deleted > 0
+
+    def _choose_victims(self, usage: StoreUsage, excess_bytes: float) -> list[str]:
         """Return the keys that the next round deletes."""
         machine = self._machine
-        needed_bytes = usage.excess_bytes * ROUND_SHARE + HEADROOM * usage.limit_bytes
+        needed_bytes = excess_bytes * ROUND_SHARE + HEADROOM * usage.limit_bytes
         candidates = dict(usage.least_recently_used(MAX_CANDIDATES))
         if oversized := [key for key, size in candidates.items() if size > usage.limit_bytes]:
             return oversized
@@ -89,7 +139,9 @@ class Evictor:
             key for key in own_keys if last_uses[key] or (has_more_keys and key in cached_keys)
         ]
         for key in (*backups, *in_use):
-            usage.touch(key)  # Let the next round examine other keys.
+            usage.defer(key)  # Let the next round examine other keys.
+            if last_uses.get(key):
+                self._memory.record_use(key)
         return victims
 
     def _last_local_use(self, key: str) -> int:

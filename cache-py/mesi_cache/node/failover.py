@@ -41,6 +41,15 @@ class Failover:
         self._peers = peers
         self._tasks = BackgroundTasks("replication", driver.halt)
         self._exports: set[tuple[str, CopyRequest]] = set()  # The requests that are being served.
+        self._pruned_view: View | None = None  # The latest view whose `Step.prune` is complete.
+        # Since when the other members have been storing the keys of a failed one, or None.
+        self.degraded_since_ms: float | None = None
+
+    @property
+    def has_obsolete_keys(self) -> bool:
+        """Whether main memory may contain keys that this member is about to discard."""
+        view = self._machine.replication.view
+        return bool(view.number) and view is not self._pruned_view
 
     def execute(self, step: Step) -> None:
         """Start background tasks for the replication effects of `step`."""
@@ -81,6 +90,10 @@ class Failover:
             self._driver.begin_epoch(new_epoch)
         self._machine.view_saved(step, state, new_epoch or self._machine.epoch)
         self._memory.is_copying = replication.view.can_copy
+        if len(replication.view.intact) == len(self._machine.membership.members.names):
+            self.degraded_since_ms = None
+        elif self.degraded_since_ms is None:
+            self.degraded_since_ms = step.now_ms
         self._driver.execute(step)
         if replication.view is not previous_view:
             self._log_view(previous_view, replication.view)
@@ -107,6 +120,8 @@ class Failover:
         await self._memory.keep_only(
             lambda key: me in holders(key), lambda: replication.is_current(view_number)
         )
+        if replication.is_current(view_number):
+            self._pruned_view = replication.view
         step = self._driver.step()
         replication.pruned(step, view_number)
         self._driver.execute(step)
@@ -115,11 +130,11 @@ class Failover:
         if not replication.is_current(request.view_number) or request.after is None:
             return
         is_needed = replication.keys_for(learner)
-        rows, next_cursor = await self._memory.export_page(request.after, is_needed)
+        content = await self._memory.export_page(request.after, is_needed)
         if replication.is_current(request.view_number):
             step = self._driver.step()
             page = CopyPage(
-                request.members_version, request.view_number, request.after, rows, next_cursor
+                request.members_version, request.view_number, request.after, *content
             )
             step.send.append((learner, page))
             self._driver.execute(step)
@@ -127,7 +142,7 @@ class Failover:
     async def _copy_in(self, replication: Replication, home: str, page: CopyPage) -> None:
         if not replication.is_current(page.view_number):
             return
-        await self._memory.import_page(page.rows)
+        await self._memory.import_page(page.rows, page.last_uses)
         step = self._driver.step()
         replication.page_stored(step, home, page)
         self._driver.execute(step)

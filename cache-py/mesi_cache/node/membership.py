@@ -284,15 +284,15 @@ class MembershipChanges:
             self._require_peers().send(target, RecordResponse(request.version, request.key, record))
             return
         home = self._machine.placement.home
-        rows, next_cursor = await self._memory.export_page(
+        page = await self._memory.export_page(
             request.after, lambda key: home(key) == target
         )
         self._require_peers().send(
-            target, PageResponse(request.version, request.after, rows, next_cursor)
+            target, PageResponse(request.version, request.after, *page)
         )
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
-        await self._memory.import_page(page.rows)
+        await self._memory.import_page(page.rows, page.last_uses)
         if page.next_cursor is None:
             await self._memory.update_membership(
                 lambda state: replace(state, received_from=[*state.received_from, source])

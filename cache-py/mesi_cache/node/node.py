@@ -159,7 +159,7 @@ class NodeDriver(ClientCalls):
         else:
             self._resume()
         if memory.usage is not None:
-            evictor = Evictor(machine, memory, self._metrics, self.delete_many)
+            evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
             self._tasks.spawn(evictor.run(memory.usage))
         executor.schedule_tick()
 

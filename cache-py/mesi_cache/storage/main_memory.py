@@ -38,6 +38,7 @@ from mesi_cache.storage.read_cache import ReadCache
 from mesi_cache.storage.replication_file import ReplicationFile
 from mesi_cache.storage.sqlite_store import SqliteStore
 from mesi_cache.storage.store import (
+    LastUses,
     LoadResult,
     MemoryStore,
     RestoredState,
@@ -45,8 +46,9 @@ from mesi_cache.storage.store import (
     SizeChange,
     Store,
     StoreUnavailableError,
+    ValueInfo,
     first_keys,
-    value_size,
+    value_info,
 )
 from mesi_cache.storage.store_factory import open_store
 from mesi_cache.storage.usage import StoreUsage
@@ -133,12 +135,20 @@ class MainMemory:
         self._new_idempotency_rows: dict[str, IdempotencyRow] = {
             row[0]: row for entry in logged if (row := _idempotency_row(entry))
         }
+        self._latest_use_us = 0
+        # The last uses that have not been saved yet. The log has no times, but it has the order.
+        self._new_uses = {
+            entry.key: self._next_use_us() for entry in logged if entry.record is not None
+        }
         self.usage: StoreUsage | None = None
         self._size_changes: deque[SizeChange] = deque()
         self._over_limit = asyncio.Event()
         if config.store_bytes is not None:
             self._size_changes = store.track_sizes()
-            unsaved = [(key, value_size(record)) for key, record in self._pending.items()]
+            unsaved = [
+                (key, value_info(record, self._new_uses[key]))
+                for key, record in self._pending.items()
+            ]
             self.usage = StoreUsage(config.store_bytes, [*self._size_changes, *unsaved])
             self._size_changes.clear()
         self._lease_ms = config.lease_ms
@@ -293,11 +303,12 @@ class MainMemory:
         """
         self._on_committed, self._on_loaded = on_committed, on_loaded
         self._applied_rows, self._on_failure = applied_rows, on_failure
+        keep_time = partial(run_clock, self.clock, self._data_dir, self._writer)
         self._tasks = [
             asyncio.create_task(self._report_failure(self._sync_loop), name="log sync"),
             asyncio.create_task(self._report_failure(self._checkpoint_loop), name="store writes"),
             asyncio.create_task(self._report_failure(self._load_loop), name="store reads"),
-            asyncio.create_task(run_clock(self.clock, self._data_dir, self._writer), name="clock"),
+            asyncio.create_task(self._report_failure(keep_time), name="clock"),
         ]
 
     # --- Writing ---
@@ -317,8 +328,9 @@ class MainMemory:
         for entry in entries:
             if entry.record is not None:
                 self._pending[entry.key] = entry.record
+                use_us = self._new_uses[entry.key] = self._next_use_us()
                 if self.usage is not None:
-                    self._record_size(self.usage, entry.key, value_size(entry.record))
+                    self._record_size(self.usage, entry.key, value_info(entry.record, use_us))
             if entry.idempotency_key is not None and (row := _idempotency_row(entry)):
                 self._new_idempotency_rows[row[0]] = row
         self.appended += 1
@@ -330,17 +342,28 @@ class MainMemory:
                 self._store_now.set()
         return self.appended
 
-    def _record_size(self, usage: StoreUsage, key: str, value_bytes: int | None) -> None:
-        usage.update(key, value_bytes)
+    def _next_use_us(self) -> int:
+        """Return the cluster time in microseconds, or more, so that the results always increase."""
+        self._latest_use_us = max(self._latest_use_us + 1, self.clock.now_ms() * 1000)
+        return self._latest_use_us
+
+    def record_use(self, key: str) -> None:
+        """Make `key` the most recently used key, if its value counts toward `--store_bytes`."""
+        if self.usage is not None and key in self.usage:
+            use_us = self._new_uses[key] = self._next_use_us()
+            self.usage.touch(key, use_us)
+
+    def _record_size(self, usage: StoreUsage, key: str, value: ValueInfo | None) -> None:
+        usage.update(key, value)
         if usage.excess_bytes > 0:
             self._over_limit.set()
 
     def _apply_size_changes(self) -> None:
         """Account for the values that the store has removed or imported."""
         while self._size_changes and self.usage is not None:
-            key, value_bytes = self._size_changes.popleft()
+            key, value = self._size_changes.popleft()
             if key not in self._pending:  # An unsaved record is newer, and is already counted.
-                self._record_size(self.usage, key, value_bytes)
+                self._record_size(self.usage, key, value)
 
     async def wait_until_over_limit(self) -> None:
         """Wait until the stored data exceeds `--store_bytes`."""
@@ -446,12 +469,14 @@ class MainMemory:
     async def _save_locked(self) -> bool:
         position, records = self.appended, list(self._pending.items())
         idempotency_rows = list(self._new_idempotency_rows.values())
+        last_uses = self._new_uses.copy()
         batch = SaveBatch(
             records,
             self._applied_rows(),
             idempotency_rows,
             self.clock.now_ms(),
             not self.is_copying,
+            last_uses,
         )
         try:
             await self._store.save(batch)
@@ -465,6 +490,9 @@ class MainMemory:
             self._read_cache.put(key, record)  # A newer record in `_pending` takes precedence.
             if self._pending.get(key) is record:
                 del self._pending[key]
+        for key, use_us in last_uses.items():
+            if self._new_uses[key] == use_us:
+                del self._new_uses[key]
         for row in idempotency_rows:
             if self._new_idempotency_rows.get(row[0]) is row:
                 del self._new_idempotency_rows[row[0]]
@@ -531,8 +559,7 @@ class MainMemory:
         """Return the records that are in memory, and load the others in the background."""
         in_memory: list[tuple[str, LoadResult]] = []
         for key in keys:
-            if self.usage is not None:
-                self.usage.touch(key)
+            self.record_use(key)
             record = self._pending.get(key) or self._read_cache.get(key)
             if record is not None:
                 in_memory.append((key, record))
@@ -694,17 +721,27 @@ class MainMemory:
 
     async def export_page(
         self, after: str, should_include: Callable[[str], bool]
-    ) -> tuple[bytes, str | None]:
-        """Export a page of rows for a handover. See `Store.export_page`."""
+    ) -> tuple[bytes, str | None, dict[str, int]]:
+        """Return the result of `Store.export_page`, and the last uses of the page's keys."""
         if not after:  # Later writes either do not concern the receiver, or are sent to it.
             await self._save_all()
-        return await self._retry(lambda: self._store.export_page(after, should_include))
+        keys: list[str] = []
 
-    async def import_page(self, rows: bytes) -> None:
+        def include(key: str) -> bool:
+            if is_included := should_include(key):
+                keys.append(key)
+            return is_included
+
+        rows, next_cursor = await self._retry(lambda: self._store.export_page(after, include))
+        last_uses = await self._retry(lambda: self._store.read_last_uses(keys))
+        last_uses |= {key: self._new_uses[key] for key in keys if key in self._new_uses}
+        return rows, next_cursor, last_uses
+
+    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
         """Import a page from another home. Local records are newer and take precedence."""
         async with self._transfer_lock:
             await self._save_all()
-            await self._retry(lambda: self._store.import_page(rows))
+            await self._retry(lambda: self._store.import_page(rows, last_uses))
 
     async def set_version_floor(self, version: int) -> None:
         """Raise the version floor after data has been lost, so that no version is reused."""
@@ -717,7 +754,7 @@ class MainMemory:
         """Stop the background tasks, and save the pending records if the store is available."""
         await self.cancel_tasks()
         try:
-            if self._unsaved_count and not self.is_unverified:
+            if (self._unsaved_count or self._new_uses) and not self.is_unverified:
                 await self._checkpoint()
         finally:
             await self._store.stop()

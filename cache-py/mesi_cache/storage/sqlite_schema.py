@@ -3,6 +3,7 @@
 The tables are:
 
     main_memory   Values and tombstones.
+    last_uses     The last use of each key in main_memory (see `store.py`).
     floors        Version floors of removed keys (see `store.py`).
     known         Version and digest of each value that is stored at the origin.
     owed          Writes that the origin may not have yet. Their values are in main_memory.
@@ -20,6 +21,9 @@ CREATE TABLE IF NOT EXISTS main_memory (
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS tombstones ON main_memory (version) WHERE value IS NULL;
 CREATE INDEX IF NOT EXISTS deadlines ON main_memory (expires_ms) WHERE expires_ms > 0;
+CREATE TABLE IF NOT EXISTS last_uses (key TEXT PRIMARY KEY, at_us INTEGER NOT NULL) WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS delete_last_use AFTER DELETE ON main_memory
+BEGIN DELETE FROM last_uses WHERE key = old.key; END;
 CREATE TABLE IF NOT EXISTS floors (bucket INTEGER PRIMARY KEY, version INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS known (
     key TEXT UNIQUE NOT NULL, version INTEGER NOT NULL, digest BLOB, expires_ms INTEGER NOT NULL
@@ -52,6 +56,8 @@ RAISE_FLOOR = (
     "INSERT INTO floors VALUES (?, ?) ON CONFLICT (bucket) DO UPDATE "
     "SET version = max(version, excluded.version)"
 )
+# A key that has been removed since its last use gets no row.
+SET_LAST_USE = "REPLACE INTO last_uses SELECT key, ?2 FROM main_memory WHERE key = ?1"
 COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
 COUNT_ORIGIN_VERSIONS = "SELECT count(*) FROM known"
 COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"

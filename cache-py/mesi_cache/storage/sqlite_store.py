@@ -39,15 +39,18 @@ from mesi_cache.storage.store import (
     PAGE_SIZE,
     RESERVED_PREFIX,
     SWEEP_BATCH_SIZE,
+    LastUses,
     LoadResult,
     RestoredState,
     SaveBatch,
     SizeChange,
     StoreUnavailableError,
     TimeSource,
+    ValueInfo,
     bucket,
     take_page,
     unix_ms,
+    value_info,
 )
 
 log = logging.getLogger(__name__)
@@ -248,9 +251,16 @@ class SqliteFile:
 
     def track_sizes(self) -> deque[SizeChange]:
         """Return a queue with the size of every value, to which later changes are appended."""
-        query = "SELECT key, length(value) FROM main_memory WHERE value IS NOT NULL"
-        self.size_changes = deque(self._reader.execute(query))
+        rows = self._reader.execute(
+            "SELECT key, length(value), expires_ms, at_us "
+            "FROM main_memory LEFT JOIN last_uses USING (key) WHERE value IS NOT NULL"
+        )
+        self.size_changes = deque((row[0], ValueInfo(*row[1:])) for row in rows)
         return self.size_changes
+
+    def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the last use of each key for which one is stored."""
+        return dict(self._select("SELECT key, at_us FROM last_uses WHERE key IN", keys))
 
     def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
@@ -407,7 +417,7 @@ class SqliteFile:
         remaining_tables = sql.TABLES[sql.TABLES.index(table) + 1 :]
         return rows, f"{remaining_tables[0]}:" if remaining_tables else None
 
-    def import_page(self, content: bytes) -> None:
+    def import_page(self, content: bytes, last_uses: LastUses) -> None:
         """Import an exported page, skipping keys that exist in any local table."""
         table, rows = msgspec.msgpack.decode(content)
         with self._transaction():
@@ -420,12 +430,15 @@ class SqliteFile:
                 if not self._writer.execute(sql.SKIP_IMPORT[table], row[:1]).fetchone():
                     self._writer.execute(f"REPLACE INTO {table} VALUES ({_placeholders(row)})", row)  # noqa: S608 - checked
                     if table == "main_memory":
-                        self._tombstone_count += row[1] is None
-                        self._changed_sizes.append(
-                            (row[0], None if row[1] is None else len(row[1]))
-                        )
+                        self._record_import(row[0], Record(*row[1:]), last_uses.get(row[0]))
         if table != "main_memory":
             self._recount()
+
+    def _record_import(self, key: str, record: Record, last_use_us: int | None) -> None:
+        self._tombstone_count += record.value is None
+        self._changed_sizes.append((key, value_info(record, last_use_us)))
+        if last_use_us is not None:
+            self._writer.execute(sql.SET_LAST_USE, (key, last_use_us))
 
     def _import_floors(self, rows: Sequence[tuple[int, int]]) -> None:
         for bucket_number, version in rows:
@@ -494,6 +507,7 @@ class SqliteFile:
         ]
         self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
+        self._writer.executemany(sql.SET_LAST_USE, batch.last_uses.items())
         self._writer.execute("DELETE FROM applied")
         self._writer.executemany(
             "INSERT INTO applied VALUES (?, ?, ?, ?)",
@@ -714,9 +728,13 @@ class FileStore:
         """Export the page of rows that follows the cursor `after`."""
         return await self._read(self._file.export_page, after, should_include)
 
-    async def import_page(self, rows: bytes) -> None:
+    async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the last use of each key for which one is stored."""
+        return await self._read(self._file.read_last_uses, keys)
+
+    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
         """Store an exported page, skipping keys that already have a record."""
-        await self._write(self._file.import_page, rows)
+        await self._write(self._file.import_page, rows, last_uses)
 
     async def keep_only(
         self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True

@@ -7,6 +7,9 @@ without a record is written, it gets a version above the floor of its bucket.
 
 An *origin* is an external store (Redis or HTTP) that holds the values. A *handover* moves keys to
 their new *home*, the node that stores them after a membership change.
+
+A key's *last use* is the cluster time of its latest write or load, in microseconds. It is stored
+and copied with the key, so that the order of eviction survives restarts and handovers.
 """
 
 from __future__ import annotations
@@ -16,10 +19,10 @@ import heapq
 import time
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -29,7 +32,18 @@ from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.core.records import Record
 
 T = TypeVar("T")
-SizeChange = tuple[str, int | None]  # A key, and the length of its value (None if it has none).
+LastUses = Mapping[str, int]
+
+
+class ValueInfo(NamedTuple):
+    """The properties of a stored value that eviction depends on."""
+
+    size: int
+    expires_ms: int
+    last_use_us: int | None  # None if an earlier release stored or sent the value.
+
+
+SizeChange = tuple[str, ValueInfo | None]  # None if the key has no value.
 
 BUCKETS = 1 << 20
 MAX_TOMBSTONES = 10_000
@@ -51,9 +65,11 @@ def bucket(key: str) -> int:
     return crc32(key.encode()) & (BUCKETS - 1)
 
 
-def value_size(record: Record) -> int | None:
-    """Return the length of the record's value, or None for a tombstone."""
-    return None if record.value is None else len(record.value)
+def value_info(record: Record, last_use_us: int | None) -> ValueInfo | None:
+    """Describe the record's value, or return None for a tombstone."""
+    if record.value is None:
+        return None
+    return ValueInfo(len(record.value), record.expires_ms, last_use_us)
 
 
 def take_page(rows: Iterable[T], value_of: Callable[[T], object]) -> tuple[list[T], bool]:
@@ -105,6 +121,7 @@ class SaveBatch:
     idempotency_rows: Sequence[IdempotencyRow]  # Only the rows added since the last save.
     cluster_ms: float
     may_collect: bool = True  # Whether expired values and excess tombstones may be removed.
+    last_uses: LastUses = field(default_factory=dict)  # Those that changed since the last save.
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +215,10 @@ class Store(Protocol):
             cursor is None after the last page.
         """
 
-    async def import_page(self, rows: bytes) -> None:
+    async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the last use of each key for which one is stored."""
+
+    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
         """Store an exported page durably, skipping keys that already have a record."""
 
     async def keep_only(
@@ -237,6 +257,7 @@ class MemoryStore:
     def __init__(self, cluster_ms: TimeSource = unix_ms) -> None:
         self._cluster_ms = cluster_ms
         self._records: dict[str, Record] = {}
+        self._last_uses: dict[str, int] = {}
         self._version_floor = 0
         self._floors: dict[int, int] = {}
         self._tombstones: dict[str, None] = {}
@@ -275,6 +296,7 @@ class MemoryStore:
                 self._tombstones[key] = None
             elif record.expires_ms:
                 heapq.heappush(self._expiry_heap, (record.expires_ms, key))
+        self._last_uses.update(item for item in batch.last_uses.items() if item[0] in self._records)
         if len(self._expiry_heap) > 2 * len(self._records) + SWEEP_BATCH_SIZE:
             # Most entries refer to values that have been overwritten or deleted.
             self._expiry_heap = sorted(
@@ -328,15 +350,22 @@ class MemoryStore:
             return content, scanned[-1][0]
         return content, order[start + PAGE_SIZE - 1] if start + PAGE_SIZE < len(order) else None
 
-    async def import_page(self, rows: bytes) -> None:
+    async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the last use of each key for which one is stored."""
+        return {key: self._last_uses[key] for key in keys if key in self._last_uses}
+
+    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
         """Store an exported page, skipping keys that already have a record."""
         version_floor, floors, records = _page_decoder.decode(rows)
         self._version_floor = max(self._version_floor, version_floor)
         for bucket_number, version in floors.items():
             self._floors[bucket_number] = max(version, self._floors.get(bucket_number, 0))
         new_records = [(key, record) for key, record in records if key not in self._records]
-        await self.save(SaveBatch(new_records, [], [], 0, may_collect=False))
-        self._size_changes += [(key, value_size(record)) for key, record in new_records]
+        new_uses = {key: last_uses[key] for key, _ in new_records if key in last_uses}
+        await self.save(SaveBatch(new_records, [], [], 0, may_collect=False, last_uses=new_uses))
+        self._size_changes += [
+            (key, value_info(record, new_uses.get(key))) for key, record in new_records
+        ]
 
     async def keep_only(
         self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
@@ -349,6 +378,7 @@ class MemoryStore:
             for key in keys[start : start + PAGE_SIZE]:
                 if not should_keep(key) and self._records.pop(key, None) is not None:
                     self._tombstones.pop(key, None)
+                    self._last_uses.pop(key, None)
                     self._size_changes.append((key, None))
             await asyncio.sleep(0)
 
@@ -365,6 +395,7 @@ class MemoryStore:
         version = self._records.pop(key).version
         self._size_changes.append((key, None))
         self._tombstones.pop(key, None)
+        self._last_uses.pop(key, None)
         self._floors[bucket(key)] = max(self._floors.get(bucket(key), 0), version)
 
     async def stop(self) -> None:

@@ -5,45 +5,125 @@ A node keeps this index only if `--store_bytes` limits its stored data.
 
 from __future__ import annotations
 
+import asyncio
+import heapq
 from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import islice
 
-from mesi_cache.storage.store import RESERVED_PREFIX, SizeChange
+from mesi_cache.storage.store import (
+    RESERVED_PREFIX,
+    SCAN_CHUNK_SIZE,
+    SizeChange,
+    ValueInfo,
+    bucket,
+)
 
 KEY_OVERHEAD_BYTES = 100  # Counted for each key, so that the limit also bounds the number of keys.
+_OVERSIZED_US = -1  # Replaces the last use of a value that can never fit, so that it goes first.
+
+_Entry = tuple[int, int, int]  # The last use, the counted size and the expiry time.
 
 
 class StoreUsage:
-    """An index of stored sizes. Deleted keys and internal keys are not counted."""
+    """An index of stored sizes. Deleted keys and internal keys are not counted.
+
+    Attributes:
+        is_sorted: False if a key may be out of order because it was restored or copied.
+    """
 
     def __init__(self, limit_bytes: int, sizes: Iterable[SizeChange]) -> None:
         self.limit_bytes = limit_bytes
         self.total_bytes = 0
-        self._sizes: OrderedDict[str, int] = OrderedDict()
-        for key, value_bytes in sizes:
-            self.update(key, value_bytes)
+        self.is_sorted = True
+        self._entries: OrderedDict[str, _Entry] = OrderedDict()
+        self._latest_use_us = 0
+        # A heap of (expiry time, key). It includes values that have been replaced or deleted.
+        self._expiries: list[tuple[int, str]] = []
+        for key, value in sizes:
+            self.update(key, value)
 
     @property
     def excess_bytes(self) -> int:
         """The amount by which the stored data exceeds the limit. Negative if there is space."""
         return self.total_bytes - self.limit_bytes
 
-    def update(self, key: str, value_bytes: int | None) -> None:
-        """Record the size of a key's new value, or None if the key no longer has a value."""
-        self.total_bytes -= self._sizes.pop(key, 0)
-        if value_bytes is None or key.startswith(RESERVED_PREFIX):
-            return
-        size = self._sizes[key] = KEY_OVERHEAD_BYTES + len(key.encode()) + value_bytes
-        self.total_bytes += size
-        if size > self.limit_bytes:  # It can never fit, so evict it before any other value.
-            self._sizes.move_to_end(key, last=False)
+    def __contains__(self, key: str) -> bool:
+        return key in self._entries
 
-    def touch(self, key: str) -> None:
-        """Mark `key` as the most recently used key, if it is stored."""
-        if key in self._sizes:
-            self._sizes.move_to_end(key)
+    def update(self, key: str, value: ValueInfo | None) -> None:
+        """Record a key's new value, or None if the key no longer has a value."""
+        _, previous_size, _ = self._entries.pop(key, (0, 0, 0))
+        self.total_bytes -= previous_size
+        if value is None or key.startswith(RESERVED_PREFIX):
+            return
+        size = KEY_OVERHEAD_BYTES + len(key.encode()) + value.size
+        self.total_bytes += size
+        if size > self.limit_bytes:
+            self._entries[key] = _OVERSIZED_US, size, value.expires_ms
+            self._entries.move_to_end(key, last=False)
+        else:
+            # Values without a last use are the oldest. Order them by a hash, because the order of
+            # their keys would make eviction delete one namespace after another.
+            last_use_us = bucket(key) if value.last_use_us is None else value.last_use_us
+            self._entries[key] = last_use_us, size, value.expires_ms
+            self.is_sorted = self.is_sorted and last_use_us >= self._latest_use_us
+            self._latest_use_us = max(self._latest_use_us, last_use_us)
+        self.watch_expiry(key)
+
+    def touch(self, key: str, last_use_us: int) -> None:
+        """Mark a stored key as the most recently used one."""
+        previous_us, size, expires_ms = self._entries[key]
+        if previous_us != _OVERSIZED_US:
+            self._entries[key] = last_use_us, size, expires_ms
+            self._entries.move_to_end(key)
+            self._latest_use_us = max(self._latest_use_us, last_use_us)
+
+    def defer(self, key: str) -> None:
+        """Move `key` behind all other keys until the next `sort`, if it is stored."""
+        if key in self._entries:
+            self._entries.move_to_end(key)
+
+    async def sort(self) -> None:
+        """Order the keys by their last use, and let the event loop serve clients meanwhile."""
+        self.is_sorted = True
+        entries = self._entries
+        # The methods of `dict` are much faster here, and the current order is irrelevant.
+        keys, snapshot = list(dict.keys(entries)), list(dict.values(entries))
+        runs = []
+        for start in range(0, len(keys), SCAN_CHUNK_SIZE):
+            end = start + SCAN_CHUNK_SIZE
+            runs.append(sorted(zip(snapshot[start:end], keys[start:end], strict=True))[::-1])
+            await asyncio.sleep(0)
+        for index, (entry, key) in enumerate(heapq.merge(*runs, reverse=True)):
+            if entries.get(key) is entry:  # A key that was used meanwhile stays at the end.
+                entries.move_to_end(key, last=False)
+            if not index % SCAN_CHUNK_SIZE:
+                await asyncio.sleep(0)
 
     def least_recently_used(self, limit: int) -> list[tuple[str, int]]:
         """Return up to `limit` keys with their counted sizes, the least recently used first."""
-        return list(islice(self._sizes.items(), limit))
+        return [(key, size) for key, (_, size, _) in islice(self._entries.items(), limit)]
+
+    def watch_expiry(self, key: str) -> None:
+        """Make `pop_expired` return `key` once its value has expired."""
+        entry = self._entries.get(key)
+        if entry is None or not entry[2]:
+            return
+        heapq.heappush(self._expiries, (entry[2], key))
+        if len(self._expiries) > 2 * len(self._entries) + SCAN_CHUNK_SIZE:
+            self._expiries = [
+                (expires_ms, name)
+                for name, (_, _, expires_ms) in dict.items(self._entries)
+                if expires_ms
+            ]
+            heapq.heapify(self._expiries)
+
+    def pop_expired(self, cluster_ms: float, limit: int) -> list[str]:
+        """Return up to `limit` keys whose values have expired, and stop watching their expiry."""
+        keys: dict[str, None] = {}
+        while self._expiries and self._expiries[0][0] <= cluster_ms and len(keys) < limit:
+            expires_ms, key = heapq.heappop(self._expiries)
+            if (entry := self._entries.get(key)) is not None and entry[2] == expires_ms:
+                keys[key] = None
+        return list(keys)

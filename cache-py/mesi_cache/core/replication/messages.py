@@ -124,6 +124,7 @@ class CopyPage(ReplicationMessage, frozen=True):
     after: str
     rows: bytes
     next_cursor: str | None  # None after the last page.
+    last_uses: dict[str, int] = {}  # By key. Earlier releases omit and ignore this field.
 
 
 class CopyComplete(ReplicationMessage, frozen=True):

@@ -147,7 +147,7 @@ async def _hand_over(source: Store, target: Store, *keys: str) -> int:
     pages = 0
     while cursor is not None:
         rows, cursor = await source.export_page(cursor, lambda key: key in keys)
-        await target.import_page(rows)
+        await target.import_page(rows, {})
         pages += 1
     return pages
 
