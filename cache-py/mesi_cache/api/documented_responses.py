@@ -212,12 +212,14 @@ class MembersResponse(msgspec.Struct):
         members: The current members.
         change: The change in progress, if any. Example: null
         backups: The state of the backups.
+        warnings: One text for each process that serves several members. Example: []
     """
 
     version: int
     members: list[Member]
     change: MembershipChange | None
     backups: Backups
+    warnings: list[str]
 
 
 class MembershipResponse(msgspec.Struct):

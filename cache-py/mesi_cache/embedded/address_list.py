@@ -14,7 +14,7 @@ from dataclasses import replace
 
 import msgspec
 
-from mesi_cache.config import Config, ConfigError
+from mesi_cache.config import Config
 from mesi_cache.storage.members_file import MEMBERS_FILE, StoredMembership
 from mesi_cache.vendor.nodekit.system import files
 
@@ -40,18 +40,25 @@ def has_local_data(slot: Config) -> bool:
 
 def archive_data_dir(slot: Config) -> None:
     """Rename the directory of a member that has left, because a rejoin needs an empty one."""
-    archive_name = f"{slot.data_dir.name}-left-{time.time_ns() // 1_000_000_000}"
+    archive_name = f"{slot.data_dir.name}-left-{time.time_ns() // 1_000_000}"
     files.replace(slot.data_dir, slot.data_dir.with_name(archive_name))
+
+
+def has_left(slot: Config) -> bool:
+    """Return whether the directory of `slot` belongs to a member that has left the cluster."""
+    state = _read_membership(slot)
+    return state is not None and state.has_left
 
 
 def _read_member_urls(slot: Config) -> set[str]:
     """Return the member URLs in the data directory of `slot`, or none if it has not joined."""
+    state = _read_membership(slot)
+    return {*state.addresses.values()} if state is not None and state.cluster else set()
+
+
+def _read_membership(slot: Config) -> StoredMembership | None:
     try:
-        state = msgspec.json.decode(
-            (slot.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership
-        )
-    except (FileNotFoundError, NotADirectoryError):
-        return set()
-    except (OSError, msgspec.MsgspecError) as e:
-        raise ConfigError(f"{slot.data_dir / MEMBERS_FILE} is not readable: {e}") from e
-    return {*state.addresses.values()} if state.cluster else set()
+        content = (slot.data_dir / MEMBERS_FILE).read_bytes()
+        return msgspec.json.decode(content, type=StoredMembership)
+    except (OSError, msgspec.MsgspecError):
+        return None  # Opening this slot reports an unreadable file. The other slots stay usable.

@@ -14,14 +14,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import aiohttp
 
 from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, check_secret
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.embedded.address_list import archive_data_dir, has_local_data, startup_configs
+from mesi_cache.embedded.address_list import (
+    archive_data_dir,
+    has_left,
+    has_local_data,
+    startup_configs,
+)
 from mesi_cache.embedded.fork_guard import close_resources, delaying_forks, open_resources
 from mesi_cache.node.member import Member, MemberResources, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
@@ -40,24 +46,46 @@ async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResourc
     """Open the first slot that is free or becomes free within `timeout_s`.
 
     Raises:
-        SlotInUseError: All slots stayed in use.
-        ConfigError: A slot cannot be opened for a reason that waiting does not fix.
+        SlotInUseError: All usable slots stayed in use.
+        ConfigError: No slot can be opened, for reasons that waiting does not fix.
     """
     loop = asyncio.get_running_loop()
     started_at = next_request_at = loop.time()
+    unusable_urls: set[str] = set()
     while True:
-        for slot in await asyncio.to_thread(startup_configs, slots):
+        errors: list[ConfigError] = []
+        for slot in await asyncio.to_thread(_prepare_slots, slots):
             try:
                 return await _open(slot)
-            except SlotInUseError as e:
-                error = e
+            except ConfigError as e:
+                errors.append(e)
+                is_unusable = not isinstance(e, SlotInUseError)
+                if is_unusable and len(slots) > 1 and slot.url not in unusable_urls:
+                    unusable_urls.add(slot.url)
+                    log.warning("cannot use the address %s: %s", slot.url, e)
+        in_use = [error for error in errors if isinstance(error, SlotInUseError)]
+        if not in_use:
+            raise errors[0]
         now = loop.time()
         if now >= started_at + timeout_s:
-            raise error
+            raise in_use[-1]
         if now >= next_request_at:
             next_request_at = now + RELEASE_RETRY_S
             await asyncio.gather(*map(_request_release, slots))
         await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def _prepare_slots(slots: Sequence[Config]) -> list[Config]:
+    """Return `startup_configs`, after archiving the directories of members that have left.
+
+    Such a directory remains if the program stopped right after the member's handover.
+    """
+    for slot in filter(has_left, slots if len(slots) > 1 else ()):
+        # Holding the port keeps other processes out. Opening the slot reports a lasting failure.
+        with suppress(ConfigError, OSError), delaying_forks(), closing(bind(slot.addr, "--addr")):
+            if has_left(slot):
+                archive_data_dir(slot)
+    return startup_configs(slots)
 
 
 async def _open(slot: Config) -> MemberResources:
@@ -111,7 +139,7 @@ class _StandIn:
         self.release_requested = asyncio.Event()
         self._member: Member | None = None
 
-    async def start(self) -> None:
+    async def start(self, hosted_by: str) -> None:
         route = Route("POST", RELEASE_PATH, self._handle_release, "", None)
         self._member = await Member.start(
             self.resources,
@@ -119,6 +147,7 @@ class _StandIn:
             transition_log_level=logging.DEBUG,
             routes=[route],
             expect_replacement=True,
+            hosted_by=hosted_by,
         )
 
     async def stop(self) -> None:
@@ -148,6 +177,9 @@ class StandIns:
         self._member = member
         self._by_url: dict[str, _StandIn] = {}
         self._releasing: asyncio.Future[None] | None = None
+        self._vacant_urls: set[str] = set()  # The slots that the previous check found vacant.
+        self._errors: dict[str, str] = {}  # Activity -> its latest error, which has been logged.
+        self._has_warned = False  # Whether the risk of the current stand-ins has been logged.
 
     @property
     def resources(self) -> list[MemberResources]:
@@ -156,30 +188,59 @@ class StandIns:
 
     async def watch(self) -> None:
         """Start and stop stand-ins as slots become vacant or are requested, until canceled."""
-        vacant_urls: set[str] = set()
         while True:
             await asyncio.sleep(VACANCY_CHECK_S)
-            member_urls, is_change_in_progress = _member_urls(self._member)
-            removed_slots = self._removed_slots(member_urls)
+            removed_slots = []
+            with self._logging_errors("check the member list"):
+                self._warn_about_shared_process()
+                removed_slots = self._removed_slots(_member_urls(self._member)[0])
             for slot in (*self._slots, *removed_slots):
-                url = slot.url
-                stand_in = self._by_url.get(url)
-                if stand_in is not None:
-                    if stand_in.release_requested.is_set():
-                        await self._release(stand_in)
-                    elif slot in removed_slots and not is_change_in_progress:
-                        if url in member_urls:
-                            await self._member.node.change_members("leave", url, lost=False)
-                        else:  # It has handed over its keys.
-                            await self._release(stand_in)
-                            await asyncio.to_thread(archive_data_dir, slot)
-                elif not await self._is_vacant(slot):
-                    vacant_urls.discard(url)
-                elif url not in vacant_urls:
-                    vacant_urls.add(url)
-                else:
-                    vacant_urls.discard(url)
-                    await self._start_stand_in(slot)
+                with self._logging_errors(f"stand in for {slot.url}"):
+                    await self._check_slot(slot, is_removed=slot in removed_slots)
+
+    @contextmanager
+    def _logging_errors(self, activity: str) -> Iterator[None]:
+        """Log an error unless it is a repetition, and leave the retry to the next round."""
+        try:
+            yield
+        except Exception as e:  # One failure must affect neither the other slots nor later rounds.
+            if self._errors.get(activity) != repr(e):
+                self._errors[activity] = repr(e)
+                is_unexpected = not isinstance(e, ConfigError | OSError)
+                log.warning("cannot %s, will retry: %s", activity, e, exc_info=is_unexpected)
+
+    async def _check_slot(self, slot: Config, *, is_removed: bool) -> None:
+        url = slot.url
+        stand_in = self._by_url.get(url)
+        if stand_in is None:
+            if not await self._is_vacant(slot):
+                self._vacant_urls.discard(url)
+            elif url not in self._vacant_urls:
+                self._vacant_urls.add(url)
+            else:
+                self._vacant_urls.discard(url)
+                await self._start_stand_in(slot)
+        elif stand_in.release_requested.is_set():
+            await self._release(stand_in)
+        elif is_removed:
+            member_urls, is_change_in_progress = _member_urls(self._member)
+            if is_change_in_progress:
+                return
+            if url in member_urls:
+                await self._member.node.change_members("leave", url, lost=False)
+            else:  # It has handed over its keys.
+                await self._release(stand_in)
+                await asyncio.to_thread(archive_data_dir, slot)
+
+    def _warn_about_shared_process(self) -> None:
+        """Log once that other processes depend on this one, because it has several votes."""
+        own_urls = {self._member.url, *self._by_url}
+        if not self._by_url:
+            self._has_warned = False
+        elif not self._has_warned and self._member.connected - own_urls:
+            for warning in self._member.node.membership.shared_process_warnings():
+                self._has_warned = True
+                log.warning("%s", warning)
 
     async def _is_vacant(self, slot: Config) -> bool:
         """Return whether no process is serving `slot` or holding its port."""
@@ -201,21 +262,25 @@ class StandIns:
 
     async def _start_stand_in(self, slot: Config) -> None:
         try:
-            configs = await asyncio.to_thread(startup_configs, self._slots)
+            configs = await asyncio.to_thread(_prepare_slots, self._slots)
             config = next((candidate for candidate in configs if candidate.url == slot.url), slot)
             stand_in = _StandIn(await _open(config))
-        except ConfigError as e:
+        except SlotInUseError as e:
             log.debug("%s", e)  # Another process claimed the slot first.
             return
         self._by_url[slot.url] = stand_in
         log.info("no process is serving %s: standing in until a worker claims it", slot.url)
-        await stand_in.start()
+        try:
+            await stand_in.start(self._member.url)
+        except Exception:
+            await self._release(stand_in)
+            raise
 
     async def stop(self) -> None:
         """Stop all stand-ins. The caller must still close their resources."""
         await asyncio.gather(*(stand_in.stop() for stand_in in self._by_url.values()))
         if self._releasing is not None:
-            await self._releasing
+            await asyncio.wait((self._releasing,))
 
 
 async def _close(stand_in: _StandIn) -> None:

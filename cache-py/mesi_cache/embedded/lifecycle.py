@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 SINGLE_SLOT_TIMEOUT_S = 25.0  # gunicorn kills a worker that is not serving after 30 s.
 SLOT_TIMEOUT_S = 0.5  # uvicorn stops the old worker only after the new one has started.
 SLOT_WARNING_S = 6.0  # Log a warning after waiting this long for a slot.
+START_RETRY_S = 1.0
 JOIN_TIMEOUT_S = 3.0
 READY_TIMEOUT_S = 4.0  # How long a call waits for a slot. Matches the core's call timeout.
 _HELD_LOCALLY = (
@@ -118,17 +119,24 @@ class EmbeddedMember:
         running_members.add(self)
 
     async def _claim_in_background(self) -> None:
-        try:
+        """Wait for a slot and start serving. Try again after any error."""
+        while True:
             try:
-                resources = await claim_slot(self._slots, SLOT_WARNING_S)
-            except SlotInUseError:
-                log.warning("cache node: %s", self._not_running_reason)
-                resources = await claim_slot(self._slots, float("inf"))
-            await self._serve(resources)
-        except ConfigError as e:
-            log.exception("the cache node cannot start")
-            self._not_running_reason = str(e)
-            self._tasks.clear()  # Make calls fail instead of waiting.
+                await self._serve(await self._wait_for_slot())
+            except Exception as e:  # The cause may be temporary, such as a full disk.
+                if self._not_running_reason != str(e):
+                    self._not_running_reason = str(e)
+                    log.exception("the cache node cannot start, will retry")
+                await asyncio.sleep(START_RETRY_S)
+            else:
+                return
+
+    async def _wait_for_slot(self) -> MemberResources:
+        try:
+            return await claim_slot(self._slots, SLOT_WARNING_S)
+        except SlotInUseError:
+            log.warning("cache node: %s", self._not_running_reason)
+            return await claim_slot(self._slots, float("inf"))
 
     async def _serve(self, resources: MemberResources) -> None:
         try:

@@ -62,7 +62,8 @@ class Evictor:
         placement = self._machine.placement
         while True:
             await self._memory.wait_until_over_limit()
-            has_progress = not self._failover.has_obsolete_keys and await self._remove_expired(usage)
+            is_current = not self._failover.has_obsolete_keys
+            has_progress = is_current and await self._remove_expired(usage)
             if not has_progress and self._excess_bytes(usage) > 0:
                 # Under another placement, this node may be the home of keys that it has deferred.
                 if placement is not self._machine.placement or not usage.is_sorted:

@@ -279,8 +279,11 @@ class StepExecutor:
         self._timer, self._timer_at_ms = None, float("inf")
         step = self.step()
         self._earliest_tick_ms = step.now_ms + TICK_INTERVAL_MS
-        self._machine.tick(step)
-        self.execute(step)
+        try:
+            self._machine.tick(step)
+            self.execute(step)
+        finally:
+            self.schedule_tick()  # An error must not stop the heartbeats and the retries.
 
     # --- Shutdown ---
 

@@ -133,9 +133,7 @@ class Failover:
         content = await self._memory.export_page(request.after, is_needed)
         if replication.is_current(request.view_number):
             step = self._driver.step()
-            page = CopyPage(
-                request.members_version, request.view_number, request.after, *content
-            )
+            page = CopyPage(request.members_version, request.view_number, request.after, *content)
             step.send.append((learner, page))
             self._driver.execute(step)
 

@@ -26,6 +26,7 @@ from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.members_file import first_url
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.wire import EntryRequest, EntryResponse, WireMessage
 from mesi_cache.vendor.nodekit.http.chunking import join_chunks
@@ -112,7 +113,7 @@ class Inspection:
                 addresses.get(name, name) for name in self._machine.placement.members
             ),
             "list": self._machine.membership.members.version,
-            "peers_connected": sorted(addresses.get(name, name) for name in connected),
+            "peers_connected": sorted(addresses.get(name, first_url(name)) for name in connected),
             "epoch": self._machine.epoch,
             "lines": len(self._machine.cache.lines),
             "bytes": self._machine.cache.bytes,

@@ -22,6 +22,7 @@ from mesi_cache.node import NodeDriver
 from mesi_cache.storage.data_dir import DataDir, DirectoryInUseError, Identity, open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import fingerprint
+from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health
@@ -57,6 +58,7 @@ class MemberResources:
     def close(self) -> None:
         """Release everything, after waiting for worker threads. The member must be stopped."""
         self.memory.close()
+        _restore_ownership(self.config)
         self.data_dir.close()
         self.listener.close()
 
@@ -77,9 +79,20 @@ def open_member(config: Config) -> MemberResources:
         except BaseException:
             data_dir.close()
             raise
+        finally:
+            _restore_ownership(config)
     except BaseException:
         listener.close()
         raise
+
+
+def _restore_ownership(config: Config) -> None:
+    try:
+        give_files_to_owner(config.data_dir)
+    except FileNotFoundError:
+        pass  # The directory has been moved or deleted.
+    except OSError as e:
+        log.warning("cannot transfer the files in %s to its owner: %s", config.data_dir, e)
 
 
 class Member:
@@ -105,6 +118,7 @@ class Member:
         expect_replacement: bool = False,
         max_connections: int = 1 << 20,
         offload_parsing: bool = False,
+        hosted_by: str = "",
     ) -> Member:
         """Start serving on the running event loop.
 
@@ -117,6 +131,7 @@ class Member:
                 soon. If so, calls wait for them instead of failing immediately.
             max_connections: The maximum number of HTTP connections.
             offload_parsing: Whether a child process may parse large request bodies.
+            hosted_by: For a stand-in, the URL of the member whose process it runs in.
         """
         config, memory = resources.config, resources.memory
         if len(memory.members_file.members.names) > 1:
@@ -133,7 +148,9 @@ class Member:
             replacement_ms=int(REPLACEMENT_TIMEOUT_S * 1000) if expect_replacement else 0,
         )
         state = memory.members_file.state
-        hello = PeerHello(state.me, config.node_id, state.cluster, memory.epoch, config.url)
+        hello = PeerHello(
+            state.me, config.node_id, state.cluster, memory.epoch, config.url, hosted_by=hosted_by
+        )
         client_ssl = tls.client if tls else None
         peers = Peers(
             hello,
@@ -184,8 +201,8 @@ class Member:
 
     @property
     def connected(self) -> frozenset[str]:
-        """The names of the members that this member is connected to."""
-        return self._peers.connected
+        """The URLs of the members that this member is connected to."""
+        return frozenset(link.hello.url for link in self._peers.links.outgoing.values())
 
     async def stop(self, linger_s: float = 0.0) -> None:
         """Hand over the keys, save logged writes and close all connections, within 4.5 s.

@@ -42,7 +42,7 @@ from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.members_file import StoredMembership, is_initial_member
+from mesi_cache.storage.members_file import StoredMembership, first_url, is_initial_member
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
@@ -117,8 +117,15 @@ class MembershipChanges:
         others = sorted({*members.names, *members.participants, *extra_names} - {self._me})
         peers.me.cluster = self._cluster
         known_addresses = state.addresses | peers.addresses  # Includes members that are leaving.
-        addresses = {name: known_addresses.get(name, name) for name in others}
+        addresses = {name: known_addresses.get(name, first_url(name)) for name in others}
         peers.connect(addresses, self._config.dial, self._config.peers)
+
+    def _url_of(self, name: str) -> str:
+        """Return the current URL of a member, which may be leaving. A name is not an address."""
+        if name == self._me:
+            return self._config.url
+        stored_url = self._memory.members_file.state.addresses.get(name)
+        return stored_url or self._require_peers().addresses.get(name) or first_url(name)
 
     def rejection_reason(self) -> str | None:
         """Return why this node cannot serve clients as a member, or None if it can."""
@@ -284,12 +291,8 @@ class MembershipChanges:
             self._require_peers().send(target, RecordResponse(request.version, request.key, record))
             return
         home = self._machine.placement.home
-        page = await self._memory.export_page(
-            request.after, lambda key: home(key) == target
-        )
-        self._require_peers().send(
-            target, PageResponse(request.version, request.after, *page)
-        )
+        page = await self._memory.export_page(request.after, lambda key: home(key) == target)
+        self._require_peers().send(target, PageResponse(request.version, request.after, *page))
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
         await self._memory.import_page(page.rows, page.last_uses)
@@ -335,28 +338,23 @@ class MembershipChanges:
         """Return the body of `GET /members`."""
         membership, connected = self._machine.membership, self._require_peers().connected
         members, names = membership.members, self._machine.names
-        addresses = {**self._memory.members_file.state.addresses, self._me: self._config.url}
         backups, change = BackupStatus(self._machine), None
         if members.previous:
             change = {
                 "joining": [
-                    addresses.get(name, name)
-                    for name in members.names
-                    if name not in members.previous
+                    self._url_of(name) for name in members.names if name not in members.previous
                 ],
                 "leaving": [
-                    addresses.get(name, name)
-                    for name in members.previous
-                    if name not in members.names
+                    self._url_of(name) for name in members.previous if name not in members.names
                 ],
-                "waits_for": [addresses.get(name, name) for name in membership.pending_sources],
+                "waits_for": [self._url_of(name) for name in membership.pending_sources],
             }
         return {
             "version": members.version,
             "members": [
                 {
                     "id": names.get(name),
-                    "url": addresses.get(name, name),
+                    "url": self._url_of(name),
                     "connected": name == self._me or name in connected,
                     **backups.describe_member(name),
                 }
@@ -364,7 +362,18 @@ class MembershipChanges:
             ],
             "change": change,
             "backups": backups.describe(now_ms()),
+            "warnings": self.shared_process_warnings(),
         }
+
+    def shared_process_warnings(self) -> list[str]:
+        """Return a warning for each process that runs several members."""
+        return [
+            f"one process serves {' and '.join(urls)}: if it stalls, some or all keys are "
+            "unavailable until it continues or exits. To avoid this, run one process for each "
+            "address"
+            for urls in self._require_peers().urls_by_process()
+            if len(urls) > 1
+        ]
 
     async def request_change(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
@@ -386,7 +395,7 @@ class MembershipChanges:
             return 503, {
                 "error": "Unavailable",
                 "definite": False,
-                "reason": f"The coordinator {coordinator} is not responding",
+                "reason": f"The coordinator {self._url_of(coordinator)} is not responding",
             }
 
     def on_request(self, source: str, request: MembershipRequest) -> None:
@@ -417,9 +426,8 @@ class MembershipChanges:
 
     def _resolve(self, url: str) -> str | None:
         """Return the name of the member with the given URL or node ID, or None."""
-        addresses = {**self._memory.members_file.state.addresses, self._me: self._config.url}
         for name in self._machine.membership.members.names:
-            if url in (addresses.get(name, name), self._machine.names.get(name)):
+            if url in (self._url_of(name), self._machine.names.get(name)):
                 return name
         return None
 
@@ -466,7 +474,7 @@ class MembershipChanges:
                 "error": "A member is absent",
                 "detail": "Every member must take part in the handover. Start the absent member, "
                 "or remove it with lost=true (separate several addresses with commas)",
-                "absent": absent,
+                "absent": [self._url_of(name) for name in absent],
             }
         step = self._driver.step()
         if self._adopting is not None or self._machine.replication.successor is not None:
@@ -533,7 +541,8 @@ class MembershipChanges:
                     try:
                         body = {"addr": self._config.url}
                         async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
-                            failure = f"{response.status} {(await response.text())[:300]}"
+                            text = await response.text(errors="replace")
+                            failure = f"{response.status} {text[:300]}"
                             if response.status in (HTTP_OK, HTTP_ACCEPTED):
                                 break
                     except (aiohttp.ClientError, OSError, TimeoutError) as e:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from mesi_cache.storage.ownership import create_directory
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
 
@@ -53,13 +54,20 @@ def open_directory(path: Path, identity: Identity) -> DataDir:
         return f"belongs to {_describe(stored)}, not to {_describe(identity)}"
 
     try:
+        create_directory(path)
         directory = data_dir.DataDir.open(path, Identity, check_owner)
+    except OSError as e:
+        raise ConfigError(f"{path}: {e.strerror or e}") from e
     except ConfigError as e:
         if str(e).endswith("is in use by another process"):
             raise DirectoryInUseError(str(e)) from None
         raise
     if directory.identity is None:
-        directory.claim(identity)
+        try:
+            directory.claim(identity)
+        except OSError as e:
+            directory.close()
+            raise ConfigError(f"{e.filename or path}: {e.strerror or e}") from e
     return directory
 
 

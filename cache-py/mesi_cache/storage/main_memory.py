@@ -34,6 +34,7 @@ from mesi_cache.core.records import ABSENT, LogEntry, Record
 from mesi_cache.storage.disk_reserve import DISK_FULL, DiskReserve
 from mesi_cache.storage.executor import ExitSafeExecutor
 from mesi_cache.storage.members_file import MembersFile, StoredMembership, own_name
+from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.storage.read_cache import ReadCache
 from mesi_cache.storage.replication_file import ReplicationFile
 from mesi_cache.storage.sqlite_store import SqliteStore
@@ -224,7 +225,7 @@ class MainMemory:
             if write_log is not None:
                 write_log.reserve.allocate(MIN_FREE_BYTES)
         except OSError as e:
-            raise ConfigError(f"{directory}: {e.strerror or e}") from e
+            raise ConfigError(f"{e.filename or directory}: {e.strerror or e}") from e
         wait_ms = previous.longest_lease_ms if previous else 0
         return cls(
             config,
@@ -686,6 +687,7 @@ class MainMemory:
         directory.mkdir(mode=0o700)
         if self._log is not None:
             self._log.copy_to(directory)
+        give_files_to_owner(self._data_dir)
 
     async def _empty_log(self) -> None:
         while not await self._checkpoint():  # noqa: ASYNC110 - a retry, for which no event exists

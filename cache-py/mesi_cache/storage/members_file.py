@@ -41,6 +41,11 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # Every peer that has connected -> its start counter (incarnation) at the first connection.
     known_peers: dict[str, int] = msgspec.field(name="met", default_factory=dict)
 
+    @property
+    def has_left(self) -> bool:
+        """Whether this node has left the cluster and handed over all of its keys."""
+        return bool(self.cluster) and self.me not in (*self.joined_at, *self.previous)
+
     def with_members(self, members: Members, cluster: str) -> StoredMembership:
         """Return a copy that contains the next member list."""
         joined_at = dict(members.addresses)
@@ -88,7 +93,7 @@ class MembersFile:
             return members_file
         except (OSError, msgspec.MsgspecError) as e:
             raise ConfigError(f"{path} is not readable: {e}") from e
-        if state.cluster and me not in (*state.joined_at, *state.previous):
+        if state.has_left:
             raise ConfigError(
                 f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
                 "start with --join"
@@ -164,6 +169,11 @@ def own_name(config: Config) -> str:
 def is_initial_member(name: str) -> bool:
     """Return whether `name` belongs to one of the cluster's initial members."""
     return "#" not in name
+
+
+def first_url(name: str) -> str:
+    """Return the URL at which the member called `name` first started."""
+    return name.partition("#")[0]
 
 
 def fingerprint(names: Iterable[str]) -> str:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -133,6 +134,10 @@ class SqliteFile:
             ConfigError: The file is unusable, or was created for another owner or store.
         """
         self.cluster_ms = cluster_ms
+        for file in (path, Path(f"{path}-wal"), Path(f"{path}-shm")):
+            # SQLite would open the database read-only, and fail at the first save.
+            if file.exists() and not os.access(file, os.R_OK | os.W_OK):
+                raise ConfigError(f"--store: {file}: Permission denied")
         try:
             self._writer = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
             self._reader = self._writer  # Keeps `close` safe if the setup fails.

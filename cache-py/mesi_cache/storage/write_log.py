@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import shutil
+import sys
 import zlib
 from collections.abc import Iterable, Iterator
 from io import FileIO
@@ -21,6 +22,7 @@ import msgspec
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.disk_reserve import DISK_FULL, NO_SPACE_ERRNOS, DiskReserve
+from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
@@ -64,6 +66,8 @@ class WriteLog:
         segments = sorted(directory.glob("log-*.bin"))
         entries: list[LogEntry] = []
         for path in segments:
+            if not path.stat().st_size:
+                continue  # It may be unreadable, if root was killed right after creating it.
             entries.extend(_read_segment(path, strict=strict))
             # Recovered entries will be served, so make sure that they are durable.
             _sync_file(path)
@@ -176,6 +180,7 @@ class WriteLog:
         path = self._directory / f"log-{segment_number:010d}.bin"
         file = path.open("xb", buffering=0)
         try:
+            give_files_to_owner(self._directory)
             files.sync_directory(self._directory)
         except OSError:  # The disk may be full. Remove the file so that a retry can create it.
             file.close()
@@ -185,7 +190,8 @@ class WriteLog:
 
 
 def _sync_file(path: Path) -> None:
-    with path.open("rb+") as file:
+    # Only Windows needs write access, which is missing if root has left the segment behind.
+    with path.open("rb+" if sys.platform == "win32" else "rb") as file:
         files.sync(file.fileno())
 
 

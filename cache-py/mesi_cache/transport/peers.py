@@ -52,6 +52,7 @@ class PeerHello(msgspec.Struct):
     url: str = msgspec.field(name="at")  # The URL at which the sender can be reached.
     # In a response: the sender knows an earlier incarnation of the receiver.
     knows_receiver: bool = msgspec.field(name="known", default=False)
+    hosted_by: str = ""  # For a stand-in, the URL of the member whose process it runs in.
 
 
 class PeerListener(Protocol):
@@ -202,6 +203,13 @@ class Peers:
     def supports_incr_existing(self) -> bool:
         """Whether all members have been dialed, and none has a version without `IncrExisting`."""
         return not (self._untried or self._outdated)
+
+    def urls_by_process(self) -> list[list[str]]:
+        """Return the URLs of this member and the connected ones, in one list for each process."""
+        processes: dict[str, list[str]] = {}
+        for hello in (self.me, *(link.hello for link in self.links.outgoing.values())):
+            processes.setdefault(hello.hosted_by or hello.url, []).append(hello.url)
+        return sorted(map(sorted, processes.values()))
 
     @property
     def stopped(self) -> list[str]:

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
+from mesi_cache.embedded import address_slots
 from mesi_cache.embedded.lifecycle import SINGLE_SLOT_TIMEOUT_S
+from mesi_cache.node.member import Member
 from testkit.sim.streams import StreamLoop
 
 KEYS = [f"k{number}" for number in range(12)]  # Enough keys to cover every home.
@@ -28,6 +31,11 @@ def _use_tmp_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def new_node(count: int = 2) -> CacheNode:
     """Create a node with a shared list of `count` addresses, as each worker would."""
     return CacheNode(addr=[f"127.0.0.1:{number + 1}" for number in range(count)])
+
+
+def members_of(worker: Worker) -> dict[str, Any]:
+    """Return the body of `GET /members` at the worker's node."""
+    return worker.cache._member.require_node().members()
 
 
 async def increment_all(caller: Worker, expected: int) -> None:
@@ -140,19 +148,106 @@ def test_start_waits_for_single_address_to_become_free(workers: Workers, tmp_pat
     workers.run(main, seed=5)
 
 
-def test_address_list_can_grow_and_shrink(workers: Workers, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "steps",  # The number of addresses and of processes in each run of the program.
+    [
+        ((2, 1), (3, 3), (2, 2), (1, 1), (2, 1)),
+        pytest.param(((3, 1), (4, 2), (3, 2)), marks=pytest.mark.full),
+        pytest.param(((3, 2), (5, 2), (2, 2), (5, 1)), marks=pytest.mark.full),
+    ],
+)
+def test_address_list_can_grow_and_shrink(
+    workers: Workers, steps: tuple[tuple[int, int], ...], caplog: pytest.LogCaptureFixture
+) -> None:
     async def main(loop: StreamLoop) -> None:
         expected = 0
-        for count, processes in ((2, 1), (3, 3), (2, 2), (1, 1), (2, 1)):
+        for count, processes in steps:
             running = [await workers.start(new_node(count)) for _ in range(processes)]
             for _ in range(2):
                 for worker in running:
                     expected += 1
                     await increment_all(worker, expected)
                 await asyncio.sleep(8)  # Give removed members time to leave.
-            members = running[0].cache._member.node.members()["members"]
-            assert len(members) == count
+            assert len(members_of(running[0])["members"]) == len(loop.net.listening) == count
             for worker in running:
                 await worker.call(worker.cache.stop())
 
     workers.run(main, seed=7)
+    assert not [record for record in caplog.records if record.exc_info]
+
+
+@pytest.mark.full
+def test_address_can_return_if_the_program_stopped_right_after_it_left(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run_program(count: int, expected: int) -> None:
+        worker = await workers.start(new_node(count))
+        await increment_all(worker, expected)
+        await asyncio.sleep(8)
+        assert len(members_of(worker)["members"]) == count
+        await worker.call(worker.cache.stop())
+
+    async def main(loop: StreamLoop) -> None:
+        await run_program(3, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(address_slots, "archive_data_dir", lambda _: None)
+            await run_program(2, 2)
+        await run_program(3, 3)
+
+    workers.run(main, seed=8)
+
+
+@pytest.mark.parametrize("error", [OSError("too many open files"), RuntimeError("a bug")])
+def test_address_management_continues_after_errors(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    async def fail(*_: object, **__: object) -> None:
+        raise error
+
+    async def main(loop: StreamLoop) -> None:
+        one, two = [await workers.start(new_node(), name) for name in ("one", "two")]
+        three = await workers.start(new_node(), "three")
+        await increment_all(one, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(Member, "start", fail)  # For both the stand-in and the waiting worker.
+            await two.call(two.cache.stop())
+            await asyncio.sleep(3)
+        await increment_all(three, 2)
+        await three.call(three.cache.stop())
+        await increment_all(one, 3)
+
+    workers.run(main, seed=9)
+
+
+def test_unusable_address_is_reported_and_skipped(
+    workers: Workers, caplog: pytest.LogCaptureFixture
+) -> None:
+    damaged_file = Path("data/127.0.0.1-1/members.json")
+    damaged_file.parent.mkdir(parents=True)
+    damaged_file.write_text("damaged")
+
+    async def main(loop: StreamLoop) -> None:
+        worker = await workers.start(new_node(3))
+        caplog.clear()
+        await asyncio.sleep(3)
+        assert caplog.text.count(str(damaged_file)) == 1
+        await asyncio.to_thread(damaged_file.unlink)
+        await increment_all(worker, 1)
+
+    workers.run(main, seed=10)
+
+
+def test_process_with_two_votes_is_reported(
+    workers: Workers, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        running = [await workers.start(new_node(4)) for _ in range(3)]
+        await asyncio.sleep(3)
+        ((warning,),) = {tuple(members_of(worker)["warnings"]) for worker in running}
+        assert "http://127.0.0.1:4" in warning
+        assert caplog.messages.count(warning) == 1
+        running.append(await workers.start(new_node(4)))
+        await asyncio.sleep(3)
+        assert not any(members_of(worker)["warnings"] for worker in running)
+
+    workers.run(main, seed=11)

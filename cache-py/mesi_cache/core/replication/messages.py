@@ -108,7 +108,7 @@ class CopyRequest(ReplicationMessage, frozen=True):
 
 
 class CopyOutcomes(ReplicationMessage, frozen=True):
-    """Home to learner: a page of outcomes. From the first one on, the learner receives every write."""
+    """Home to learner: a page of outcomes. From now on, the learner receives every write."""
 
     view_number: int
     applied: AppliedRows

@@ -1,0 +1,65 @@
+"""The ownership of a data directory's files, when root runs a node in another user's directory.
+
+That happens when a management command with an embedded node is started through `sudo`, `docker
+exec` or root's crontab. Files that stayed root's would keep the directory's owner from using it.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+# A data directory can contain other files too, whose owners must not change.
+_NODE_FILES = (
+    "lock",
+    "log-*.bin",
+    "memory.db*",
+    "reserve*.bin",
+    "outdated",
+    *(f"{name}.json*" for name in ("clock", "identity", "members", "replication", "started")),
+)
+
+
+def create_directory(path: Path) -> None:
+    """Create `path` and its parents. For root, each gets the owner of the directory above it."""
+    if not path.exists():
+        create_directory(path.parent)
+        with suppress(FileExistsError):  # Another worker was first.
+            path.mkdir()
+            _give_to_owner(path.parent, path.name)
+
+
+def give_files_to_owner(directory: Path) -> None:
+    """Transfer the node's files from root to the owner of `directory`, if this process is root."""
+    _give_to_owner(directory, None)
+
+
+def _give_to_owner(directory: Path, name: str | None) -> None:
+    """Transfer the entry `name`, or all of the node's files if `name` is None."""
+    if sys.platform == "win32" or os.geteuid() != 0:
+        return
+    # The owner can rename entries at any time, so use one descriptor and follow no links.
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        owner = os.fstat(descriptor)
+        if owner.st_uid == 0:
+            return
+        names = [name] if name is not None else filter(_is_node_file, os.listdir(descriptor))
+        for entry in names:
+            # The file may have been deleted, and a file system may deny root a change of owners.
+            with suppress(FileNotFoundError, PermissionError):
+                status = os.stat(entry, dir_fd=descriptor, follow_symlinks=False)
+                if status.st_uid == 0 and (stat.S_ISDIR(status.st_mode) or status.st_nlink == 1):
+                    os.chown(
+                        entry, owner.st_uid, owner.st_gid, dir_fd=descriptor, follow_symlinks=False
+                    )
+    finally:
+        os.close(descriptor)
+
+
+def _is_node_file(name: str) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in _NODE_FILES)
