@@ -256,6 +256,13 @@ async def test_missing_peers_are_reported_with_reason(
         assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 3
 
 
+async def test_dialing_continues_after_an_unexpected_error() -> None:
+    one, two = Peer("one"), Peer("two")
+    async with one.serving(), two.serving():
+        one.links.connect({"two": ("http://127.0.0.1:port", two.url)})  # Raises ValueError.
+        await wait_until(lambda: "two" in one.links.outgoing)
+
+
 async def test_candidate_urls_are_tried_in_turn(unused_url: str) -> None:
     one, two, three = Peer("one"), Peer("two"), Peer("three")
     async with pair(one, two), three.serving():

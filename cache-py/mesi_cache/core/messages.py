@@ -214,7 +214,7 @@ class OutcomesRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakeHea
     """New home to old home: request a page of the recorded outcomes of operations."""
 
     version: int  # In all handover messages, this is the version of the member list.
-    outcomes_after: OutcomeCursor | None = None  # None if the sender needs all outcomes at once.
+    outcomes_after: OutcomeCursor | None = None  # None requests all outcomes in one response.
 
 
 class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="Head"):

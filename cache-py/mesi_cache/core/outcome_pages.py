@@ -4,7 +4,7 @@ Both a membership change and the copy of keys to a learner start with this trans
 takes a snapshot of its rows, because its tables change between two requests. Outcomes that are
 recorded later either do not concern the receiver, or reach it with their writes.
 
-An earlier release sends no cursor and accepts only one response, so it gets all rows at once.
+An earlier release sends no cursor and accepts only one response, which must hold all rows.
 """
 
 from collections.abc import Callable

@@ -104,7 +104,7 @@ class CopyRequest(ReplicationMessage, frozen=True):
 
     view_number: int
     after: str | None
-    outcomes_after: OutcomeCursor | None = None  # None if the sender needs all outcomes at once.
+    outcomes_after: OutcomeCursor | None = None  # None requests all outcomes in one response.
 
 
 class CopyOutcomes(ReplicationMessage, frozen=True):
