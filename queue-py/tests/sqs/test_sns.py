@@ -234,6 +234,13 @@ def test_filter_policy_and_its_scope_can_be_set_in_either_order(sns: Any, sqs: A
     assert change(FilterPolicyScope="MessageBody") == (flat, "MessageBody")
 
 
+def test_subscribe_accepts_a_native_subscription_with_an_empty_filter(
+    cluster: Cluster, sns: Any, sqs: Any
+) -> None:
+    native_request(f"{cluster.urls[0]}/topics/open/subscriptions/open", {"filter": {}}, "PUT")
+    assert subscribe(sns, sqs, sns.create_topic(Name="open")["TopicArn"], "open")
+
+
 def test_message_can_have_more_attributes_than_in_sqs(sns: Any, sqs: Any) -> None:
     topic = sns.create_topic(Name="annotated")["TopicArn"]
     subscribe(sns, sqs, topic, "annotated")

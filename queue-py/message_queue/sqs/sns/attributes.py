@@ -73,6 +73,7 @@ _DEFAULT_DELIVERY_POLICY: Final = {
     }
 }
 _STORED_SUBSCRIPTION_ATTRIBUTES: Final = ("DeliveryPolicy", "RedrivePolicy")
+_FILTER_ATTRIBUTES: Final = ("FilterPolicy", "FilterPolicyScope")
 _BODY_SCOPE: Final = "MessageBody"
 _ATTRIBUTE_SCOPE: Final = "MessageAttributes"
 
@@ -187,7 +188,7 @@ def apply_to_subscription(
             stored.pop(name, None)
             if _parse_object(name, value):
                 stored[name] = value
-        elif name not in ("FilterPolicy", "FilterPolicyScope") and value not in _OFF_VALUES:
+        elif name not in _FILTER_ATTRIBUTES and value not in _OFF_VALUES:
             reason = f"The subscription attribute {name[:128]} is not supported."
             raise invalid("AttributeName", reason)
     document = _change_filter(subscription.filter, attributes)
@@ -202,6 +203,8 @@ def _change_filter(
     Clients can set the two in either order. A body filter without conditions therefore records the
     scope until the policy follows. Removing the policy also resets the scope.
     """
+    if attributes.keys().isdisjoint(_FILTER_ATTRIBUTES):
+        return current
     policy, scope = _split_filter(current)
     if "FilterPolicy" in attributes:
         previous, policy = policy, _parse_object("FilterPolicy", attributes["FilterPolicy"])
