@@ -179,7 +179,6 @@ class QueueNode:
         self._core_due_ms = self._settling_until_ms = 0
         self._leases_due: dict[int, int] = {}
         """The earliest time at which each partition's consumer leases are shared again."""
-        self._ticker: asyncio.Task[None] | None = None
 
     @classmethod
     async def open(
@@ -270,7 +269,7 @@ class QueueNode:
         """Start the store and the timer loop."""
         self.store.start()
         self.spawn(self._peer_log_ends.save_periodically())
-        self._ticker = asyncio.create_task(self._tick_loop(), name="ticker")
+        self.spawn(self._tick_loop())
 
     async def stop(self) -> None:
         """Hand over all partitions, then flush and close the store. This takes up to 3 seconds."""
@@ -285,8 +284,6 @@ class QueueNode:
             async with asyncio.timeout_at(deadline_s):
                 while self.replicator.leading():
                     await self.changed.wait()
-        if self._ticker is not None:
-            self._ticker.cancel()
         for task in self._tasks:
             task.cancel()
         for leader in list(self.leaders.values()):

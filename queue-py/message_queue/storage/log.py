@@ -31,13 +31,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from time import perf_counter
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 from zlib import crc32
 
 import aiofiles
@@ -190,9 +190,14 @@ class SegmentLog(Generic[T]):
         self._segment = max(self.sizes, default=0)
         await self._reserve.start()
         await self._next_segment()
-        self._writer = asyncio.create_task(self._write_loop(), name="log-writer")
-        self._writer.add_done_callback(self._on_writer_done)
-        self._monitor = asyncio.create_task(self._monitor_loop(), name="log-monitor")
+        self._writer = self.start_task(self._write_loop(), "writer")
+        self._monitor = self.start_task(self._monitor_loop(), "monitor")
+
+    def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Start a background task without which the log cannot work. Its failure halts the log."""
+        task = asyncio.create_task(work, name=name)
+        task.add_done_callback(self._on_task_done)
+        return task
 
     def append(self, payload: bytes, token: T) -> None:
         """Queue a record, which `on_durable` later reports with `token`.
@@ -379,9 +384,9 @@ class SegmentLog(Generic[T]):
         if self._fsync is not NEVER and not self._halted:
             await self._sync_now()
 
-    def _on_writer_done(self, writer: asyncio.Task[None]) -> None:
-        if not writer.cancelled() and (error := writer.exception()) is not None:
-            self._halt(f"the log's writer failed: {error!r}")
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._halt(f"the log's {task.get_name()} failed: {error!r}")
 
     def _take_batch(self) -> list[tuple[bytes, T]]:
         """Remove and return as many waiting records as fit into one write."""
@@ -547,7 +552,10 @@ class SegmentLog(Generic[T]):
             pause_s = SPACE_CHECK_INTERVAL_S if busy or blocked else 10 * SPACE_CHECK_INTERVAL_S
             if now_s - checked_s >= pause_s:
                 checked_s, syncs_at_check = now_s, self.syncs
-                await self._reserve.check(writes_pending=bool(self._waiting))
+                try:
+                    await self._reserve.check(writes_pending=bool(self._waiting))
+                except OSError as error:
+                    log.warning("cannot check the free disk space: %s", error)
 
 
 class _SyncError(Exception):

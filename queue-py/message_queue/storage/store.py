@@ -205,7 +205,7 @@ class Store:
 
     def start(self) -> None:
         """Start compaction. Call this after the replication core has taken over `states`."""
-        self._compactor_task = asyncio.create_task(self.compactor.run(), name="compactor")
+        self._compactor_task = self.log.start_task(self.compactor.run(), "compactor")
 
     async def close(self) -> None:
         """Flush and close the log. Write a snapshot first if the next startup would be slow."""

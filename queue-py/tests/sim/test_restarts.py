@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,6 +49,27 @@ def test_delay_of_a_nack_survives_a_rolling_restart(tmp_path: Path) -> None:
         assert [message["attempt"] for message in messages] == [2, 2, 2]
 
     run_script(tmp_path, script)
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "node.node.QueueNode._check_leaders",
+        "storage.log.DiskReserve.check",
+        "storage.compaction.Compactor._is_compaction_due",
+    ],
+)
+def test_node_halts_if_a_periodic_task_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        reasons: list[str] = []
+        monkeypatch.setattr(cluster, "on_halted", lambda _, reason: reasons.append(reason))
+        monkeypatch.setattr(f"message_queue.{step}", Mock(side_effect=RuntimeError("a bug")))
+        await cluster.until(lambda: reasons)
+        assert "a bug" in reasons[0]
+
+    run_script(tmp_path, script, nodes=1)
 
 
 async def create_names(cluster: ScriptedCluster) -> None:
