@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -57,6 +58,8 @@ from message_queue.storage.segments import (
     span_of,
 )
 from message_queue.vendor.nodekit.system.files import unlink
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -555,7 +558,7 @@ class SegmentLog(Generic[T]):
                 try:
                     await self._reserve.check(writes_pending=bool(self._waiting))
                 except OSError as error:
-                    log.warning("cannot check the free disk space: %s", error)
+                    logger.warning("cannot check the free disk space: %s", error)
 
 
 class _SyncError(Exception):
