@@ -20,7 +20,14 @@ _PLAIN_NAME = re.compile(r"[\w./:@+-]+")
 # What python-dotenv expands, even in single quotes. The name may be empty.
 _DOTENV_VARIABLE = re.compile(r"\$\{[^}:]*(:-[^}]*)?\}")
 _JSON_TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")(\s*:)?|[{}\[\]\n]')
-_REFERENCE = re.compile(r"\$\{\w[^}]*\}")
+# What a shell expands outside single quotes: `${NAME}`, `$NAME`, `$(command)` and backticks.
+_REFERENCE = re.compile(r"\$\{\w[^}]*\}|\$[A-Za-z_]|\$\(|`[^`]+`")
+_BASE64_AT_END = re.compile(r"(?<![\w+/-])[\w+/-]{32,}\Z", re.ASCII)
+# The last line of wrapped base64. The bits of its last character that encode nothing are zero.
+_PADDED_BASE64 = re.compile(
+    r"(?:[\w+/-]{4})*(?:[\w+/-][AQgw]==|[\w+/-]{2}[AEIMQUYcgkosw048]=)", re.ASCII
+)
+_BASE64_WIDTHS = (60, 64, 76)  # Ruby, OpenSSL and MIME.
 # In double quotes, the `\t` of `C:\temp` is a tab.
 _DAMAGED_WINDOWS_PATH = re.compile(r"[A-Za-z]:(?:\\.*)?[\a\b\f\n\r\t\v]")
 # Word processors replace straight quotes, and Node's dotenv also accepts backticks. python-dotenv
@@ -65,9 +72,46 @@ def parse(data: bytes) -> list[FileEntry]:
 
 
 def _parse_dotenv(text: str) -> Iterator[FileEntry]:
+    lines = text.split("\n")
     for binding in parse_stream(io.StringIO(text)):
         if binding.error or binding.key is not None:  # Anything else is a comment or is blank.
-            yield _to_entry(binding)
+            entry = _to_entry(binding)
+            if entry.line > 1 and _continues_base64(*lines[entry.line - 2 : entry.line]):
+                raise FileError(
+                    f"line {entry.line}: it seems to continue the base64 value in line "
+                    f"{entry.line - 1}: join the lines, or put the value in quotes. If the line is "
+                    'a separate secret, write it as NAME=""'
+                )
+            if _is_bare_base64(lines[entry.line - 1].strip()):
+                raise FileError(
+                    f"line {entry.line}: it seems to be a base64 value without a name: put it on "
+                    'the same line as its NAME=. If the line is a name, write it as NAME=""'
+                )
+            yield entry
+
+
+def _is_bare_base64(line: str) -> bool:
+    """Return whether a whole line is padded base64 that is too long and random to be `NAME=`."""
+    is_long = len(line) >= 16 if line.endswith("==") else len(line) >= 44 and "_" not in line
+    has_mixed_case = line not in (line.upper(), line.lower())
+    return is_long and has_mixed_case and _PADDED_BASE64.fullmatch(line) is not None
+
+
+def _continues_base64(previous_line: str, line: str) -> bool:
+    """Return whether a line is the end of wrapped base64, whose padding looks like `NAME=`."""
+    head = _BASE64_AT_END.search(previous_line.partition("=")[2].strip())
+    line = line.strip()
+    if head is None or previous_line.lstrip().startswith("#") or not line.endswith("="):
+        return False
+    if re.fullmatch(r"[0-9a-f]+|[0-9A-F]+", head[0]) or re.fullmatch(r"[A-Z]+_[A-Z0-9_]+=", line):
+        return False  # The value is hexadecimal, or the line is an ordinary name.
+    if len(head[0]) in _BASE64_WIDTHS:
+        return _PADDED_BASE64.fullmatch(line) is not None
+    # An editor wraps at any column, so the line itself must look random.
+    is_random = line.endswith("==") or (
+        len(line) >= 16 and line not in (line.upper(), line.lower())
+    )
+    return is_random and _PADDED_BASE64.fullmatch(head[0] + line) is not None
 
 
 def _to_entry(binding: Binding) -> FileEntry:
@@ -88,7 +132,9 @@ def _to_entry(binding: Binding) -> FileEntry:
         raise FileError(f"line {line}: the value of {name} needs straight quotes (\" or ')")
     warning = ""
     if opening_quote != "'" and _REFERENCE.search(value):
-        warning = f"line {line}: {name} is stored as written, without expanding ${{...}}"
+        warning = (
+            f"line {line}: {name} is stored as written, without expanding variables or commands"
+        )
     elif opening_quote == '"' and _DAMAGED_WINDOWS_PATH.match(value):
         warning = (
             f"line {line}: a backslash in {name} became a control character: if the value is a "

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import codecs
 import json
+import textwrap
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -66,6 +69,38 @@ def test_json_numbers_keep_their_digits() -> None:
 def test_windows_path_with_an_escape_sequence_is_reported(value: bytes, is_reported: bool) -> None:
     [entry] = parse(b"DIRECTORY=" + value)
     assert bool(entry.warning) is is_reported
+
+
+@pytest.mark.parametrize("width", [60, 64, 76])
+@pytest.mark.parametrize("size", [58, 59, 64, 65, 80])
+@pytest.mark.parametrize("prefix", ["", "base64:"])
+def test_wrapped_base64_is_rejected(width: int, size: int, prefix: str) -> None:
+    random = Random(size)
+    for _ in range(50):
+        lines = textwrap.wrap(base64.b64encode(random.randbytes(size)).decode(), width)
+        value = prefix + "\n".join(lines)
+        with pytest.raises(FileError, match="line 3") as error:
+            parse(f"A=1\nKEY={value}\nB=2\n".encode())
+        assert lines[1] not in str(error.value)
+        assert parse_values(f'KEY="{value}"'.encode()) == {"KEY": value}
+
+
+@pytest.mark.parametrize("size", [16, 32, 64])
+def test_base64_on_a_line_of_its_own_is_rejected(size: int) -> None:
+    with pytest.raises(FileError, match="line 2"):
+        parse(b"KEY=\n" + base64.b64encode(Random(size).randbytes(size)))
+
+
+@pytest.mark.parametrize("value", ["0f" * 32, "Zm9v" * 16, "Zm9v" * 10, "short"])
+@pytest.mark.parametrize("line", ["DEBUG=", "API_KEY=", "PASSWORD=", "URL=", 'KEY=""', "\nKEY="])
+def test_empty_value_may_follow_a_long_one(value: str, line: str) -> None:
+    assert list(parse_values(f"A={value}\n{line}\n".encode()).values()) == [value, ""]
+
+
+@pytest.mark.parametrize("value", ["$HOME/x", "$(cat key.pem)", "a`date`b"])
+def test_shell_substitution_is_reported_unless_it_is_in_single_quotes(value: str) -> None:
+    entries = parse(f"A={value}\nB=\"{value}\"\nC='{value}'\nD=5$\n".encode())
+    assert [bool(entry.warning) for entry in entries] == [True, True, False, False]
 
 
 def test_reference_is_not_expanded_but_reported() -> None:
