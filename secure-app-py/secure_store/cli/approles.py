@@ -9,7 +9,13 @@ from typing import Any
 import click
 import msgspec
 
-from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE, echo, format_time
+from secure_store.cli.common import (
+    SECRET_ID_VARIABLE,
+    TOKEN_VARIABLE,
+    echo,
+    expand_path,
+    format_time,
+)
 from secure_store.cli.credentials import (
     deliver,
     duration_option,
@@ -186,7 +192,9 @@ def destroy_secret_id(connection: ConnectionOptions, name: str, accessor: str) -
     help="File with the secret ID or the output of `approle secret-id`, or - for stdin. "
     f"Default: ${SECRET_ID_VARIABLE}.",
 )
-@out_option("token")
+@click.option(
+    "--out", metavar="FILE", help="Write the token to this file (mode 0600), replacing it."
+)
 @connection_options()
 def login_command(
     connection: ConnectionOptions, role_id: str | None, secret_id_file: str | None, out: str | None
@@ -196,6 +204,12 @@ def login_command(
     role_id = role_id or stored_role_id or encoding.strip(os.environ.get(ROLE_ID_VARIABLE, ""))
     if not role_id:
         raise ConfigError(f"a role ID is required: use --role_id or set {ROLE_ID_VARIABLE}")
+    if (
+        out
+        and secret_id_file
+        and expand_path(out).resolve() == expand_path(secret_id_file).resolve()
+    ):
+        raise ConfigError(f"--out: {out} contains the secret ID and will not be overwritten")
 
     token = deliver(
         connection,
@@ -204,6 +218,7 @@ def login_command(
         render=lambda created: created.token,
         revoke=lambda client, _: client.revoke_self(),
         needs_token=False,
+        may_replace=True,
     )
     warn_about_roles(token.undefined_roles)
     report_file(out, token.accessor, token.expires_ms)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
@@ -55,17 +56,22 @@ def deliver(
     render: Callable[[T], str],
     revoke: Callable[[SecureClient, T], Awaitable[object]],
     needs_token: bool = True,
+    may_replace: bool = False,
 ) -> T:
-    """Create a credential, and print it or write it to the new file `out`.
+    """Create a credential, and print it or write it to the file `out`.
 
-    If the output fails, the user never receives the credential, so it is revoked.
+    If the output fails, the user never receives the credential, so it is revoked. If
+    `may_replace` is true, an existing file is replaced atomically once the credential exists.
 
     Raises:
         ConfigError: The file exists, or the output failed.
         CommandError: The request failed.
     """
-    # Create the file first, so that a bad path fails before a credential exists.
-    path = None if out is None else _create_private_file(out)
+    # Check or create the file first, so that a bad path fails before a credential exists.
+    path, is_new_file = None, False
+    if out is not None:
+        is_new_file = not (may_replace and os.path.exists(expand_path(out)))
+        path = _create_private_file(out) if is_new_file else _check_replaceable(out)
 
     async def create_and_write(client: SecureClient) -> T:
         try:
@@ -74,6 +80,7 @@ def deliver(
             raise ConfigError(str(e)) from None
         try:
             if path is not None:
+                path.chmod(0o600)  # `write_durably` keeps the mode.
                 write_durably(path, render(credential).encode() + b"\n", is_secret=True)
             else:
                 echo(render(credential))
@@ -86,7 +93,7 @@ def deliver(
     try:
         return run_admin_request(connection, create_and_write, needs_token=needs_token)
     except BaseException:
-        if path is not None:
+        if path is not None and is_new_file:
             unlink(path)
         raise
 
@@ -100,6 +107,16 @@ def _create_private_file(name: str) -> Path:
         raise ConfigError(f"--out: {name} already exists and will not be overwritten") from None
     except OSError as e:
         raise ConfigError(f"--out: {name}: {e.strerror or e}") from None
+    return path
+
+
+def _check_replaceable(name: str) -> Path:
+    """Return the path of an existing file, or raise `ConfigError` if it cannot be replaced."""
+    path = expand_path(name)
+    if not path.is_file():  # Replacing it would destroy a device or a pipe.
+        raise ConfigError(f"--out: {name} is not a regular file")
+    if not os.access(path.resolve().parent, os.W_OK):
+        raise ConfigError(f"--out: cannot replace {name}, because its directory is not writable")
     return path
 
 

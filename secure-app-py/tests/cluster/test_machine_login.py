@@ -337,3 +337,18 @@ def test_restore_without_tokens_keeps_approles_but_drops_secret_ids(
         assert restored.send("POST", "/login", body, token="").status == 401
         secret_id = restored.client().create_secret_id("restored").secret_id
         assert restored.client(None).login(body["role_id"], secret_id).token
+
+
+def test_login_replaces_its_file_only_after_a_success(store: Store, tmp_path: Path) -> None:
+    secret, out = tmp_path / "timer.secret", tmp_path / "timer.token"
+    store.client().put_approle("timer", "user")
+    store.command("approle", "secret-id", "timer", "--uses=2", "--out", secret)
+    for bad_path in (secret, tmp_path):
+        assert store.command("login", "--secret_id_file", secret, "--out", bad_path).exit_code == 2
+    tokens = []
+    for exit_code in (0, 0, 1):
+        result = store.command("login", "--secret_id_file", secret, "--out", out)
+        assert result.exit_code == exit_code, result.output
+        tokens.append(out.read_text().strip())
+    assert tokens[0] != tokens[1] == tokens[2]
+    assert store.send("GET", "/whoami", token=tokens[2]).status == 200
