@@ -2,6 +2,7 @@
 
 The primary must present a pinned certificate before it receives the caller's token. The replication
 link serves as the failure detector: when it goes down, the node aborts all forwarded requests.
+A request has no timeout of its own, because the primary's work grows with the size of the value.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 CONNECT_TIMEOUT_S = 1.5
-IDLE_TIMEOUT_S = 40.0  # For a primary that still replicates but does not respond to a request.
 SLICE_BYTES = 256 << 10  # A large body is encrypted in slices, so that other requests get a turn.
 
 
@@ -37,7 +37,7 @@ class Forwarder:
         """Send a request to the primary, and yield the response before its body is read.
 
         Raises:
-            ApiError: 503, if the primary is unreachable or stops responding inside the block.
+            ApiError: 503, if the primary is unreachable, or the link goes down inside the block.
         """
         url = self._primary_url()
         if not url:
@@ -47,7 +47,7 @@ class Forwarder:
                 # The server's own connection limit bounds the number of forwarded requests.
                 connector=aiohttp.TCPConnector(limit=0),
                 cookie_jar=aiohttp.DummyCookieJar(),
-                timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S, sock_read=IDLE_TIMEOUT_S),
+                timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
                 skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             )
         abort = asyncio.timeout(None)
