@@ -120,17 +120,30 @@ def specificity(pattern: str) -> tuple[int, ...]:
     return tuple(2 if s == "*" else 1 if s == "+" else 0 for s in pattern.split("/"))
 
 
-def effective_rules(rules: Sequence[Rule]) -> list[Rule]:
+def covers(pattern: str, other: str) -> bool:
+    """Return whether `pattern` matches every key that `other` matches."""
+    # As a key, a wildcard of `other` matches only a wildcard. Its `*` must not match a `+`.
+    return matches(pattern, other) and (pattern.endswith("*") or not other.endswith("*"))
+
+
+def effective_rules(rules: Sequence[Rule], destroy_denials: Sequence[str] = ()) -> list[Rule]:
     """Return the rules of one role, together with the `destroy` rules that they imply.
 
     In a role that never names `destroy`, allowing `delete` also allows `destroy`. This preserves
     the meaning of policies that are older than that verb. Denying `delete` always denies `destroy`.
+
+    `destroy_denials` has the patterns for which the token's roles deny `destroy`. A rule that one
+    of them covers implies nothing, because it would otherwise win by being more specific.
     """
     names_destroy = any("destroy" in rule.verbs for rule in rules)
     implied = [
         Rule(rule.pattern, ("destroy",), rule.effect)
         for rule in rules
-        if "delete" in rule.verbs and (rule.effect is Effect.DENY or not names_destroy)
+        if "delete" in rule.verbs
+        and (
+            rule.effect is Effect.DENY
+            or not (names_destroy or any(covers(d, rule.pattern) for d in destroy_denials))
+        )
     ]
     return [*rules, *implied]
 
@@ -274,7 +287,14 @@ class PolicySet:
 
     def rules(self, roles: tuple[str, ...]) -> list[Rule]:
         """Return the combined effective rules of `roles`."""
-        return [rule for role in roles for rule in effective_rules(self.roles.get(role, ()))]
+        policies = [self.roles.get(role, ()) for role in roles]
+        destroy_denials = [
+            rule.pattern
+            for rules in policies
+            for rule in rules
+            if "destroy" in rule.verbs and rule.effect is Effect.DENY
+        ]
+        return [rule for rules in policies for rule in effective_rules(rules, destroy_denials)]
 
     def compiled(self, roles: tuple[str, ...]) -> CompiledRules:
         """Return the combined rules of `roles` in compiled form."""

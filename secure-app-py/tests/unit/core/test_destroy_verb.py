@@ -30,6 +30,23 @@ def test_delete_includes_destroy_unless_the_role_names_it(
     assert policies.allows(("role",), "destroy", "app/db") is may_destroy
 
 
+@pytest.mark.parametrize(
+    ("denied", "deletable", "may_destroy"),
+    [
+        ("*", "app/*", False),
+        ("app/*", "app/db", False),
+        ("+/+", "app/+", False),
+        ("other/*", "*", True),
+    ],
+)
+def test_denial_of_destroy_also_works_from_another_role(
+    denied: str, deletable: str, may_destroy: bool
+) -> None:
+    roles = {"a": (Rule(deletable, ("delete",)),), "b": (Rule(denied, ("destroy",), Effect.DENY),)}
+    assert PolicySet(roles).allows(("a", "b"), "delete", "app/db")
+    assert PolicySet(roles).allows(("a", "b"), "destroy", "app/db") is may_destroy
+
+
 def test_stored_policy_has_only_verbs_that_the_previous_release_can_decode() -> None:
     rules = (Rule("a", ("read", "destroy")), DELETE, Rule("b", ("destroy",), Effect.DENY))
     change = PutPolicy.from_rules("role", rules)
