@@ -264,6 +264,10 @@ def test_systemd_units_are_valid(installation: Installation, tmp_path: Path) -> 
         assert f"/opt/{name}/bin/{name} serve" in unit
         local_unit = unit.replace(f"/opt/{name}/bin", str(installation.bin_dir))
         (tmp_path / f"{name}@node1.service").write_text(local_unit)
+    witness_unit = SERVICES["secure-store"] / "deploy" / "secure-store-witness.service"
+    (tmp_path / witness_unit.name).write_text(
+        witness_unit.read_text().replace("/opt/secure-store/bin", str(installation.bin_dir))
+    )
     result = subprocess.run(
         ["systemd-analyze", "verify", *tmp_path.iterdir()],
         capture_output=True,
