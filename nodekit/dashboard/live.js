@@ -19,6 +19,7 @@ class ResponseError extends Error {
     const details = [body.field, body.detail, body.reason].filter((part) => typeof part === "string");
     super([body.error ?? `The node responded with status ${status}`, ...details.map(describePeerError)].join(": "));
     this.status = status;
+    this.body = body;
   }
 }
 
