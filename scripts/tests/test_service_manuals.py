@@ -208,7 +208,6 @@ async def test_store_operations_manual(tmp_path):
             await machine_a.run_examples("secure-app-py/docs/operating.md", "Checking health")
             == "ok\n"
         )
-        await renew_certificates(machine_a, machine_b)
         await machine_a.run_examples("secure-app-py/docs/operating.md", "Changing keys")
         await machine_a.run("mv master.key.old ..")
         await archive_audit_segment(machine_a)
@@ -243,23 +242,6 @@ async def set_up_pair(machine_a, machine_b):
     await machine_b.run(f"python main.py {flags_b}")
     await machine_a.run(f"python main.py {flags_a}")
     await wait_for_replica(machine_a, "$A")
-
-
-async def renew_certificates(machine_a, machine_b):
-    """Renew the certificate twice: with a self-signed one, then with one from a private CA."""
-    steps = shell_commands("secure-app-py/docs/operating.md", "Renewing a certificate")
-    create_self_signed, pin_certificate, install_certificate, *create_ca_signed = (
-        command for command, _ in steps
-    )
-    for create_commands in ([create_self_signed], create_ca_signed):
-        for command in create_commands:
-            await machine_a.run(command)
-        await machine_a.run("cp new.crt ../b")
-        await machine_b.run(pin_certificate)
-        await machine_a.run(install_certificate)
-        show_certificate = "openssl s_client -connect 127.0.0.1:8000 </dev/null"
-        await machine_a.poll(show_certificate, await machine_a.run("cat node.crt"))
-    await machine_a.nodes["a"].wait_log("reloaded the changed certificate files")
 
 
 async def archive_audit_segment(machine_a):

@@ -1,14 +1,20 @@
-"""Run the examples of the secure store's pages about the command and about tokens."""
+"""Run the examples of the secure store's pages about the command, tokens and certificates."""
 
+import json
 import os
+import re
 import shlex
+import shutil
+import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
 from scripts.tests.manual_pages import shell_commands
 from scripts.tests.sandbox import ROOT
 from scripts.tests.session_runner import SessionRunner
+from testkit.cluster import NodeProcess, Reservation, until
 
 pytestmark = [
     pytest.mark.full,
@@ -17,13 +23,17 @@ pytestmark = [
 ]
 
 
-async def test_command_and_token_examples(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def _installed_command(tmp_path, monkeypatch):
     executable = tmp_path / "bin" / "secure-store"
     executable.parent.mkdir()
     executable.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m secure_store "$@"\n')
     executable.chmod(0o755)
     monkeypatch.setenv("PATH", f"{executable.parent}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "secure-app-py"))
+
+
+async def test_command_and_token_examples(tmp_path):
     with SessionRunner("secure", tmp_path) as runner:
         for start_command in shell_commands("secure-app-py/README.md", "Run")[:2]:
             await runner.run(*start_command)
@@ -31,7 +41,124 @@ async def test_command_and_token_examples(tmp_path, monkeypatch):
         assert output.split()[-3:] == ["k-123", "ana", "rahasia"]
         assert (tmp_path / "copy.key").read_bytes() == (tmp_path / "server.key").read_bytes()
 
-        output = await runner.run_examples("secure-app-py/docs/tokens.md")
+        output = await runner.run_examples(
+            "secure-app-py/docs/tokens.md", "Logging in with an AppRole"
+        )
         assert "read list" in output
+        await runner.run_examples("secure-app-py/docs/tokens.md", "Issuing tokens")
         tokens = await runner.run("secure-store token list")
         assert ("one-job" in tokens, "approle-web" in tokens) == (True, False)
+
+
+class Setup:
+    """The directories that `init` creates, with the running nodes and witness."""
+
+    def __init__(self, directory, stack):
+        self.root = directory
+        self.variables = {}
+        reservations = [Reservation() for _ in range(3)]
+        for reservation in reservations:
+            stack.callback(reservation.release)
+        a, b, witness = (reservation.address for reservation in reservations)
+        output = self.run("", f"secure-store init {a} {b} --witness {witness} --out setup")
+        self.root = directory / "setup"
+        self.urls = {"a": f"https://{a}", "b": f"https://{b}"}
+        self.variables = {
+            "SECURE_STORE_URL": ",".join(self.urls.values()),
+            "SECURE_STORE_CERT": str(self.root / "client" / "nodes.crt"),
+            "SECURE_STORE_TOKEN": (self.root / "client" / "ops.token").read_text().strip(),
+        }
+        self.processes = {}
+        commands = re.findall(r"(?:witness|serve) --.*", output)
+        for name, command in zip(("witness", "a", "b"), commands, strict=True):
+            argv = [sys.executable, "-m", "secure_store", *shlex.split(command)]
+            process = NodeProcess(name, argv, log=directory / f"{name}.log", cwd=self.root / name)
+            self.processes[name] = stack.enter_context(process)
+
+    def run(self, host, command, exit_code=0):
+        """Run a command in a host's directory, and return its output."""
+        result = subprocess.run(
+            ["bash", "-ec", command.replace("python main.py", "secure-store")],
+            cwd=self.root / host,
+            env=os.environ | self.variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert result.returncode == exit_code, (command, result.stderr)
+        return result.stdout
+
+    async def wait_until_healthy(self):
+        """Wait until both nodes are ready without warnings, which includes failover."""
+        command = f"curl -s --noproxy '*' --cacert nodes.crt {self.urls['a']}/readyz"
+        command += f" {self.urls['b']}/readyz || true"
+        expected = '{"status":"ready"}' * 2
+        await until(lambda: self.run("client", command) == expected, timeout_s=60, poll_s=0.1)
+
+    async def run_and_wait_for_reload(self, commands_by_host, message):
+        """Run a command on each host, and wait until each process has logged `message` again."""
+        processes = [self.processes[host] for host in commands_by_host if host != "client"]
+        counts = {process: process.output().count(message) for process in processes}
+        for host, command in commands_by_host.items():
+            self.run(host, command)
+        await until(
+            lambda: all(each.output().count(message) > count for each, count in counts.items())
+        )
+
+
+@pytest.fixture
+async def setup(tmp_path):
+    if not (shutil.which("curl") and shutil.which("openssl")):
+        pytest.skip("requires curl and openssl")
+    with ExitStack() as stack:
+        running = Setup(tmp_path, stack)
+        await running.wait_until_healthy()
+        yield running
+
+
+async def test_renewing_all_certificates(setup):
+    steps = shell_commands("secure-app-py/docs/operating.md", "Renewing a certificate")
+    create, pin_peer, pin_nodes, pin_witness, install, *create_with_ca = (
+        command.replace("DNS:store-a", "IP:127.0.0.1").replace("store-a", "127.0.0.1")
+        for command, _ in steps
+    )
+    renewals = {
+        "a": ([create], {"b": pin_peer, "witness": pin_nodes, "client": pin_nodes}),
+        "b": (create_with_ca, {"a": pin_peer, "witness": pin_nodes, "client": pin_nodes}),
+        "witness": ([create], {"a": pin_witness, "b": pin_witness}),
+    }
+    message = "reloaded the changed certificate files"
+    for host, (create_commands, pin_commands) in renewals.items():
+        setup.run(host, "\n".join(create_commands))
+        copies = {name: f"cp ../{host}/new.crt .; {pin}" for name, pin in pin_commands.items()}
+        await setup.run_and_wait_for_reload(copies, message)
+        for name in pin_commands:
+            setup.run(name, "rm new.crt")
+        await setup.run_and_wait_for_reload({host: install}, message)
+        await setup.wait_until_healthy()
+    for name in ("witness", "b"):  # This replaces every connection.
+        await setup.processes[name].restart()
+    await setup.wait_until_healthy()
+
+
+async def test_retiring_the_first_admin_token(setup):
+    bootstrap, *adopt, check = (
+        command
+        for command, _ in shell_commands("secure-app-py/docs/tokens.md", "Retiring a static token")
+    )
+    setup.run("a", "secure-store token create --role user --out ci.token")
+    setup.run("a", "secure-store approle put web --role user")
+    setup.run("a", "secure-store approle secret-id web --out web.secret")
+    copy, message = "cp ../a/tokens.json .", "reloaded the tokens"
+    await setup.run_and_wait_for_reload({"a": bootstrap, "b": copy}, message)
+    assert "adopted 1 tokens and 1 AppRoles" in setup.run("a", "\n".join(adopt))
+    entries = json.loads((setup.root / "a" / "tokens.json").read_text())
+    remove = f"echo {shlex.quote(json.dumps(entries[1:]))} > tokens.json"
+    await setup.run_and_wait_for_reload({"a": remove, "b": copy}, message)
+    assert "file:ops" not in setup.run("a", check)
+
+    setup.run("a", "secure-store token list", exit_code=1)
+    setup.run("a", "secure-store login --secret_id_file web.secret --out web.token")
+    for name in ("ci", "web"):
+        capabilities = f"secure-store token capabilities k --token_file {name}.token"
+        assert setup.run("a", capabilities) == "read list\n"

@@ -11,6 +11,7 @@ from secure_store import _compat  # noqa: F401 - registers the earlier module na
 
 if TYPE_CHECKING:
     from secure_store.client import (
+        Adopted,
         Change,
         Conflict,
         Entry,
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.3.0"
 __all__ = [
+    "Adopted",
     "Change",
     "Conflict",
     "Entry",

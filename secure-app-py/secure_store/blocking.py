@@ -18,6 +18,7 @@ from typing import Any, Self
 from secure_store import client
 from secure_store._compat import ReleasedBlockingNames
 from secure_store.client import (
+    Adopted,
     Change,
     Conflict,
     Entry,
@@ -44,6 +45,7 @@ from secure_store.vendor.nodekit.client.socket_transport import SocketTransport,
 from secure_store.vendor.nodekit.client.transport import Transport
 
 __all__ = [
+    "Adopted",
     "Change",
     "Conflict",
     "Entry",
@@ -124,6 +126,7 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     watch = wrap_inline_iterator(client.SecureClient.watch)
     create_token = wrap_inline(client.SecureClient.create_token)
     tokens = wrap_inline(client.SecureClient.tokens)
+    adopt_tokens = wrap_inline(client.SecureClient.adopt_tokens)
     revoke_token = wrap_inline(client.SecureClient.revoke_token)
     policies = wrap_inline(client.SecureClient.policies)
     policy = wrap_inline(client.SecureClient.policy)

@@ -27,6 +27,7 @@ from secure_store.core.effects import Effects
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.pair import PairState
 from secure_store.core.records import Record
+from secure_store.node import status
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
 from secure_store.node.signals import install_sighup_handler
@@ -272,11 +273,10 @@ async def serve(
         audit.check_files()
 
     install_sighup_handler(stop, reload_files)
-    tasks = [
-        asyncio.create_task(reload_certificates(contexts), name="certificates")
-        for contexts in (tls, witness_tls)
-        if contexts is not None
-    ]
+    tasks = [asyncio.create_task(reload_certificates(tls), name="certificates")]
+    if witness_tls is not None and engine.witness_link is not None:
+        reloading = reload_certificates(witness_tls, engine.witness_link.reconnect)
+        tasks.append(asyncio.create_task(reloading, name="witness certificates"))
     tasks.append(asyncio.create_task(poll_access_files(node), name="access files"))
     tasks.append(asyncio.create_task(run_clock(clock, config.data_dir), name="clock"))
     try:
@@ -347,6 +347,8 @@ def report_startup(
             "this node has no data, and its first write will start a new cluster: if it is meant "
             "to be a replica, restart it with --primary"
         )
+    if status.lacks_replica_flag(node.engine.state, config):
+        log.warning("%s", status.MISSING_REPLICA_FLAG)
     if config.demo_tokens:
         log.warning(
             "DEMO TOKENS ARE ON: any user of this machine can read and write with the two tokens "

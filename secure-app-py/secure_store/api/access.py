@@ -25,6 +25,7 @@ UNAUTHORIZED = "Authorization token required or invalid"
 FORBIDDEN = "Insufficient permissions"
 ESCALATION = "the requested roles have more permissions than this token"
 INVALID_LOGIN = "Invalid role ID or secret ID"
+TOO_MANY_INVALID_TOKENS = "Too many invalid tokens"
 MAX_TOKEN_CHARACTERS = 512
 _TOKEN_PARAMETERS = frozenset({"token", "access_token", "authorization"})
 # Matches the common targets that cannot contain a token, so that parsing can be skipped.
@@ -80,7 +81,7 @@ def _count_invalid_token(context: RequestContext) -> ApiError:
     wait_ms = service.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
         return invalid_token_error()
-    return throttled_error(service, "Too many invalid tokens", wait_ms)
+    return throttled_error(service, TOO_MANY_INVALID_TOKENS, wait_ms)
 
 
 def throttled_error(service: Service, error: str, wait_ms: int) -> ApiError:

@@ -31,13 +31,14 @@ from secure_store.core.internal_keys import APPROLES_PREFIX, ROLE_IDS_PREFIX, SE
 from secure_store.core.plan import (
     CheckOp,
     DestroyOp,
-    LimitExceededError,
     Op,
     OperationFailedError,
     RevokeOp,
     SetOp,
 )
 from secure_store.core.policy import check_role_name
+from secure_store.core.token_capacity import LimitExceededError
+from secure_store.core.token_quotas import APPROLE_PREFIX
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 T = TypeVar("T")
@@ -87,7 +88,7 @@ class AppRole(msgspec.Struct, frozen=True):
     @property
     def principal_name(self) -> str:
         """The parent of the AppRole's tokens, and its name in the audit log."""
-        return f"approle:{self.name}"
+        return APPROLE_PREFIX + self.name
 
 
 class SecretId(msgspec.Struct, frozen=True):
@@ -150,10 +151,15 @@ def authorize(context: RequestContext, name: str) -> str:
     return name
 
 
+def all_names(service: Service) -> list[str]:
+    """Return the names of all AppRoles."""
+    return [key.removeprefix(APPROLES_PREFIX) for key, _ in service.view.scan(APPROLES_PREFIX, "")]
+
+
 def list_names(context: RequestContext) -> list[str]:
     """Return the names of the AppRoles that the caller may administer."""
     service = context.service
-    names = (key.removeprefix(APPROLES_PREFIX) for key, _ in service.view.scan(APPROLES_PREFIX, ""))
+    names = all_names(service)
     return [n for n in names if service.allows(context.principal, "admin", f"approles/{n}")]
 
 
@@ -373,7 +379,11 @@ def _make_room(service: Service, approle: AppRole) -> list[str]:
     now_ms = service.clock.now_ms()
     expired = [each.key for each in _all_secret_ids(service, approle) if each.has_expired(now_ms)]
     if not expired:
-        raise LimitExceededError(f"The AppRole has {MAX_SECRET_IDS} secret IDs already")
+        remedy = (
+            "remove the unused ones with `secure-store approle destroy-secret-id`, and give new "
+            "ones a TTL or a use limit"
+        )
+        raise LimitExceededError(f"The AppRole has {MAX_SECRET_IDS} secret IDs already", remedy)
     return expired
 
 

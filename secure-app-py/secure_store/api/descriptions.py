@@ -69,6 +69,11 @@ OPERATIONS = {
         "Revokes a token and all tokens that descend from it. Needs `admin` on `tokens`, unless "
         "the caller created the token with `POST /tokens/self/children`."
     ),
+    "adopt_tokens": (
+        "Makes the caller the ancestor of the tokens, AppRoles and secret IDs that descend from "
+        "another static token. The caller must be a static token, and must be allowed to create "
+        "each of them. Repeat the request while `more` is true."
+    ),
     "create_child_token": (
         "Creates a token with at most the caller's permissions and lifetime. Any token without a "
         "use limit may do this, unless a rule denies it `admin` on `tokens`. Without that "

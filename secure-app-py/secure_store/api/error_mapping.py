@@ -11,6 +11,7 @@ from secure_store.api.access import not_primary_error
 from secure_store.api.service import PromotionRejectedError, Service
 from secure_store.core import kv, plan
 from secure_store.core.policy import PolicyError
+from secure_store.core.token_capacity import LimitExceededError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 RETRY_HEADERS = {"Retry-After": "1"}
@@ -35,8 +36,8 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
             return ApiError(503, str(error), headers=RETRY_HEADERS, definite=False)
         case plan.IdempotencyKeyReusedError():
             return ApiError(422, "Idempotency-Key was used for another request")
-        case plan.LimitExceededError():
-            return ApiError(507, str(error))
+        case LimitExceededError():
+            return ApiError(507, str(error), detail=error.remedy)
         case PolicyError():
             return ApiError(400, "Invalid field", detail=str(error))
         case kv.CorruptDataError():

@@ -302,7 +302,11 @@ async def history(context: RequestContext) -> Response:
     versions = context.service.history(key)
     if versions is None:
         raise not_found()
-    return json_response({"key": key, "versions": versions}, context.read_headers())
+    body: dict[str, object] = {"key": key, "versions": versions}
+    state = context.service.key_state(key)
+    if state is not None and state.settings is not None and state.settings.ttl_ms:
+        body["default_ttl_ms"] = state.settings.ttl_ms
+    return json_response(body, context.read_headers())
 
 
 async def watch(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:

@@ -111,10 +111,13 @@ class History(_StrictResponse, frozen=True):
     Attributes:
         key: The name of the secret. Example: "app/password"
         versions: The retained versions, oldest first.
+        default_ttl_ms: The lifetime of a new version that has no `ttl_ms`. It is present only if
+            the key has Vault's setting `delete_version_after`. Example: 3600000
     """
 
     key: str
     versions: tuple[VersionInfo, ...]
+    default_ttl_ms: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class AuditPage(_StrictResponse, frozen=True):
@@ -256,6 +259,22 @@ class TokenRevoked(_StrictResponse, frozen=True):
 
     status: Ok
     accessor: str
+
+
+class TokensAdopted(_StrictResponse, frozen=True):
+    """The response to `POST /tokens/adopt`.
+
+    Attributes:
+        status: Always `ok`.
+        tokens: The number of adopted tokens, without their descendants. Example: 12
+        approles: The number of AppRoles that were adopted or had secret IDs adopted. Example: 2
+        more: Whether the request must be repeated to adopt the rest. Example: false
+    """
+
+    status: Ok
+    tokens: int
+    approles: int
+    more: bool
 
 
 class Policies(_StrictResponse, frozen=True):

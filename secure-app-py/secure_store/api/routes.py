@@ -6,11 +6,20 @@ from contextlib import nullcontext
 
 from aiohttp import web
 
-from secure_store.api import access, administration, approles, operations, responses, tokens
+from secure_store.api import (
+    access,
+    administration,
+    adoption,
+    approles,
+    operations,
+    responses,
+    tokens,
+)
 from secure_store.api.events import Subscriber
 from secure_store.api.openapi import Route, build_document
 from secure_store.api.request import RequestContext, Response, json_response
 from secure_store.api.schemas import (
+    AdoptBody,
     AuditQuery,
     CheckQuery,
     ChildTokenBody,
@@ -268,6 +277,16 @@ ROUTES = reauthorize_reads(
         response=responses.TokenRevoked,
         error_statuses=(404, 422),
         headers=_WRITE_HEADERS,
+        is_write=True,
+    ),
+    Route(
+        "POST",
+        "/tokens/adopt",
+        adoption.adopt_tokens,
+        "Adopt the descendants of another static token",
+        body=AdoptBody,
+        response=responses.TokensAdopted,
+        headers=("X-Replication",),
         is_write=True,
     ),
     Route(

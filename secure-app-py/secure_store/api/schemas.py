@@ -183,7 +183,17 @@ class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             its descendants. Example: "1f3a9c0d5e7b2468"
     """
 
-    accessor: Annotated[str, Meta(min_length=1, max_length=64)]
+    accessor: Annotated[str, Meta(min_length=1, max_length=1024)]
+
+
+class AdoptBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /tokens/adopt`.
+
+    Attributes:
+        accessor: The name of the static token whose descendants to adopt. Example: "file:ops"
+    """
+
+    accessor: Annotated[str, Meta(max_length=1024, pattern="^file:")]
 
 
 class PolicyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

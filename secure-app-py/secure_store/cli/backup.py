@@ -97,9 +97,17 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int
         f"start the node with --id {node_id} --data_dir {data_dir} "
         f"--master_key_file {node.master_key_file}"
     )
+    echo(
+        "in a pair, give this node --replica and the other node --primary, whichever flags they "
+        "had before; the other node and the witness need empty data directories"
+    )
     if not without_tokens:
         echo(
             f"tokens revoked after the backup are valid again; check `{command_line('token list')}`"
+        )
+        echo(
+            "so are secret IDs that were destroyed or used up, and deleted AppRoles; check "
+            f"`{command_line('approle list-secret-ids')}`"
         )
     return 0
 

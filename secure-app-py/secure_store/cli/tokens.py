@@ -1,4 +1,4 @@
-"""The `token` commands: create, list, renew, revoke and bootstrap."""
+"""The `token` commands: create, list, renew, revoke, adopt and bootstrap."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from secure_store.cli.credentials import (
 )
 from secure_store.cli.parsing import Group, option_group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
-from secure_store.client import NewToken, SecureClient
+from secure_store.client import NewToken, SecureClient, Written
 from secure_store.config import ConfigError
 from secure_store.core.policy import PolicyError, check_role_name
 from secure_store.core.tokens import TOKEN_PREFIX
-from secure_store.storage.static_access import StaticToken, read_tokens_file
+from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
 
 token_group = Group(
@@ -194,7 +194,12 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
 
 
 @token_group.command(
-    "revoke", examples=["main.py token revoke 1f3a9c0d5e7b2468", "main.py token revoke file:ops"]
+    "revoke",
+    examples=[
+        "main.py token revoke 1f3a9c0d5e7b2468",
+        "main.py token revoke file:ops",
+        "main.py token revoke approle:ci",
+    ],
 )
 @click.argument("accessor")
 @connection_options()
@@ -202,13 +207,27 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
     """Revoke a token and all of its descendants.
 
     If ACCESSOR names a static token, such as file:ops or demo:admin, only its descendants are
-    revoked.
+    revoked. approle:NAME revokes the tokens from that AppRole's logins, and keeps the AppRole.
 
     Exit code 0 means that both nodes have applied the revocation. Exit code 3 means that the
     replica is unreachable and will apply it when it reconnects.
     """
     result = run_admin_request(connection, lambda client: client.revoke_token(accessor))
     return report_revocation(f"revoked {accessor}", result)
+
+
+@token_group.command("adopt", examples=["main.py token adopt file:ops --token_file ana.token"])
+@click.argument("name")
+@connection_options()
+def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
+    """Adopt the descendants of the static token NAME, so that it can be retired.
+
+    Your own token must be in the tokens file. It becomes the ancestor of the tokens, AppRoles and
+    secret IDs that descend from NAME. The exit codes are those of `revoke`.
+    """
+    result = run_admin_request(connection, lambda client: client.adopt_tokens(name))
+    message = f"adopted {result.tokens} tokens and {result.approles} AppRoles from {name}"
+    return report_revocation(message, Written(None, result.degraded))
 
 
 @token_group.command(
@@ -236,6 +255,8 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> int:
             check_role_name(role)
     except PolicyError as e:
         raise ConfigError(f"--role: {e}") from None
+    if not is_clear_name(name):
+        raise ConfigError(f"--name: {name!r} must not be empty, or start or end with a space")
     entries = read_tokens_file(path) if path.exists() else []
     if not name.isprintable() or any(entry.name == name for entry in entries):
         raise ConfigError(f"--name: {name!r} is not printable or is already used in {path}")

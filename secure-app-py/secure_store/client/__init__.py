@@ -24,11 +24,12 @@ from secure_store.client.errors import (
     Untrusted,
     WrongService,
 )
-from secure_store.client.models import Change, Entry, NewToken, Written
+from secure_store.client.models import Adopted, Change, Entry, NewToken, Written
 from secure_store.client.secure_client import SecureClient
 from secure_store.client.trust import Trust
 
 __all__ = [
+    "Adopted",
     "Change",
     "Conflict",
     "Entry",

@@ -69,3 +69,17 @@ class NewToken(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"NewToken(accessor={self.accessor!r})"
+
+
+class Adopted(msgspec.Struct, frozen=True):
+    """The result of `SecureClient.adopt_tokens`.
+
+    Attributes:
+        tokens: The number of adopted tokens, without their descendants.
+        approles: The number of AppRoles that were adopted or had secret IDs adopted.
+        degraded: Whether the replica has not applied the adoption yet.
+    """
+
+    tokens: int
+    approles: int
+    degraded: bool

@@ -18,7 +18,7 @@ import msgspec
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.client.credentials import CredentialMethods, to_new_token
 from secure_store.client.errors import WrongService
-from secure_store.client.models import Change, Entry, NewToken, Written
+from secure_store.client.models import Adopted, Change, Entry, NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Session
 from secure_store.client.trust import ContextCache, Trust, trust_from_environment
@@ -503,6 +503,30 @@ class SecureClient(CredentialMethods):
         body = _encode_fields(accessor=accessor)
         response = await self._mutate("DELETE", "/tokens", body, idempotency_key=idempotency_key)
         return Written(None, response.degraded)
+
+    async def adopt_tokens(self, accessor: str) -> Adopted:
+        """Adopt the tokens, AppRoles and secret IDs that descend from another static token.
+
+        They then no longer depend on that token, so it can be retired. The client's own token must
+        be a static token that is allowed to create all of them. If the call fails, repeat it.
+
+        Args:
+            accessor: The name of the other static token, such as `file:ops`.
+
+        Returns:
+            How many tokens and AppRoles were adopted.
+
+        Raises:
+            Forbidden: The client's token is not static, or lacks a permission.
+        """
+        body = _encode_fields(accessor=accessor)
+        tokens = approles = 0
+        while True:
+            response = await self._mutate("POST", "/tokens/adopt", body)
+            tokens += response.body["tokens"]
+            approles += response.body["approles"]
+            if not response.body["more"]:
+                return Adopted(tokens, approles, response.degraded)
 
     async def policies(self) -> dict[str, Rows]:
         """Read all policies.

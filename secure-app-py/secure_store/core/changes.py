@@ -62,7 +62,7 @@ class Destroy(msgspec.Struct, frozen=True, array_like=True, tag="destroy"):
 
 
 class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="token"):
-    """Create a token, or replace it to change its expiry time."""
+    """Create a token, or replace it after a renewal or an adoption."""
 
     accessor: str
     token_hash: bytes

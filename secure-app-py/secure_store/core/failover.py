@@ -221,6 +221,8 @@ def unready_reason(state: PairState, now_ms: int) -> str:
     if verdict is None:
         return "the witness does not respond"
     record = verdict.record
+    if desired.role is Role.UNJOINED:
+        return "this node has no data, and waits for a primary that has it as its --replica"
     if record.cluster_id not in ("", desired.cluster_id):
         return f"the witness belongs to the cluster {record.cluster_id}"
     if desired.peer_id == state.node_id:

@@ -26,13 +26,8 @@ from secure_store.core.changes import (
     UseToken,
 )
 from secure_store.core.kv import KeyState
-from secure_store.core.tokens import (
-    MAX_QUOTA_TOKENS,
-    MAX_TOKENS,
-    MAX_TOKENS_PER_OWNER,
-    TokenSet,
-    is_static,
-)
+from secure_store.core.token_capacity import make_room
+from secure_store.core.tokens import FILE_PREFIX, Adoption, TokenSet, is_static
 
 MAX_TXN_OPS = 1024  # Limit on the operations in a client's transaction.
 
@@ -126,6 +121,14 @@ class RevokeOp:
 
 
 @dataclass(frozen=True, slots=True)
+class AdoptOp:
+    """Apply an adoption to a token. Do nothing if the token no longer exists."""
+
+    accessor: str
+    adoption: Adoption
+
+
+@dataclass(frozen=True, slots=True)
 class UseTokenOp:
     """Consume one use of a token that has a use limit."""
 
@@ -140,7 +143,8 @@ class AddOp:
 
 
 KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp | ConsumeOp
-Op = KeyOp | RenewOp | RevokeOp | UseTokenOp | AddOp
+TokenOp = RenewOp | RevokeOp | AdoptOp | UseTokenOp
+Op = KeyOp | TokenOp | AddOp
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,10 +229,6 @@ class IdempotencyKeyReusedError(Exception):
     """The idempotency key was already used for a different request."""
 
 
-class LimitExceededError(Exception):
-    """The write would exceed the limit that the message names."""
-
-
 class PreconditionFailedError(Exception):
     """A `Condition` does not hold. `current` is the key's current version, or 0."""
 
@@ -309,16 +309,15 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     versions: list[int] = []
     for index, op in enumerate(write.ops):
         try:
-            change, version = _plan_op(
+            op_changes, version = _plan_op(
                 op, updated_states, view, now_ms, has_condition=bool(write.conditions)
             )
         except (kv.VersionConflictError, kv.MissingError) as e:
             if not (write.ignore_missing and isinstance(e, kv.MissingError)):
                 raise OperationFailedError(index, e) from None
-            change, version = None, 0
+            op_changes, version = [], 0
         versions.append(version)
-        if change is not None:
-            changes.append(change)
+        changes += op_changes
     body = write.render(versions)
     version = versions[-1] if versions else 0
     if idempotency is not None and changes:
@@ -344,30 +343,54 @@ def _plan_op(
     now_ms: int,
     *,
     has_condition: bool,
+) -> tuple[list[Change], int]:
+    """Return an operation's changes, and the version to report or 0."""
+    if isinstance(op, TokenOp | AddOp):
+        return _plan_access_op(op, view.head_tokens, now_ms), 0
+    change, version = _plan_key_op(op, updated_states, view, now_ms, has_condition=has_condition)
+    return [] if change is None else [change], version
+
+
+def _plan_access_op(op: TokenOp | AddOp, tokens: TokenSet, now_ms: int) -> list[Change]:
+    match op:
+        case RevokeOp(accessor):
+            if accessor not in tokens:
+                raise kv.MissingError
+            if accessor.startswith(FILE_PREFIX):
+                # Name each child, because a node of the previous release also counts an adopted
+                # token as a child of its former parent.
+                return [RevokeToken(child) for child in tokens.children(accessor)]
+            return [RevokeToken(accessor)]
+        case RenewOp():
+            return [_plan_renewal(op, tokens, now_ms)]
+        case AdoptOp(accessor, adoption):
+            token = tokens.by_accessor.get(accessor)
+            return [] if token is None else [adoption.apply_to_token(token)]
+        case UseTokenOp(accessor):
+            token = tokens.by_accessor.get(accessor)
+            if token is None or token.uses_left <= 0:
+                raise kv.MissingError
+            return [UseToken(accessor, token.uses_left - 1)]
+        case AddOp(change):
+            if isinstance(change, PutPolicy):
+                return [change]
+            token = _plan_token(change, tokens)
+            return [*map(RevokeToken, make_room(token, tokens, now_ms)), token]
+
+
+def _plan_key_op(
+    op: KeyOp,
+    updated_states: dict[str, KeyState | None],
+    view: HeadView,
+    now_ms: int,
+    *,
+    has_condition: bool,
 ) -> tuple[Change | None, int]:
     """Return an operation's change, or None if it has none, and the version to report, or 0.
 
     `updated_states` holds the keys that earlier operations of the same write have changed, and is
     updated in place.
     """
-    match op:
-        case RevokeOp(accessor):
-            if accessor not in view.head_tokens:
-                raise kv.MissingError
-            return RevokeToken(accessor), 0
-        case RenewOp():
-            return _plan_renewal(op, view.head_tokens, now_ms), 0
-        case UseTokenOp(accessor):
-            token = view.head_tokens.by_accessor.get(accessor)
-            if token is None or token.uses_left <= 0:
-                raise kv.MissingError
-            return UseToken(accessor, token.uses_left - 1), 0
-        case AddOp(PutToken() as token):
-            return _plan_token(token, view.head_tokens), 0
-        case AddOp(change):
-            return change, 0
-        case _:
-            pass
     state = updated_states[op.key] if op.key in updated_states else view.head_state(op.key)
     match op:
         case CheckOp(_, expected):
@@ -419,10 +442,6 @@ def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
     The parent must still exist when the token is appended. Otherwise the child would miss the
     parent's revocation and remain valid forever.
     """
-    if len(tokens.by_accessor) >= MAX_TOKENS:
-        raise LimitExceededError(f"There are {MAX_TOKENS} tokens already")
-    if token.quota_owner:
-        _check_quota(token.quota_owner, tokens)
     if is_static(token.parent):
         return token
     parent = tokens.by_accessor.get(token.parent)
@@ -431,13 +450,6 @@ def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
     if parent.expires_ms and not 0 < token.expires_ms <= parent.expires_ms:
         return msgspec.structs.replace(token, expires_ms=parent.expires_ms)
     return token
-
-
-def _check_quota(owner: str, tokens: TokenSet) -> None:
-    if tokens.quota_usage[owner] >= MAX_TOKENS_PER_OWNER:
-        raise LimitExceededError(f"{owner} has {MAX_TOKENS_PER_OWNER} tokens already")
-    if len(tokens.by_accessor) >= MAX_QUOTA_TOKENS:
-        raise LimitExceededError(f"There are {MAX_QUOTA_TOKENS} tokens already")
 
 
 def _plan_renewal(op: RenewOp, tokens: TokenSet, now_ms: int) -> PutToken:

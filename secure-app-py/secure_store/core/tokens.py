@@ -12,19 +12,14 @@ from __future__ import annotations
 import hashlib
 import heapq
 import hmac
-from collections import Counter
 from collections.abc import Iterable
 
 import msgspec
 
 from secure_store.core.changes import PutToken, RevokeToken, UseToken
+from secure_store.core.token_quotas import TokenQuotas
 
 TOKEN_PREFIX = "sst_"  # noqa: S105 - starts every generated token
-MAX_TOKENS = 100_000
-# Logins and child tokens of ordinary clients count toward a quota. One client cannot fill the token
-# table, and all of them together still leave room for an administrator's tokens.
-MAX_TOKENS_PER_OWNER = 10_000
-MAX_QUOTA_TOKENS = 90_000
 # How long an expired token stays in the token list, unless it counts toward a quota.
 RETENTION_MS = 3_600_000
 FILE_PREFIX = "file:"  # Starts the name of each token from the tokens file.
@@ -47,6 +42,7 @@ class Principal(msgspec.Struct, frozen=True):
     # can change, so they are looked up for each decision.
     static_names: tuple[str, ...] = ()
     static_digest: bytes = b""  # The `plain_hash` of a static token, and empty for any other.
+    generation: object = None  # The `TokenSet` generation in which the ancestors were looked up.
 
 
 class StaticTokens:
@@ -84,6 +80,47 @@ def _without_static_names(ceilings: RoleSets) -> RoleSets:
     return tuple(dict.fromkeys(role_sets))
 
 
+def _static_names(ceilings: RoleSets) -> tuple[str, ...]:
+    return tuple(role for roles in ceilings for role in roles if role.startswith(FILE_PREFIX))
+
+
+class Adoption(msgspec.Struct, frozen=True):
+    """The transfer of credentials from one static token to another.
+
+    It changes the credentials that name the static token themselves: its children, AppRoles, secret
+    IDs and the tokens of logins. Their descendants follow through `TokenSet.find_root`.
+    """
+
+    old_name: str
+    new_name: str
+    # The current roles of both static tokens. They become permanent ceilings, so that a credential
+    # does not regain a permission that the old static token has lost.
+    ceilings: RoleSets
+
+    def applies_to(self, ceilings: RoleSets) -> bool:
+        """Return whether stored ceilings name the old static token."""
+        return any(self.old_name in roles for roles in ceilings)
+
+    def applies_to_token(self, token: PutToken) -> bool:
+        """Return whether a token names the old static token."""
+        return token.parent == self.old_name or self.applies_to(token.ceilings)
+
+    def apply(self, ceilings: RoleSets) -> RoleSets:
+        """Return the ceilings of an AppRole, a secret ID or a login after the adoption."""
+        if not self.applies_to(ceilings):
+            return ceilings
+        names = (self.new_name if n == self.old_name else n for n in _static_names(ceilings))
+        role_sets = _without_static_names((*ceilings, *self.ceilings))
+        return with_static_names(role_sets, tuple(dict.fromkeys(names)))
+
+    def apply_to_token(self, token: PutToken) -> PutToken:
+        """Return a token after the adoption."""
+        if token.parent != self.old_name:
+            return msgspec.structs.replace(token, ceilings=self.apply(token.ceilings))
+        ceilings = tuple(dict.fromkeys((*token.ceilings, *self.ceilings)))
+        return msgspec.structs.replace(token, parent=self.new_name, ceilings=ceilings)
+
+
 def is_static(parent: str) -> bool:
     """Return whether `parent` is empty, a static token (`file:ops`) or an AppRole."""
     return not parent or ":" in parent
@@ -106,15 +143,16 @@ class TokenSet:
         self.by_accessor: dict[str, PutToken] = {}
         self._by_hash: dict[bytes, str] = {}
         self._children: dict[str, set[str]] = {}
-        self._static_names: dict[str, tuple[str, ...]] = {}  # A cache, by accessor.
-        self.quota_usage = Counter[str]()  # The number of tokens of each `quota_owner`.
+        self._roots: dict[str, str] = {}  # A cache for `find_root`, from accessor to accessor.
+        self._generation = object()  # Replaced whenever an adoption changes a token's ancestors.
+        self.quotas = TokenQuotas()
         # A heap of (removal time, accessor). Entries of revoked and renewed tokens are stale, and
         # are removed lazily.
         self._removals: list[tuple[int, str]] = []
 
     def __contains__(self, accessor: str) -> bool:
         """Return whether the token or any of its children exists, so that it can be revoked."""
-        return accessor in self.by_accessor or bool(self._children.get(accessor))
+        return accessor in self.by_accessor or self.has_children(accessor)
 
     def removable(self, now_ms: int, limit: int) -> list[str]:
         """Return up to `limit` accessors of expired tokens that are due for removal."""
@@ -135,29 +173,50 @@ class TokenSet:
         token = self.by_accessor[accessor]
         if (token.expires_ms and now_ms >= token.expires_ms) or token.uses_left == 0:
             return None
+        return self._to_principal(token)
+
+    def refresh(self, principal: Principal) -> Principal:
+        """Return a principal with its current ancestors. An open stream can outlast an adoption."""
+        if principal.generation is self._generation or principal.accessor not in self.by_accessor:
+            return principal
+        return self._to_principal(self.by_accessor[principal.accessor])
+
+    def _to_principal(self, token: PutToken) -> Principal:
+        accessor = token.accessor
+        root = self.find_root(accessor)
+        static_parent = (root.parent,) if root.parent.startswith(FILE_PREFIX) else ()
         return Principal(
             f"token:{accessor}",
             token.roles,
             accessor,
             token.uses_left,
             token.expires_ms,
-            _without_static_names(token.ceilings),
+            _without_static_names((*token.ceilings, *root.ceilings)),
             token.name,
-            self._find_static_names(token),
+            tuple(dict.fromkeys((*static_parent, *_static_names(root.ceilings)))),
+            generation=self._generation,
         )
 
-    def _find_static_names(self, token: PutToken) -> tuple[str, ...]:
-        """Return the static ancestors of a token, which its oldest stored ancestor names."""
-        chain = [token.accessor]
-        while token.accessor not in self._static_names and token.parent in self.by_accessor:
-            token = self.by_accessor[token.parent]
-            chain.append(token.accessor)
-        names = self._static_names.get(token.accessor)
-        if names is None:
-            candidates = (token.parent, *(role for roles in token.ceilings for role in roles))
-            names = tuple(dict.fromkeys(c for c in candidates if c.startswith(FILE_PREFIX)))
-        self._static_names.update(dict.fromkeys(chain, names))
-        return names
+    def find_root(self, accessor: str) -> PutToken:
+        """Return a token's oldest stored ancestor, or the token itself if it has none.
+
+        That token names the static ancestors, and is the only one that an adoption changes.
+        """
+        chain = [accessor]
+        while accessor not in self._roots and self.by_accessor[accessor].parent in self.by_accessor:
+            accessor = self.by_accessor[accessor].parent
+            chain.append(accessor)
+        root = self._roots.get(accessor, accessor)
+        self._roots.update(dict.fromkeys(chain, root))
+        return self.by_accessor[root]
+
+    def has_children(self, parent: str) -> bool:
+        """Return whether a token or an AppRole has any children."""
+        return parent in self._children
+
+    def children(self, parent: str) -> list[str]:
+        """Return the accessors of the children of a token or an AppRole."""
+        return sorted(self._children.get(parent, ()))
 
     def latest_child_expiry_ms(self, accessor: str) -> int:
         """Return the time when the last child of a token expires, or 0 if it has no children."""
@@ -168,8 +227,12 @@ class TokenSet:
         """Apply a change, and return the accessors of any tokens that it revoked."""
         match change:
             case PutToken():
-                if change.quota_owner and change.accessor not in self.by_accessor:
-                    self.quota_usage[change.quota_owner] += 1
+                previous = self.by_accessor.get(change.accessor)
+                if previous is not None:
+                    self._detach_from_parent(previous)
+                    if (previous.parent, previous.ceilings) != (change.parent, change.ceilings):
+                        self._generation = object()
+                self.quotas.update(previous, change)
                 self.by_accessor[change.accessor] = change
                 self._by_hash[change.token_hash] = change.accessor
                 if change.expires_ms:
@@ -182,6 +245,7 @@ class TokenSet:
                 if token is not None:
                     updated = msgspec.structs.replace(token, uses_left=uses_left)
                     self.by_accessor[accessor] = updated
+                    self.quotas.update(token, updated)
                 return []
             case RevokeToken(accessor):
                 return self._revoke(accessor)
@@ -206,17 +270,17 @@ class TokenSet:
             if token is not None:
                 revoked.append(current)
                 self._by_hash.pop(token.token_hash, None)
-                self._static_names.pop(current, None)
-                if token.quota_owner:
-                    self.quota_usage[token.quota_owner] -= 1
-                    if not self.quota_usage[token.quota_owner]:
-                        del self.quota_usage[token.quota_owner]
-                siblings = self._children.get(token.parent)
-                if siblings is not None:
-                    siblings.discard(current)
-                    if not siblings:
-                        del self._children[token.parent]
+                self._roots.pop(current, None)
+                self.quotas.update(token, None)
+                self._detach_from_parent(token)
         return revoked
+
+    def _detach_from_parent(self, token: PutToken) -> None:
+        siblings = self._children.get(token.parent)
+        if siblings is not None:
+            siblings.discard(token.accessor)
+            if not siblings:
+                del self._children[token.parent]
 
 
 def _removal_ms(token: PutToken) -> int:

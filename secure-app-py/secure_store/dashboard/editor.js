@@ -24,10 +24,29 @@ export async function editSecret(live, key, current) {
     // A text area would convert carriage returns, so such text is edited as a JSON string.
     const isJson = typeof value !== "string" || value.includes("\r");
     const text = isJson ? JSON.stringify(value, null, 2) : value;
-    openEditor(live, { key, text, isJson, expectedVersion: current.version, expiresMs: current.expires_ms });
+    openEditor(live, { key, text, isJson, expectedVersion: current.version, expiry: await loadExpiry(live, key) });
   } catch (error) {
     notify(error.message, { bad: true });
   }
+}
+
+/** Return the deadline and the lifetime of a key's newest version, or null if a new version needs no `ttl_ms`. */
+async function loadExpiry(live, key) {
+  const history = await live.request(`history?${new URLSearchParams({ key })}`);
+  const { created_ms: createdMs, expires_ms: deadlineMs, readable } = history.versions.at(-1);
+  // The node starts a new period by itself for a key that has a default TTL.
+  if (!deadlineMs || history.default_ttl_ms) return null;
+  return { deadlineMs: readable ? deadlineMs : 0, lifetimeMs: deadlineMs - createdMs };
+}
+
+/** Return the TTL that keeps a deadline. After the deadline, the same lifetime starts again. */
+function ttlMs({ deadlineMs, lifetimeMs }) {
+  const remainingMs = deadlineMs - Date.now();
+  return remainingMs > 0 ? remainingMs : lifetimeMs;
+}
+
+function describeExpiry({ deadlineMs }) {
+  return deadlineMs > Date.now() ? "The new version expires at the same time as the current one." : "The new version gets the same lifetime as the previous one.";
 }
 
 /** Ask for confirmation, then soft-delete a secret unless it has changed since `current`. */
@@ -42,11 +61,12 @@ export async function deleteSecret(live, key, current) {
  *
  * A save fails if the key's version is not `expectedVersion`. The user can then overwrite the other version.
  */
-function openEditor(live, { key, text = "", isJson = false, isNew = false, expectedVersion, expiresMs }) {
+function openEditor(live, { key, text = "", isJson = false, isNew = false, expectedVersion, expiry = null }) {
   const dialog = document.createElement("dialog");
   let error = "";
   let isSaving = false;
   let conflictingKey = null; // The key whose conflict the user has been warned about.
+  let conflictingVersion; // The version that Overwrite replaces. It is 0 if the key has no value.
 
   async function save(event) {
     event.preventDefault();
@@ -59,13 +79,18 @@ function openEditor(live, { key, text = "", isJson = false, isNew = false, expec
       await write(live, "set", {
         key: fields.key,
         value: fields.format === "json" ? parseUserValue(fields.value) : fields.value,
-        expected_version: fields.key === conflictingKey ? undefined : expectedVersion,
-        ttl_ms: expiresMs ? Math.max(1, expiresMs - Date.now()) : undefined,
+        expected_version: fields.key === conflictingKey ? conflictingVersion : expectedVersion,
+        ttl_ms: expiry ? ttlMs(expiry) : undefined,
       });
       dialog.close();
       notify(`Saved ${fields.key}.`);
     } catch (failure) {
-      if (failure.status === CONFLICT) conflictingKey = fields.key;
+      if (failure.status === CONFLICT) {
+        conflictingKey = fields.key;
+        conflictingVersion = failure.body.current_version;
+        // The history is unavailable if the key was destroyed, or if the token may only write.
+        if (!isNew) expiry = await loadExpiry(live, key).catch(() => expiry && { ...expiry, deadlineMs: 0 });
+      }
       error = describeFailure(failure, isNew);
       isSaving = false;
       draw();
@@ -91,7 +116,7 @@ function openEditor(live, { key, text = "", isJson = false, isNew = false, expec
           <option value="text">Text</option>
           <option value="json" defaultSelected=${isJson}>JSON</option>
         </select>
-        ${expiresMs && html`<p class="soft">The new version expires at the same time as the current one.</p>`}
+        ${expiry && html`<p class="soft">${describeExpiry(expiry)}</p>`}
         ${error && html`<p class="bad" role="alert">${error}</p>`}
         <div class="buttons">
           <button type="button" onClick=${() => dialog.close()}>Cancel</button>
@@ -123,5 +148,6 @@ function validate({ key, value, format }, isNew) {
 function describeFailure(failure, isNew) {
   if (failure instanceof TypeError) return "The node is unreachable. The secret may or may not have been saved.";
   if (failure.status !== CONFLICT) return failure.message;
+  if (failure.body.current_version === 0) return "The secret has no value now. It may have expired or been deleted.";
   return isNew ? "This key already has a value." : "The secret has changed since you opened it.";
 }

@@ -30,6 +30,14 @@ class FailoverMonitor:
             return f"cannot reach the witness {self._link.url}: {self._link.failure}"
         return unready_reason(self._state, now_ms)
 
+    def readiness_warnings(self, now_ms: int) -> list[str]:
+        """Return the warning for `GET /readyz`. That route needs no token, so it omits details."""
+        if not self.unready_reason(now_ms):
+            return []
+        is_reachable = self._state.failover.recent_verdict(now_ms) is not None
+        cause = "" if is_reachable else ", because this node cannot reach the witness"
+        return [f"The pair cannot fail over{cause}. See witness.reason in /status."]
+
     def status(self, now_ms: int) -> dict[str, object]:
         """Return the fields that `api.responses.WitnessStatus` describes."""
         reason = self.unready_reason(now_ms)

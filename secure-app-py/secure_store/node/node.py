@@ -48,7 +48,7 @@ from secure_store.core.privilege_check import exceeds_permissions
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, RoleSets, plain_hash, token_hash
 from secure_store.metrics import Metrics
-from secure_store.node import status
+from secure_store.node import quota_monitor, status
 from secure_store.node.audit_checkpoints import CheckpointExchange, derive_log_id
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.cursor import decrypt_cursor, encrypt_cursor
@@ -151,6 +151,7 @@ class StoreNode:
             replica_flag=config.replica,
             slow_motion=config.classroom,
         )
+        self._quota_monitor = quota_monitor.QuotaMonitor()
         self._failover_monitor: FailoverMonitor | None = None
         if config.witness is not None and witness_tls is not None:
             link = WitnessLink(config.witness, witness_tls, self.engine.on_verdict)
@@ -226,17 +227,19 @@ class StoreNode:
 
     def role_sets(self, principal: Principal) -> RoleSets:
         """Return the sets of roles that must each allow a request of the principal."""
-        return self._access_files.tokens.value.role_sets(principal)
+        return self._access_files.tokens.value.role_sets(self._view.tokens.refresh(principal))
 
     def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
         """Return whether the principal may perform `verb` on `key`.
 
-        If `at_head` is true, the policies in undecided records must allow it too.
+        If `at_head` is true, the policies and adoptions in undecided records must allow it too.
         """
         role_sets = self.role_sets(principal)
         allowed = _grants(self._view.policies, role_sets, verb, key)
         # After a restart, also honor a stricter policy that is not decided yet.
         if allowed and (at_head or self.engine.state.has_unconfirmed_tail()):
+            principal = self._view.head_tokens.refresh(principal)
+            role_sets = self._access_files.tokens.value.role_sets(principal)
             return _grants(self._view.head_policies, role_sets, verb, key)
         return allowed
 
@@ -648,6 +651,7 @@ class StoreNode:
             self.watches.end_streams(only_if_primary_needed=True)
         if self._failover_monitor is not None:
             self._failover_monitor.tick(now_ms)
+        self._quota_monitor.tick(self._view.tokens, now_ms)
 
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
@@ -690,9 +694,11 @@ class StoreNode:
 
     def readiness_warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports although the node is ready."""
-        witness_link = self.engine.witness_link
+        witness_link, monitor = self.engine.witness_link, self._failover_monitor
         return [
-            *status.readiness_warnings(self.engine.state),
+            *status.readiness_warnings(self.engine.state, self._config),
+            *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
+            *quota_monitor.readiness_warnings(self._view.tokens),
             *self.engine.links.clock_warnings(),
             *(witness_link.clock_warnings() if witness_link is not None else ()),
         ]

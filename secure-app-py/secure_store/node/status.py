@@ -11,6 +11,11 @@ from secure_store.core.lease import holds_lease
 from secure_store.core.messages import Role
 from secure_store.core.pair import PairState, Phase
 
+MISSING_REPLICA_FLAG = (
+    "This node is a primary without a replica, although it was started with --primary. Restart it "
+    "with --replica instead, and start the other node with --primary and an empty data directory."
+)
+
 
 def availability(state: PairState, now_ms: int) -> Availability:
     """Return whether the node's data can be served."""
@@ -48,7 +53,7 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
     return None
 
 
-def readiness_warnings(state: PairState) -> list[str]:
+def readiness_warnings(state: PairState, config: Config) -> list[str]:
     """Return the problems of the pair that do not stop this node from serving requests."""
     if state.desired.role is Role.REPLICA and state.session is None:
         return [
@@ -57,7 +62,15 @@ def readiness_warnings(state: PairState) -> list[str]:
         ]
     if state.degraded:
         return ["The replica is not in step, so new writes are stored on one disk only."]
+    if lacks_replica_flag(state, config):
+        return [MISSING_REPLICA_FLAG]
     return []
+
+
+def lacks_replica_flag(state: PairState, config: Config) -> bool:
+    """Return whether a primary without a peer has a replica's flags, as after a restore."""
+    is_alone = state.desired.role is Role.PRIMARY and not state.wants_replica
+    return is_alone and config.primary is not None
 
 
 def replication(state: PairState, config: Config, disconnect_reason: str) -> dict[str, object]:

@@ -9,8 +9,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import islice
 
-from secure_store.core.changes import PutValue
+from secure_store.core.changes import PutValue, RevokeToken
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import DecidedRecord
 
@@ -66,6 +67,16 @@ class Backlog:
             if self._due_count == 0 and (remaining_s <= 0 or is_full):
                 self._due_count = len(self._queue)
             return 0.0 if self._due_count else remaining_s
+
+    def may_remove_many_tokens(self) -> bool:
+        """Return whether the next batch could block the event loop although its records are small.
+
+        One change can revoke all tokens of an AppRole. Call this only while no batch is running.
+        """
+        with self._lock:
+            records = [record for record, _ in islice(self._queue, BATCH_RECORDS)]
+        revoked = [c.accessor for r in records for c in r.changes if isinstance(c, RevokeToken)]
+        return len(revoked) > BATCH_RECORDS or any(map(self._tokens.has_children, revoked))
 
     def apply_batch(self) -> int:
         """Apply the next batch in the caller's transaction, and estimate the bytes written.

@@ -175,11 +175,14 @@ class StateTables(Connection):
         return msgspec.msgpack.decode(plaintext, type=StoredResponse)
 
     def load_tokens(self) -> TokenSet:
-        """Load all tokens."""
-        tokens = TokenSet()
+        """Load all tokens, oldest first, because that is the order in which they make room."""
+        stored = []
         for name, ciphertext in self.db.execute("SELECT name, sealed FROM tokens ORDER BY name"):
             plaintext = self.keyring.decrypt(named_row_aad("tokens", name), ciphertext)
-            tokens.apply(msgspec.msgpack.decode(plaintext, type=PutToken))
+            stored.append(msgspec.msgpack.decode(plaintext, type=PutToken))
+        tokens = TokenSet()
+        for token in sorted(stored, key=lambda token: token.created_ms):
+            tokens.apply(token)
         return tokens
 
     def load_policies(self) -> list[PutPolicy]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import TypeVar
 
@@ -13,6 +14,8 @@ from secure_store.core.tokens import FILE_PREFIX, Principal, StaticTokens, plain
 from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.system.files import is_private
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -85,6 +88,13 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         if entry.name in names:  # The audit log and revocations identify a token by its name.
             raise ConfigError(f"{label}: the name is given twice")
         names.add(entry.name)
+        if not is_clear_name(entry.name):  # An error would stop a node that used to start.
+            log.warning(
+                "%s: the name is empty or has spaces around it, so `token revoke` needs %r: add a "
+                "token with another name, and retire this one",
+                label,
+                FILE_PREFIX + entry.name,
+            )
         if entry.token:
             if len(entry.token) < 22:
                 raise ConfigError(f"{label}: a token needs at least 22 characters (128 bits)")
@@ -97,6 +107,11 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         name = FILE_PREFIX + entry.name
         tokens[digest] = Principal(name, entry.roles, static_names=(name,), static_digest=digest)
     return tokens
+
+
+def is_clear_name(name: str) -> bool:
+    """Return whether a static token's name can be read from a log and typed as an argument."""
+    return bool(name) and name == name.strip()
 
 
 def read_tokens_file(path: Path) -> list[StaticToken]:

@@ -262,6 +262,7 @@ class Writer:
             if (
                 not self._loop_owns_database()
                 or self._thread_commits_left
+                or self._backlog.may_remove_many_tokens()
                 or not self._try_transaction(self._apply_batch)
             ):
                 self._thread_is_applying = True

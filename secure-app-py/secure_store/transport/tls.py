@@ -18,7 +18,7 @@ import ipaddress
 import logging
 import ssl
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -152,7 +152,7 @@ class Tls:
         return True
 
 
-async def reload_certificates(tls: Tls) -> None:
+async def reload_certificates(tls: Tls, on_reloaded: Callable[[], None] = lambda: None) -> None:
     """Reload the certificate files whenever they change. New connections use the new ones."""
     last_error = ""
     while True:
@@ -160,6 +160,7 @@ async def reload_certificates(tls: Tls) -> None:
         try:
             if tls.reload_if_changed():
                 log.warning("reloaded the changed certificate files")
+                on_reloaded()
             last_error = ""
         except ConfigError as e:
             if str(e) != last_error:

@@ -88,6 +88,11 @@ class WitnessLink:
             self._waiting_since_s = self._waiting_since_s or now_s
             link.send(request)
 
+    def reconnect(self) -> None:
+        """Replace the connection, so that a certificate that is not trusted is noticed now."""
+        if (link := self._links.outgoing.get(None)) is not None:
+            link.stream.abort()
+
     async def stop(self) -> None:
         """Close the link."""
         await self._links.stop()

@@ -21,6 +21,7 @@ from secure_store.vault.dialect import (
     parse_duration,
     read_body,
     reject_unsupported_headers,
+    unknown_field_warnings,
 )
 from secure_store.vault.fields import parse_key_values, parse_metadata, parse_policies, split_names
 from secure_store.vault.tokens import TOKEN_TYPES, new_token_response
@@ -160,6 +161,7 @@ async def write_role(request: RequestContext) -> Response:
     approle, headers = await registry.put(request, name, update, body.role_id or None)
     undefined_roles = token_lifecycle.undefined_roles(request, approle.settings.roles)
     warnings = [f'Policy "{role}" does not exist' for role in undefined_roles]
+    warnings += unknown_field_warnings(request, _RoleBody, "role_name", "alias_metadata")
     if token_type := _TOKEN_TYPE_ALIASES.get(body.token_type or ""):
         warnings.append(f'The token type "{body.token_type}" is stored as "{token_type}"')
     if not warnings:
@@ -259,7 +261,10 @@ async def _issue_secret_id(
         "secret_id_ttl": _ttl_s(secret_id),
         "secret_id_num_uses": secret_id.max_uses,
     }
-    return _respond(request, data, issued.headers)
+    warnings = unknown_field_warnings(request, _SecretIdBody, "role_name")
+    return envelope(
+        request, _encode(data), headers=issued.headers, mount_type="approle", warnings=warnings
+    )
 
 
 def _parse_secret_id_metadata(metadata: str | dict[str, Any] | None) -> dict[str, str]:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from secure_store.api.access import ESCALATION, INVALID_LOGIN, bearer_token
+from secure_store.api.access import ESCALATION, INVALID_LOGIN, TOO_MANY_INVALID_TOKENS, bearer_token
 from secure_store.api.request import Dialect, RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
@@ -21,6 +21,8 @@ NameList = list[str] | str | None  # A list, or comma-separated text.
 
 JSON = "application/json"  # hvac parses error bodies only if the content type is exactly this.
 DENIED = "permission denied"
+# `vault agent` logs in again only after a 403 that contains "invalid token".
+INVALID_TOKEN = f"2 errors occurred:\n\t* {DENIED}\n\t* invalid token\n\n"
 NO_CONTENT = Response(b"", 204)
 _encode = msgspec.json.Encoder().encode
 _DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
@@ -48,6 +50,18 @@ def read_body(request: RequestContext, struct: type[T]) -> T:
     decoder = _lenient_decoder(cast("Any", struct))
     body = read_json(request, decoder, allow_empty=True, check_nested_keys=True)
     return cast("T", body or struct())
+
+
+def unknown_field_warnings(
+    request: RequestContext, struct: type[msgspec.Struct], *harmless: str
+) -> list[str]:
+    """Return Vault's warning about the fields that `read_body` has ignored, apart from `harmless`.
+
+    A misspelled limit would otherwise go unnoticed.
+    """
+    fields = read_body(request, dict[str, msgspec.Raw])
+    names = sorted(fields.keys() - {*struct.__struct_fields__, *harmless})
+    return [f"Endpoint ignored these unrecognized parameters: [{' '.join(names)}]"] if names else []
 
 
 @cache
@@ -108,8 +122,8 @@ def error_list(status: int, message: str) -> Response:
 def error_response(request: RequestContext, error: ApiError) -> Response:
     """Translate an error into Vault's format and status codes.
 
-    As in Vault, an invalid token and a missing permission produce the same response. The replica
-    redirects writes to the primary, as a standby does.
+    As in Vault, an invalid token and a missing permission both get 403, and only the message
+    differs. The replica redirects writes to the primary, as a standby does.
     """
     status, errors = error.status, [": ".join([error.error, *_details(error)])]
     headers = error.headers
@@ -118,6 +132,12 @@ def error_response(request: RequestContext, error: ApiError) -> Response:
             status, errors = 400, ["invalid role or secret ID"]
         case 403 if any(ESCALATION in value for _, value in headers):
             status, errors = 400, [f"child policies must be subset of parent: {ESCALATION}"]
+        case 401 if find_token(request.headers):
+            status, errors = 403, [INVALID_TOKEN]
+        case 429 if error.error == TOO_MANY_INVALID_TOKENS:
+            # All clients of the relay share one address. After a restore, a 429 would keep their
+            # agents from logging in again, and their retries would keep the limit exceeded.
+            status, errors = 403, [INVALID_TOKEN, error.error]
         case 401 | 403:
             status, errors = 403, [DENIED]
         case 404 if error.error == "Key not found":

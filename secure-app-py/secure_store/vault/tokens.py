@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, TokenName
 from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.core.changes import PutToken
+from secure_store.core.token_quotas import APPROLE_PREFIX
 from secure_store.core.tokens import Principal
 from secure_store.vault.dialect import (
     Duration,
@@ -28,6 +30,7 @@ from secure_store.vault.dialect import (
     parse_duration,
     read_body,
     reject_unsupported_headers,
+    unknown_field_warnings,
 )
 from secure_store.vault.fields import parse_metadata, parse_policies
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -87,11 +90,17 @@ async def create(request: RequestContext) -> Response:
         metadata=parse_metadata(body.meta or {}, "meta"),
     )
     token_lifecycle.validate_spec(spec)
+    warnings = unknown_field_warnings(request, _CreateBody, "no_default_policy")
     issued = await token_lifecycle.create_child(request, spec)
-    return new_token_response(request, issued, ttl_ms)
+    return new_token_response(request, issued, ttl_ms, warnings)
 
 
-def new_token_response(request: RequestContext, issued: IssuedToken, ttl_ms: int = 0) -> Response:
+def new_token_response(
+    request: RequestContext,
+    issued: IssuedToken,
+    ttl_ms: int = 0,
+    other_warnings: Sequence[str] = (),
+) -> Response:
     """Build the response that delivers a new token, for which `ttl_ms` was requested."""
     token = issued.token
     warnings = [
@@ -99,7 +108,7 @@ def new_token_response(request: RequestContext, issued: IssuedToken, ttl_ms: int
         for role in token_lifecycle.undefined_roles(request, token.roles)
     ]
     lease_s = _whole_seconds(token.expires_ms - token.created_ms)
-    warnings += _cap_warnings(ttl_ms, lease_s)
+    warnings += [*_cap_warnings(ttl_ms, lease_s), *other_warnings]
     return auth_envelope(request, _auth(token, issued.secret, lease_s), warnings, issued.headers)
 
 
@@ -135,7 +144,7 @@ def _whole_seconds(ms: int) -> int:
 
 
 def _is_login(token: PutToken) -> bool:
-    return token.parent.startswith("approle:")
+    return token.parent.startswith(APPROLE_PREFIX)
 
 
 def _is_orphan(token: PutToken) -> bool:

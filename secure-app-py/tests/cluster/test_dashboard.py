@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 import pytest_asyncio
 
-from store_support.cluster import ADMIN, USER, Pair, http_request, make_pair
+from store_support.cluster import ADMIN, USER, Pair, eventually, http_request, make_pair
 from testkit.browser import PHONE_VIEWPORT, Visitor
 
 if TYPE_CHECKING:
@@ -180,6 +180,61 @@ async def test_secret_is_created_edited_and_deleted_at_the_replica(
     await editor.get_by_role("button", name="Delete").click()
     await expect(key_button(page, key)).to_have_count(0)
     assert (await request_json(cluster, "GET", "/list?prefix=edited/"))["keys"] == []
+
+
+async def open_editor(visitor: Visitor, cluster: Pair, key: str) -> Locator:
+    """Open the editor for a key, and enter the value `mine`."""
+    visitor.expect_error("status of 409")
+    page = await open_dashboard(visitor, cluster, 0, ADMIN_TOKEN)
+    await key_button(page, key).click()
+    await key_button(page, f"Edit {key}").click()
+    await page.get_by_role("dialog").get_by_label("Value").fill("mine")
+    return page.get_by_role("dialog")
+
+
+async def newest_version(cluster: Pair, key: str) -> dict[str, Any]:
+    return (await request_json(cluster, "GET", f"/history?key={key}"))["versions"][-1]
+
+
+async def test_overwrite_names_the_version_and_starts_the_keys_own_period(
+    visitor: Visitor, cluster: Pair
+) -> None:
+    async with cluster.client(0) as client:
+        settings = {"cas_required": True, "delete_version_after": "1h"}
+        await http_request(client, "POST", "/v1/secret/metadata/timed/cas", settings)
+    await request_json(
+        cluster, "POST", "/set", {"key": "timed/cas", "value": "a", "expected_version": 0}
+    )
+    editor = await open_editor(visitor, cluster, "timed/cas")
+    for version, button in ((1, "Save"), (2, "Overwrite")):
+        change = {"key": "timed/cas", "value": "theirs", "expected_version": version}
+        await request_json(cluster, "POST", "/set", change)
+        async with editor.page.expect_response("**/set") as response:
+            await editor.get_by_role("button", name=button).click()
+        assert (await response.value).status == 409
+    await editor.get_by_role("button", name="Overwrite").click()
+    await expect(editor).to_have_count(0)
+    newest = await newest_version(cluster, "timed/cas")
+    assert (newest["version"], newest["expires_ms"] - newest["created_ms"]) == (4, 3_600_000)
+
+
+async def test_overwrite_does_not_reuse_a_deadline_that_has_passed(
+    visitor: Visitor, cluster: Pair
+) -> None:
+    async def has_expired() -> bool:
+        return not (await newest_version(cluster, "timed/brief"))["readable"]
+
+    await request_json(
+        cluster, "POST", "/set", {"key": "timed/brief", "value": "a", "ttl_ms": 600_000}
+    )
+    editor = await open_editor(visitor, cluster, "timed/brief")
+    await request_json(cluster, "POST", "/set", {"key": "timed/brief", "value": "b", "ttl_ms": 500})
+    await eventually(has_expired)
+    await editor.get_by_role("button", name="Save").click()
+    await editor.get_by_role("button", name="Overwrite").click()
+    await expect(editor).to_have_count(0)
+    newest = await newest_version(cluster, "timed/brief")
+    assert (newest["version"], newest["expires_ms"] - newest["created_ms"]) == (3, 500)
 
 
 async def test_only_permitted_actions_are_offered(visitor: Visitor, cluster: Pair) -> None:

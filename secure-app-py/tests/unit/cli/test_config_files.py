@@ -19,6 +19,7 @@ from secure_store.config import Config, ConfigError
 from secure_store.core.policy import Effect
 from secure_store.storage.keyring import make_master_key, read_master_key
 from secure_store.storage.static_access import load_policies, load_tokens
+from store_support.cluster import run_command
 
 ENCODINGS = {
     "with a byte-order mark": lambda text: b"\xef\xbb\xbf" + text.encode(),
@@ -155,3 +156,16 @@ def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, 
     assert "--name requires a value" in capsys.readouterr().err
     assert script.main(["audit", "verify", "--data_dri=d"]) == 2
     assert "did you mean --data_dir?" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["", " ops", "ops "])
+def test_unclear_token_name_is_reported_but_keeps_working(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    assert run_command(tmp_path, "token", "bootstrap", "new.json", "--name", name).returncode == 2
+    path = tmp_path / "tokens.json"
+    path.write_text(json.dumps([{"name": name, "roles": ["admin"], "sha256": "0" * 64}]))
+    assert load_tokens(
+        config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--tokens_file={path}"], {})
+    )
+    assert repr(f"file:{name}") in caplog.text

@@ -1,0 +1,157 @@
+"""Tests of maintenance on the layout that `init` creates, and of agents that must survive it."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from store_support.cluster import DEADLINE_S, eventually, http_request, run_command
+from store_support.hashicorp import VAULT, needs_vault, running_program
+from store_support.initialized_pair import InitializedPair, initialized_pair
+from testkit.cluster import Reply, until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+AGENT_CONFIG = """
+auto_auth {
+  method "approle" {
+    config = { role_id_file_path = "role_id", secret_id_file_path = "secret_id" }
+  }
+  sink "file" {
+    config = { path = "token" }
+  }
+}
+template_config {
+  static_secret_render_interval = "1s"
+}
+template {
+  contents    = "{{ with secret \\"secret/data/db\\" }}{{ .Data.data.password }}{{ end }}"
+  destination = "password"
+}
+"""
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[InitializedPair]:
+    with initialized_pair(tmp_path) as running:
+        await running.wait_failover_ready()
+        yield running
+
+
+async def send(pair: InitializedPair, method: str, path: str, body: Any = None) -> Any:
+    """Repeat a request through the relay until it succeeds, and return the response's body."""
+    replies: list[Reply] = []
+
+    async def has_succeeded() -> bool:
+        async with pair.client("relay") as client:
+            replies.append(await http_request(client, method, path, body))
+        return replies[-1].status == 200
+
+    await eventually(has_succeeded)
+    return replies[-1].json
+
+
+async def wait_for_warning(pair: InitializedPair, name: str, text: str) -> None:
+    async def has_warning() -> bool:
+        async with pair.client(name) as client:
+            reply = await client.get("/readyz")
+        is_ready = isinstance(reply, Reply) and reply.status == 200
+        return is_ready and text in str(reply.json.get("warnings"))
+
+    await eventually(has_warning)
+
+
+def back_up(pair: InitializedPair) -> None:
+    flags = "--id=b", "--master_key_file=master.key", "--out=backup"
+    result = run_command(pair.root / "b", "backup", *flags)
+    assert result.returncode == 0, result.stderr
+
+
+def restore_on_b(pair: InitializedPair) -> None:
+    """Stop everything, empty all data directories, and restore the backup on node b."""
+    for name, process in pair.processes.items():
+        process.kill()
+        shutil.rmtree(pair.root / name / "data")
+    flags = "--id=b", "--data_dir=data/b", "--master_key_file=master.key", "--from=backup"
+    result = run_command(pair.root / "b", "restore", *flags)
+    assert "secret IDs" in result.stdout, result.stderr
+    pair.processes["witness"].start()
+
+
+async def start_with_swapped_flags(pair: InitializedPair) -> None:
+    for name, old, new in (("b", "--primary=", "--replica="), ("a", "--replica=", "--primary=")):
+        process = pair.processes[name]
+        process.argv = [argument.replace(old, new) for argument in process.argv]
+        process.start()
+    await pair.wait_failover_ready()
+
+
+async def test_ready_node_warns_that_it_cannot_fail_over(pair: InitializedPair) -> None:
+    pair.processes["witness"].kill()
+    for name in ("a", "b"):
+        await wait_for_warning(pair, name, "cannot fail over")
+    pair.processes["witness"].start()
+    await pair.wait_failover_ready()
+    await wait_for_warning(pair, "a", "None")
+
+    # A certificate that the witness does not pin is reported without a restart.
+    directory = pair.root / "a"
+    run_command(directory, "cert", "--host=127.0.0.1", "--cert=new.crt", "--key=new.key")
+    for path in (pair.root / "b" / "peer.crt", pair.certificates):
+        path.write_text(path.read_text() + (directory / "new.crt").read_text())
+    for suffix in ("key", "crt"):
+        (directory / f"new.{suffix}").replace(directory / f"node.{suffix}")
+    await wait_for_warning(pair, "a", "cannot reach the witness")
+
+
+async def test_restored_node_with_a_replicas_flags_names_the_remedy(pair: InitializedPair) -> None:
+    await send(pair, "POST", "/set", {"key": "k", "value": 1})
+    back_up(pair)
+    restore_on_b(pair)
+    pair.processes["b"].start()
+    await wait_for_warning(pair, "b", "--replica")
+    await pair.processes["b"].terminate()
+    await start_with_swapped_flags(pair)
+    assert (await send(pair, "GET", "/get?key=k"))["value"] == 1
+
+
+@needs_vault
+async def test_agent_logs_in_again_after_a_revocation_and_a_restore(
+    pair: InitializedPair, tmp_path: Path
+) -> None:
+    async def change_and_wait(password: str) -> None:
+        await send(pair, "POST", "/set", {"key": "db", "value": {"password": password}})
+        path = tmp_path / "password"
+        await until(
+            lambda: path.exists() and path.read_text() == password, timeout_s=3 * DEADLINE_S
+        )
+
+    async def exceed_the_rate_limit() -> None:
+        """Send invalid tokens from the relay's address, as other agents would."""
+        async with pair.client("relay") as client:
+            while True:
+                await client.request("GET", "/v1/secret/data/db", headers={"X-Vault-Token": "old"})
+                await asyncio.sleep(0.05)
+
+    await send(pair, "PUT", "/approles/agent", {"roles": ["user"]})
+    issued = await send(pair, "POST", "/approles/agent/secret-ids", {})
+    back_up(pair)
+    for name in ("role_id", "secret_id"):
+        (tmp_path / name).write_text(issued[name])
+    (tmp_path / "agent.hcl").write_text(AGENT_CONFIG)
+    variables = {"VAULT_ADDR": pair.urls["relay"], "VAULT_CACERT": str(pair.certificates)}
+    async with asyncio.TaskGroup() as group:
+        other_agents = group.create_task(exceed_the_rate_limit())
+        with running_program(tmp_path, VAULT, "agent", "-config=agent.hcl", **variables):
+            await change_and_wait("first")
+            await send(pair, "DELETE", "/tokens", {"accessor": "approle:agent"})
+            await change_and_wait("after the revocation")
+            restore_on_b(pair)
+            await start_with_swapped_flags(pair)
+            await change_and_wait("after the restore")
+        other_agents.cancel()

@@ -1,0 +1,303 @@
+"""The store's access rules as an executable model. It shares no code with the store.
+
+A request is allowed if its token is valid and each of the token's *limits* allows it. A limit is a
+set of roles, whose rules are looked up at the time of the request. A token's limits are:
+
+* Its own roles.
+* The roles that each of its creators had when it created the next credential. The creators of a
+  login are the last token that wrote the AppRole, and the token that issued the secret ID.
+* The current roles of its static ancestors, while those are in the node's tokens file.
+
+Each `may_*` method states the condition for an operation, and the next method states its effect.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cache
+from math import inf
+from typing import NamedTuple
+
+VERBS = ("read", "write", "delete", "list", "audit", "admin", "destroy")
+MAX_CREATOR_ROLE_SETS = 8
+UNPRIVILEGED_TTL_MS = 24 * 3_600_000
+
+Roles = frozenset[str]
+
+
+class Rule(NamedTuple):
+    """A rule that allows or denies one verb on the keys that match a pattern."""
+
+    pattern: str
+    verb: str
+    allows: bool = True
+
+
+BUILT_IN_POLICIES = {
+    "admin": [Rule("*", verb) for verb in VERBS if verb != "destroy"],
+    "user": [Rule("*", "read"), Rule("*", "list")],
+}
+
+
+@cache
+def matches(pattern: str, key: str) -> bool:
+    """Return whether a key matches. `+` stands for one segment, and a final `*` for the rest."""
+    parts, segments = pattern.split("/"), key.split("/")
+    if parts[-1] == "*" and len(segments) >= len(parts):
+        parts[-1:] = ["+"] * (len(segments) - len(parts) + 1)
+    return len(parts) == len(segments) and all(
+        part in ("+", segment) for part, segment in zip(parts, segments, strict=True)
+    )
+
+
+def decide(rules: list[Rule], verb: str, key: str) -> bool | None:
+    """Return the decision of the most specific rule, or None. Among equals, deny wins."""
+    candidates = [
+        ([{"+": 1, "*": 2}.get(part, 0) for part in rule.pattern.split("/")], rule.allows)
+        for rule in rules
+        if rule.verb == verb and matches(rule.pattern, key)
+    ]
+    return min(candidates)[1] if candidates else None
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The roles of a credential's creators, and the names of its static ancestors."""
+
+    role_sets: frozenset[Roles] = frozenset()
+    static_names: frozenset[str] = frozenset()
+
+    def __or__(self, other: Origin) -> Origin:
+        return Origin(self.role_sets | other.role_sets, self.static_names | other.static_names)
+
+
+@dataclass(frozen=True)
+class StaticToken:
+    """An entry of a tokens file, apart from its roles. A name can get a new secret."""
+
+    name: str
+    secret: str
+
+
+@dataclass(eq=False)
+class AppRole:
+    """An AppRole. It outlives the token that created it."""
+
+    name: str
+    roles: Roles
+    origin: Origin
+    exists: bool = True
+
+
+@dataclass(eq=False)
+class SecretId:
+    """A password of an AppRole. It outlives the token that issued it."""
+
+    approle: AppRole
+    origin: Origin
+    expires_ms: float
+    uses_left: float
+
+
+@dataclass(eq=False)
+class Token:
+    """A stored token. Its parent is a token, an AppRole or the name of a static token."""
+
+    roles: Roles
+    parent: Token | AppRole | str
+    origin: Origin  # What the parent does not supply. It is empty if the parent is a token.
+    expires_ms: float
+    uses_left: float = inf
+    is_privileged: bool = False  # Whether its creator had `admin` on `tokens`.
+    is_revoked: bool = False
+
+
+Caller = Token | StaticToken
+
+
+@dataclass
+class Files:
+    """The last usable contents of one node's tokens file and policies file."""
+
+    tokens: dict[StaticToken, Roles] = field(default_factory=dict)
+    policies: dict[str, list[Rule]] = field(default_factory=dict)
+
+
+@dataclass
+class Model:
+    """The state of a pair. Restarts and failovers do not change it.
+
+    Attributes:
+        keys: One key of each class that the patterns in use can distinguish.
+        files: The files of the node that handles the request.
+    """
+
+    keys: list[str]
+    files: Files
+    now_ms: int = 0
+    stored_policies: dict[str, list[Rule]] = field(default_factory=dict)
+    tokens: list[Token] = field(default_factory=list)
+    approles: dict[str, AppRole] = field(default_factory=dict)
+    secret_ids: list[SecretId] = field(default_factory=list)
+
+    # Authentication
+
+    def is_valid(self, caller: Caller) -> bool:
+        """Return whether a token is accepted. Removing a static token affects only that token."""
+        if isinstance(caller, StaticToken):
+            return caller in self.files.tokens
+        if caller.is_revoked or self.now_ms >= caller.expires_ms or not caller.uses_left:
+            return False
+        return not isinstance(caller.parent, Token) or self.is_valid(caller.parent)
+
+    # Authorization
+
+    def rules(self, roles: Roles) -> list[Rule]:
+        """Return the rules of some roles, with the `destroy` rules that `delete` implies."""
+        policies = BUILT_IN_POLICIES | self.files.policies | self.stored_policies
+        rules = [rule for role in roles for rule in policies.get(role, [])]
+        denials = [rule.pattern for rule in rules if rule.verb == "destroy" and not rule.allows]
+        for policy in (policies.get(role, []) for role in roles):
+            names_destroy = any(rule.verb == "destroy" for rule in policy)
+            for rule in (rule for rule in policy if rule.verb == "delete"):
+                keys = [key for key in self.keys if matches(rule.pattern, key)]
+                is_covered = any(all(matches(denial, key) for key in keys) for denial in denials)
+                if not (rule.allows and (names_destroy or is_covered)):
+                    rules.append(rule._replace(verb="destroy"))
+        return rules
+
+    def roles(self, caller: Caller) -> Roles:
+        """Return a valid token's own roles."""
+        return caller.roles if isinstance(caller, Token) else self.files.tokens[caller]
+
+    def inheritance(self, caller: Caller) -> Origin:
+        """Return what a credential inherits from the token that creates it."""
+        own = Origin(frozenset([self.roles(caller)]))
+        if isinstance(caller, StaticToken):
+            return own | Origin(static_names=frozenset([caller.name]))
+        inherited = (
+            self.inheritance(caller.parent) if isinstance(caller.parent, Token) else Origin()
+        )
+        return own | caller.origin | inherited
+
+    def current_roles(self, names: frozenset[str]) -> frozenset[Roles]:
+        """Return the roles of those static tokens that are in the tokens file."""
+        return frozenset(roles for token, roles in self.files.tokens.items() if token.name in names)
+
+    def limits(self, caller: Caller) -> list[list[Rule]]:
+        """Return the rules of each set of roles that must allow a request."""
+        inheritance = self.inheritance(caller)
+        return list(
+            map(self.rules, inheritance.role_sets | self.current_roles(inheritance.static_names))
+        )
+
+    def allows(self, caller: Caller, verb: str, key: str) -> bool:
+        """Return whether a valid token may apply a verb to a key."""
+        return all(decide(rules, verb, key) for rules in self.limits(caller))
+
+    def covers(self, caller: Caller, roles: Roles) -> bool:
+        """Return whether a token has every permission that some roles grant."""
+        rules, limits = self.rules(roles), self.limits(caller)
+        granted = [(verb, key) for verb in VERBS for key in self.keys if decide(rules, verb, key)]
+        return all(decide(limit, verb, key) for verb, key in granted for limit in limits)
+
+    def may_delegate(self, caller: Caller, roles: Roles) -> bool:
+        """Return whether a token may pass roles on to a token, an AppRole or a secret ID."""
+        return (
+            (isinstance(caller, StaticToken) or caller.uses_left == inf)
+            and (roles == self.roles(caller) or self.covers(caller, roles))
+            and len(self.inheritance(caller).role_sets) <= MAX_CREATOR_ROLE_SETS
+        )
+
+    # Tokens
+
+    def may_create_child(self, caller: Caller, roles: Roles) -> bool:
+        """Return whether a token may create a child, which only an explicit denial forbids."""
+        decisions = [decide(rules, "admin", "tokens") for rules in self.limits(caller)]
+        return False not in decisions and self.may_delegate(caller, roles)
+
+    def create_child(self, caller: Caller, roles: Roles, ttl_ms: float, uses: float) -> Token:
+        """Create a token. It always expires unless its creator has `admin` on `tokens`."""
+        is_privileged = self.allows(caller, "admin", "tokens")
+        if not is_privileged and (isinstance(caller, StaticToken) or caller.expires_ms == inf):
+            ttl_ms = min(ttl_ms, UNPRIVILEGED_TTL_MS)
+        if isinstance(caller, StaticToken):
+            token = Token(roles, caller.name, self.inheritance(caller), self.now_ms + ttl_ms)
+        else:
+            token = Token(roles, caller, Origin(), min(self.now_ms + ttl_ms, caller.expires_ms))
+        token.uses_left, token.is_privileged = uses, is_privileged
+        self.tokens.append(token)
+        return token
+
+    def may_revoke(self, caller: Caller, token: Token) -> bool:
+        """Return whether a token may revoke another. An ordinary token may revoke its children."""
+        is_parent = token.parent == (caller.name if isinstance(caller, StaticToken) else caller)
+        return (is_parent and not token.is_privileged) or self.allows(caller, "admin", "tokens")
+
+    def revoke_children(self, parent: AppRole | str) -> None:
+        """Revoke the children of an AppRole or a static token, and so their descendants."""
+        for token in self.tokens:
+            token.is_revoked |= token.parent == parent
+
+    # AppRoles
+
+    def may_manage(self, caller: Caller, name: str, roles: Roles) -> bool:
+        """Return whether a token may write an AppRole with these roles, or issue its secret IDs."""
+        return self.allows(caller, "admin", f"approles/{name}") and self.may_delegate(caller, roles)
+
+    def put_approle(self, caller: Caller, name: str, roles: Roles) -> None:
+        """Create or change an AppRole. A change affects only later logins."""
+        approle = self.approles.setdefault(name, AppRole(name, roles, Origin()))
+        approle.roles, approle.origin = roles, self.inheritance(caller)
+
+    def delete_approle(self, name: str) -> None:
+        """Remove an AppRole with its secret IDs and tokens."""
+        approle = self.approles.pop(name)
+        approle.exists = False
+        self.revoke_children(approle)
+
+    def may_log_in(self, secret_id: SecretId) -> bool:
+        """Return whether a secret ID is accepted."""
+        is_live = secret_id.uses_left > 0 and self.now_ms < secret_id.expires_ms
+        return is_live and secret_id.approle.exists
+
+    def log_in(self, secret_id: SecretId, ttl_ms: int) -> Token:
+        """Create a token that both the AppRole's creator and the secret ID's issuer limit."""
+        secret_id.uses_left -= 1
+        approle = secret_id.approle
+        origin = approle.origin | secret_id.origin
+        self.tokens.append(Token(approle.roles, approle, origin, self.now_ms + ttl_ms))
+        return self.tokens[-1]
+
+    # Adoption
+
+    def adoptable(self, name: str) -> list[Token | AppRole | SecretId]:
+        """Return the credentials that name a static token. Expired tokens are still stored."""
+        credentials = [
+            *(token for token in self.tokens if not token.is_revoked),
+            *self.approles.values(),
+            *filter(self.may_log_in, self.secret_ids),
+        ]
+        return [each for each in credentials if name in each.origin.static_names]
+
+    def may_adopt(self, caller: Caller, name: str) -> bool:
+        """Return whether a token may adopt. It must be static, and able to create everything."""
+        if not (isinstance(caller, StaticToken) and self.allows(caller, "admin", "tokens")):
+            return False
+        holders = [c.approle if isinstance(c, SecretId) else c for c in self.adoptable(name)]
+        return all(
+            self.covers(caller, each.roles)
+            and (isinstance(each, Token) or self.allows(caller, "admin", f"approles/{each.name}"))
+            for each in holders
+        )
+
+    def adopt(self, caller: StaticToken, name: str) -> None:
+        """Replace a static ancestor. Its current roles remain a limit, so nothing is gained."""
+        old = frozenset([name])
+        for each in self.adoptable(name):
+            role_sets = each.origin.role_sets | self.current_roles(old)
+            each.origin = Origin(role_sets, each.origin.static_names - old) | self.inheritance(
+                caller
+            )
+            if isinstance(each, Token) and each.parent == name:
+                each.parent = caller.name
