@@ -3,9 +3,6 @@
 Programs and infrastructure code set these attributes by default, so they are accepted with a
 warning in the log. An audit must not conclude that messages are encrypted or signed. The attributes
 for encryption and signatures are therefore stored under `IGNORED_PREFIX`, and are not reported.
-
-The only exception is Terraform's AWS provider. It reads back every attribute that it has written,
-and fails or plans another change unless the values are equal. It receives the requested values.
 """
 
 from __future__ import annotations
@@ -18,7 +15,6 @@ log = logging.getLogger(__name__)
 
 IGNORED_PREFIX: Final = "ignored."
 UNREPORTED_ATTRIBUTES: Final = ("KmsMasterKeyId", "SignatureVersion", "SqsManagedSseEnabled")
-_TERRAFORM_PRODUCT: Final = "terraform-provider-aws/"
 _REASONS: Final[Mapping[str, str]] = {
     "KmsMasterKeyId": "messages are not encrypted",
     "Policy": "only --tokens_file controls access",
@@ -41,11 +37,3 @@ def warn_if_requested(resource: str, changes: Mapping[str, str | None]) -> None:
     for name, reason in _REASONS.items():
         if changes.get(storage_key(name)) not in (None, "", "false"):
             log.warning("%s: the attribute %s has no effect, because %s", resource, name, reason)
-
-
-def read_back(stored: Mapping[str, str], user_agent: str) -> dict[str, str]:
-    """Return the requested values of the unreported attributes if the client is Terraform."""
-    if _TERRAFORM_PRODUCT not in user_agent:
-        return {}
-    keys = {name: storage_key(name) for name in UNREPORTED_ATTRIBUTES}
-    return {name: stored[key] for name, key in keys.items() if key in stored}

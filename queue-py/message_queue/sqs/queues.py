@@ -103,8 +103,6 @@ class QueueActions:
         """Handle `GetQueueAttributes`."""
         stats = await self._cache.stats(request.queue_name(params.QueueUrl))
         all_attributes = attributes.from_stats(stats, request.region)
-        stored = stats["settings"].get("sqs") or {}
-        all_attributes |= protections.read_back(stored, request.user_agent)
         result = attributes.select(all_attributes, params.AttributeNames)
         request.respond({"Attributes": result} if result else {})
 

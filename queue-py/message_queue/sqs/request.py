@@ -116,11 +116,6 @@ class SqsRequest:
         return f"{scheme}://{host}{prefix}/{ACCOUNT}/{quote(queue, safe='')}"
 
     @property
-    def user_agent(self) -> str:
-        """The client's `User-Agent` header, or an empty string."""
-        return self.http_request.headers.get("User-Agent", "")
-
-    @property
     def region(self) -> str:
         """The region in the client's signature. It is used only to build ARNs."""
         match = _SCOPE.search(self.http_request.headers.get("Authorization", ""))

@@ -279,7 +279,7 @@ def test_attributes_of_infrastructure_code_are_read_back(sns: Any, sqs: Any) -> 
     assert "RedrivePolicy" not in sns.get_subscription_attributes(SubscriptionArn=arn)["Attributes"]
 
 
-def test_only_terraform_reads_back_encryption_and_signatures(
+def test_no_client_reads_back_encryption_and_signatures(
     cluster: Cluster, sns: Any, sqs: Any
 ) -> None:
     of_topic = {"KmsMasterKeyId": "alias/key", "SignatureVersion": "2"}
@@ -302,8 +302,8 @@ def test_only_terraform_reads_back_encryption_and_signatures(
             for result in results
         ]
 
-    assert read("audit/1.0") == [{}, {"SqsManagedSseEnabled": "false"}]
-    assert read("terraform-provider-aws/6.46.0") == [of_topic, of_queue]
+    for user_agent in ("audit/1.0", "terraform-provider-aws/6.46.0"):
+        assert read(user_agent) == [{}, {"SqsManagedSseEnabled": "false"}]
 
 
 def test_topics_and_subscriptions_can_be_managed(cluster: Cluster, sns: Any, sqs: Any) -> None:

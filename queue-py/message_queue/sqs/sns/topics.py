@@ -100,7 +100,6 @@ class TopicActions:
         topic = request.topic_name(params.TopicArn)
         description = await execute(self._service, ShowTopic(topic))
         result = attributes.from_topic(description, request.topic_arn(topic))
-        result |= protections.read_back(description["attributes"], request.user_agent)
         request.respond({"Attributes": result})
 
     async def set_attribute(self, request: SnsRequest, params: SetTopicAttributes) -> None:
