@@ -220,7 +220,7 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
 @click.argument("name")
 @connection_options()
 def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
-    """Adopt the descendants of the static token NAME, so that it can be retired.
+    """Adopt the descendants of the static token NAME.
 
     Your own token must be in the tokens file. It becomes the ancestor of the tokens, AppRoles and
     secret IDs that descend from NAME. The exit codes are those of `revoke`.
