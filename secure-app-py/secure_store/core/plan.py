@@ -143,8 +143,8 @@ class AddOp:
 
 
 KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp | ConsumeOp
-TokenOp = RenewOp | RevokeOp | AdoptOp | UseTokenOp
-Op = KeyOp | TokenOp | AddOp
+AccessOp = RenewOp | RevokeOp | AdoptOp | UseTokenOp | AddOp
+Op = KeyOp | AccessOp
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,13 +345,13 @@ def _plan_op(
     has_condition: bool,
 ) -> tuple[list[Change], int]:
     """Return an operation's changes, and the version to report or 0."""
-    if isinstance(op, TokenOp | AddOp):
+    if isinstance(op, AccessOp):
         return _plan_access_op(op, view.head_tokens, now_ms), 0
     change, version = _plan_key_op(op, updated_states, view, now_ms, has_condition=has_condition)
     return [] if change is None else [change], version
 
 
-def _plan_access_op(op: TokenOp | AddOp, tokens: TokenSet, now_ms: int) -> list[Change]:
+def _plan_access_op(op: AccessOp, tokens: TokenSet, now_ms: int) -> list[Change]:
     match op:
         case RevokeOp(accessor):
             if accessor not in tokens:

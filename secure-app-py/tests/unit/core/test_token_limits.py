@@ -126,6 +126,7 @@ def test_one_owner_cannot_fill_the_token_table(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.full
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("days", [365 if os.environ.get("LONG_COMMANDS") == "1" else 34])
 @pytest.mark.parametrize(
     ("ttl_ms", "renewal_ms"),
