@@ -261,9 +261,11 @@ class NodeService:
         ]
         deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
         stats = [leaders[partition_of(queue.name)].queue_stats(queue.name) for queue in deepest]
-        return self._current_metrics().as_prometheus(stats, len(queues_led), self._most_pending())
+        return self._current_metrics().as_prometheus(
+            stats, len(queues_led), self._pending_by_topic()
+        )
 
-    def _most_pending(self) -> dict[str, dict[str, int]]:
+    def _pending_by_topic(self) -> dict[str, dict[str, int]]:
         """Return the pending messages of the subscriptions that lag most, by topic and queue."""
         counts = (
             (leader.fanout.topics.pending(topic, subscriber), topic.name, queue)
