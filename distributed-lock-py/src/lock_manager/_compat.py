@@ -7,6 +7,16 @@
 from lock_manager.vendor.nodekit.compat import alias_modules
 
 MOVED_MODULES = {
+    "api.admin": ["node.admin"],
+    "api.explain": ["node.explain"],
+    "api.member_addresses": ["node.member_addresses"],
+    "api.pending": ["node.pending"],
+    "api.reads": ["node.reads"],
+    "api.reporting": ["node.reporting"],
+    "api.status": ["node.status"],
+    "api.timer_trace": ["node.timer_trace"],
+    "api.upgrade_gate": ["node.upgrade_gate"],
+    "api.watches": ["node.watches"],
     "command": ["cli.main"],
 }
 

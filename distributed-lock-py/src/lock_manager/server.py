@@ -14,13 +14,13 @@ from contextlib import suppress
 
 from lock_manager import __version__
 from lock_manager.api.raft_view import raft_route
-from lock_manager.api.reporting import RETAINED_EVENTS
 from lock_manager.api.response_schemas import NodeMetrics, NodeStatus
 from lock_manager.api.routes import routes
 from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import address_warnings
 from lock_manager.node.node import LockNode
+from lock_manager.node.reporting import RETAINED_EVENTS
 from lock_manager.storage import Owner, Store, StoreError
 from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.config.reloading import accept_reload_signal

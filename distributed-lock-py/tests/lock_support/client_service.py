@@ -17,7 +17,6 @@ import msgspec
 from aiohttp import web
 
 from lock_manager.api.errors import ApiError, NotLeaderError, redirect_to_leader
-from lock_manager.api.pending import PendingRequest, Proposals, leadership_lost_error
 from lock_manager.api.responses import response_body
 from lock_manager.api.schemas import (
     AcquireBody,
@@ -38,6 +37,7 @@ from lock_manager.core.locks.commands import (
 )
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Outcomes, Reply
+from lock_manager.node.pending import PendingRequest, Proposals, leadership_lost_error
 from lock_manager.vendor.nodekit.http import json_body
 from testkit.sim.coverage import Coverage
 from testkit.sim.streams import StreamLoop

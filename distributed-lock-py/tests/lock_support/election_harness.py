@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from lock_manager.api.watches import Watches
 from lock_manager.core.locks.commands import HoldOptions
 from lock_manager.core.locks.views import HoldersView, holders_view
 from lock_manager.core.raft import LogEntry, Notification, SteppedDown
+from lock_manager.node.watches import Watches
 from lock_support.lock_harness import LOCKS, SLACK_MS, Connection, LockHarness, SimulatedLockNode
 from lock_support.register_harness import ALL_FAULTS, round_trip, scenario
 from testkit.checkers import elections

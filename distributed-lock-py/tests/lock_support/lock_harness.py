@@ -15,7 +15,6 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from lock_manager.api.pending import PendingRequest, Proposals, ProposedBatch
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.invariants import RaftChecker
 from lock_manager.core.locks import invariants, machine, snapshot
@@ -59,6 +58,7 @@ from lock_manager.core.raft import (
     SteppedDown,
     WonElection,
 )
+from lock_manager.node.pending import PendingRequest, Proposals, ProposedBatch
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import DELIVERY_TIMEOUT_S
 from lock_support.raft_node import RaftNode, small_limits_config
 from lock_support.register_harness import ALL_FAULTS, round_trip, scenario

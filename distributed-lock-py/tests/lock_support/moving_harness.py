@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import Config, parse
 from lock_manager.core.raft import Message, RestoredState
+from lock_manager.node.member_addresses import MemberDirectory
 from lock_support.raft_node import RaftNode, small_limits_config
 from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
 from lock_support.wipe_harness import Envelope, IdentifiedNode

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from lock_manager.api import explain
 from lock_manager.core import raft
+from lock_manager.node import explain
 from lock_support.scripted_cluster import ScriptedCluster
 from testkit.sim.loading import load
 from testkit.visualize import Identity, Message, Recording, Row

@@ -5,9 +5,9 @@ The log lines identify an entry as `(term, index)`.
 
 from __future__ import annotations
 
-from lock_manager.api import explain
-from lock_manager.api.timer_trace import TimerTrace
 from lock_manager.core.raft import ElectionStarted
+from lock_manager.node import explain
+from lock_manager.node.timer_trace import TimerTrace
 from lock_support.scripted_cluster import ClusterSettings, InitialState, ScriptedCluster
 
 

@@ -1,1 +1,1 @@
-"""The HTTP API: routes, schemas, in-flight requests and reporting."""
+"""The HTTP API, which validates requests and renders responses."""

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from lock_manager.api import listing
-from lock_manager.api.admin import AdminOperations
 from lock_manager.api.backup import (
     RestoreBody,
     choose_token_floor,
@@ -20,7 +19,6 @@ from lock_manager.api.backup import (
 from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
 from lock_manager.api.overview import encode_overview
-from lock_manager.api.pending import Listener, PendingRequest
 from lock_manager.api.responses import response_body
 from lock_manager.api.schemas import (
     AcquireBody,
@@ -45,10 +43,11 @@ from lock_manager.api.schemas import (
     parse_query,
     release_command,
 )
+from lock_manager.api.service import LockService, Submission
 from lock_manager.core.locks.commands import Command, ForceRelease, RaiseTokens, ReleaseAll
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Reply
-from lock_manager.core.locks.views import HoldersView, LockView, holders_view
+from lock_manager.core.locks.views import holders_view
 from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.config.settings import node_name
 from lock_manager.vendor.nodekit.http import json_body
@@ -72,63 +71,6 @@ _encode = msgspec.json.Encoder().encode
 T = TypeVar("T")
 
 
-class LockService(Protocol):
-    """The interface of the node that the HTTP handlers use."""
-
-    admin: AdminOperations
-
-    def submit(self, command: Command, listener: Listener) -> PendingRequest:
-        """Start committing and applying a command.
-
-        `listener` later receives the reply or an error, but never during this call. For an acquire
-        that has to wait, the reply arrives when the wait ends.
-
-        Raises:
-            NotLeaderError: This node is not the leader.
-            ApiError: The node cannot accept the command now.
-        """
-
-    def abandon(self, pending: PendingRequest) -> None:
-        """Cancel a request whose client has disconnected."""
-
-    def confirm_read(self, *, allow_empty: bool = False) -> asyncio.Future[None]:
-        """Return a future that completes once the state reflects all acknowledged writes.
-
-        The future may fail with `NotLeaderError` or `ApiError`.
-
-        Raises:
-            NotLeaderError: This node is not the leader.
-            ApiError: A restore is incomplete, or is still awaited and `allow_empty` is false.
-        """
-
-    async def wait_for_holders(self, lock_name: str, version: str) -> HoldersView:
-        """Return the holders of a lock as soon as their version differs from `version`.
-
-        Raises:
-            NotLeaderError: This node is not the leader, or stepped down during the wait.
-        """
-
-    async def capture_snapshot(self) -> bytes:
-        """Return a snapshot of the state machine that includes all applied entries.
-
-        Raises:
-            NotLeaderError: This node can no longer complete the snapshot.
-            ApiError: A backup is only partly restored.
-        """
-
-    def state_and_time(self) -> tuple[LockMachine, int]:
-        """Return the state machine, which must not be modified, and the cluster time."""
-
-    def lock_view(self, lock_name: str) -> LockView:
-        """Return a view of one lock."""
-
-    def is_large_lock(self, lock_name: str) -> bool:
-        """Return whether a lock has so many clients that it must be encoded in steps."""
-
-    def validate(self, lock_name: str, fencing_token: int) -> bool:
-        """Return whether a current holder of the lock was granted this fencing token."""
-
-
 class CommandResponder:
     """A listener that sends the HTTP response for one command.
 
@@ -139,7 +81,7 @@ class CommandResponder:
 
     def __init__(
         self,
-        service: LockService,
+        service: LockService[Any],
         router: LeaderRouter,
         request: Request,
         waiter_limit: WaiterLimit | None,
@@ -148,7 +90,7 @@ class CommandResponder:
         self._service = service
         self._request = request
         self._waiter_limit = waiter_limit  # Set only if this request may wait for a lock.
-        self._pending: PendingRequest | None = None
+        self._pending: Submission | None = None
 
     def submit(self, command: Command) -> None:
         """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
@@ -201,7 +143,7 @@ class Handlers:
 
     def __init__(
         self,
-        service: LockService,
+        service: LockService[Any],
         router: LeaderRouter,
         waiter_limit: WaiterLimit,
         peer_proxy: PeerProxy | None,

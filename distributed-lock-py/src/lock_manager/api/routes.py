@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from lock_manager.api.backup import (
     Backup,
     RestoreBody,
     RestoreResult,
 )
-from lock_manager.api.handlers import Handlers, LockService
+from lock_manager.api.handlers import Handlers
 from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
 from lock_manager.api.overview import Overview
 from lock_manager.api.response_schemas import (
@@ -42,6 +44,7 @@ from lock_manager.api.schemas import (
     WaitGraphQuery,
     WatchQuery,
 )
+from lock_manager.api.service import LockService
 from lock_manager.core.locks.views import HoldersView, LockView
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
@@ -70,7 +73,7 @@ def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
 
 
 def routes(
-    service: LockService,
+    service: LockService[Any],
     max_waiting: int,
     peer_proxy: PeerProxy | None = None,
     forwarder: Forwarder | None = None,

@@ -24,18 +24,10 @@ from time import perf_counter
 
 from msgspec.structs import replace
 
-from lock_manager.api.admin import AdminOperations
 from lock_manager.api.errors import NotLeaderError
-from lock_manager.api.member_addresses import MemberDirectory
-from lock_manager.api.pending import Listener, PendingRequest, Proposals, ProposedBatch
 from lock_manager.api.raft_view import RaftObserver
-from lock_manager.api.reads import PendingReads
-from lock_manager.api.reporting import Reporter
 from lock_manager.api.responses import awaiting_restore_error, restore_in_progress_error
-from lock_manager.api.status import no_leader_reason, peer_status, raft_status
-from lock_manager.api.timer_trace import TRACE_INTERVAL_S, TimerTrace
-from lock_manager.api.upgrade_gate import UpgradeGate
-from lock_manager.api.watches import Watches
+from lock_manager.api.service import Listener
 from lock_manager.config import Config
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import views
@@ -74,7 +66,16 @@ from lock_manager.core.raft import (
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
+from lock_manager.node.admin import AdminOperations
 from lock_manager.node.handshake import build_hello, member_from_hello
+from lock_manager.node.member_addresses import MemberDirectory
+from lock_manager.node.pending import PendingRequest, Proposals, ProposedBatch
+from lock_manager.node.reads import PendingReads
+from lock_manager.node.reporting import Reporter
+from lock_manager.node.status import no_leader_reason, peer_status, raft_status
+from lock_manager.node.timer_trace import TRACE_INTERVAL_S, TimerTrace
+from lock_manager.node.upgrade_gate import UpgradeGate
+from lock_manager.node.watches import Watches
 from lock_manager.storage import Store, StoreFailedError
 from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManager
 from lock_manager.transport.peers import PeerTransport

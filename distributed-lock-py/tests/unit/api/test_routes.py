@@ -15,13 +15,14 @@ import pytest
 
 from lock_manager.api import listing
 from lock_manager.api.errors import ApiError, NotLeaderError
-from lock_manager.api.pending import Listener, PendingRequest
 from lock_manager.api.routes import routes
+from lock_manager.api.service import Listener
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import Acquire, Batch, Command, LockRequest, LockType
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Granted, LockBusy, Released
 from lock_manager.metrics import Metrics
+from lock_manager.node.pending import PendingRequest
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import msgspec
 
-from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import parse
 from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerIdentity, PeerRegistry
 from lock_manager.core.raft import Configuration, Member
+from lock_manager.node.member_addresses import MemberDirectory
 
 MEMBERS = Configuration(tuple(Member(node_id=position) for position in (1, 2, 3)))
 

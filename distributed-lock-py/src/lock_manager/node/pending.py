@@ -18,10 +18,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Protocol
 
 import msgspec
 
+from lock_manager.api.service import Listener
 from lock_manager.core.locks.commands import Batch, Cancel, Command, Undelivered
 from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply, Resolution
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -41,22 +41,6 @@ class GrantNotification:
     def __init__(self, grant: Acquired, listener_count: int) -> None:
         self.grant = grant
         self.listener_count = listener_count
-
-
-class Listener(Protocol):
-    """The receiver of a command's result, such as an `asyncio.Future`.
-
-    It receives one result or exception, and never during the call that submits the command.
-    """
-
-    def done(self) -> bool:
-        """Return whether the listener is no longer interested in the result."""
-
-    def set_result(self, reply: Reply, /) -> None:
-        """Receive the reply to the command."""
-
-    def set_exception(self, error: Exception, /) -> None:
-        """Receive the error with which the command failed."""
 
 
 class PendingRequest:

@@ -15,13 +15,13 @@ from typing import NamedTuple
 
 from lock_manager.api.backup import choose_token_floor
 from lock_manager.api.errors import NotLeaderError
-from lock_manager.api.member_addresses import MemberDirectory
-from lock_manager.api.pending import leadership_lost_error
-from lock_manager.api.upgrade_gate import UpgradeGate
 from lock_manager.core.locks.commands import COMMAND_RULES, RaiseTokens
 from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.tracker import PeerState
+from lock_manager.node.member_addresses import MemberDirectory
+from lock_manager.node.pending import leadership_lost_error
+from lock_manager.node.upgrade_gate import UpgradeGate
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)

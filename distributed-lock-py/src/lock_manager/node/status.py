@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.core.raft import Role
 from lock_manager.core.raft.core import RaftCore
+from lock_manager.node.member_addresses import MemberDirectory
 
 
 def raft_status(core: RaftCore) -> dict[str, object]:

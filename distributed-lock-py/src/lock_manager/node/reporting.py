@@ -5,8 +5,6 @@ from __future__ import annotations
 import logging
 from time import monotonic
 
-from lock_manager.api import explain
-from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import Acquire, Batch, Command, ForceRelease
 from lock_manager.core.locks.replies import (
@@ -35,6 +33,8 @@ from lock_manager.core.raft import (
     WonElection,
 )
 from lock_manager.metrics import Metrics
+from lock_manager.node import explain
+from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.observability.explain import Explainer
 from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger

@@ -11,7 +11,6 @@ import asyncio
 import pytest
 
 from lock_manager.api.errors import ApiError, NotLeaderError
-from lock_manager.api.pending import MAX_BATCH_COMMANDS, PendingRequest, Proposals, ProposedBatch
 from lock_manager.core.locks.commands import (
     Acquire,
     Batch,
@@ -21,6 +20,7 @@ from lock_manager.core.locks.commands import (
     Undelivered,
 )
 from lock_manager.core.locks.machine import LockMachine
+from lock_manager.node.pending import MAX_BATCH_COMMANDS, PendingRequest, Proposals, ProposedBatch
 
 LOCK = (LockRequest("a"),)
 
@@ -177,7 +177,7 @@ async def test_error_is_definite_only_if_batch_was_overwritten() -> None:
 
 
 async def test_batch_and_inbox_sizes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lock_manager.api.pending.MAX_INBOX_REQUESTS", MAX_BATCH_COMMANDS + 1)
+    monkeypatch.setattr("lock_manager.node.pending.MAX_INBOX_REQUESTS", MAX_BATCH_COMMANDS + 1)
     harness = Harness()
     requests = [harness.acquire(f"c{i}") for i in range(MAX_BATCH_COMMANDS + 1)]
     with pytest.raises(ApiError) as raised:

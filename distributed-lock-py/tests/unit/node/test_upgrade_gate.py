@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from lock_manager.api.errors import ApiError
-from lock_manager.api.upgrade_gate import UpgradeGate
 from lock_manager.core.locks import snapshot
 from lock_manager.core.locks.commands import RULES_VERSION, Batch, Keepalive, RaiseTokens, Revoke
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Renewed
 from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerRegistry
 from lock_manager.core.raft import Configuration, Member
+from lock_manager.node.upgrade_gate import UpgradeGate
 from lock_support.machine_driver import MachineDriver
 
 
