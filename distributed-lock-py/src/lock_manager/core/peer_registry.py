@@ -166,7 +166,8 @@ class PeerRegistry:
         ):
             return (
                 f"the peer's --peers lists {hello.initial_size} nodes, but that of "
-                f"{self._me.node_id!r} lists {self._me.initial_size}"
+                f"{self._me.node_id!r} lists {self._me.initial_size}: give a new cluster's nodes "
+                "the same list, or start a node for an existing cluster with --join"
             )
         self._handshakes[hello.position] = hello
         self._peer_rules[hello.position] = hello.rules
