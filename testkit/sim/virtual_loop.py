@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 import random
 import selectors
 from collections.abc import Callable, Coroutine, Mapping
@@ -129,6 +130,21 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         """Return the virtual time in seconds."""
         return self._now_s
+
+    def call_later(  # type: ignore[override]  # The base class uses a variadic type variable.
+        self,
+        delay: float,
+        callback: Callable[..., object],
+        *arguments: Any,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
+        """Schedule a call. A positive delay always advances the time.
+
+        Otherwise, code that sleeps for the rounding error of a deadline would loop forever.
+        """
+        earliest_s = math.nextafter(self._now_s, math.inf) if delay > 0 else -math.inf
+        when_s = max(self._now_s + delay, earliest_s)
+        return self.call_at(when_s, callback, *arguments, context=context)
 
     def process(self, name: str, *, drift: float = 0.0, offset_ms: int = 0) -> Process:
         """Create a process. A `drift` of 0.001 makes its clock run 0.1% fast."""

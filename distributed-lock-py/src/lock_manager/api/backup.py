@@ -124,7 +124,7 @@ def encode_backup(snapshot: bytes) -> Iterator[bytes]:
     """Convert a snapshot of the state machine to a `Backup`, in small chunks of JSON."""
     last_token, groups = export_holds(snapshot)
     digest = hashlib.sha256(b"%d" % last_token)
-    yield b'{"format":1,"created_at":%s,' % _encode(datetime.now(UTC))
+    yield b'{"format":1,"created_at":%s,' % _encode(_now())
     yield b'"last_fencing_token":%d,"holds":[' % last_token
     separator = b"\n"
     for group in filter(None, groups):
@@ -206,6 +206,11 @@ def _clock_error(evidence: str) -> ApiError:
     return ApiError(
         409,
         "Clock is behind",
-        detail=f"This node's clock shows {datetime.now(UTC).isoformat()}, but {evidence}. "
+        detail=f"This node's clock shows {_now().isoformat()}, but {evidence}. "
         "Correct the clock, or set min_fencing_token above every token that was ever issued.",
     )
+
+
+def _now() -> datetime:
+    """Return the time from the same clock as `choose_token_floor`."""
+    return datetime.fromtimestamp(time.time(), UTC)

@@ -1,0 +1,174 @@
+"""A cluster of real lock manager servers on simulated machines.
+
+Each machine runs `server.serve`, with its HTTP servers, peer links, writer thread and SQLite files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import logging
+import socket
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar, cast
+from unittest import mock
+
+import aiohttp
+
+from lock_manager import server
+from lock_manager.config import parse
+from lock_manager.storage import Owner, Store, disk_reserve
+from lock_manager.vendor.nodekit.http.auth import Tokens
+from lock_support.client_simulation import THREADS, simulated_threads
+from testkit.sim.machines import Machine, simulated_system
+from testkit.sim.streams import StreamLoop, run_streaming
+
+T = TypeVar("T")
+RAFT_PORT, HTTP_PORT = 7000, 8000
+ADMIN_TOKEN = "admin"
+WAIT_LIMIT_S = 60.0
+
+
+class BoundSocket:
+    """The part of a bound socket that the simulated network uses."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self._address = host, port
+
+    def getsockname(self) -> tuple[str, int]:
+        return self._address
+
+
+class SimulatedCluster:
+    """The machines `node1`, `node2` and so on, at the addresses `10.0.0.1`, `10.0.0.2` and so on.
+
+    Attributes:
+        flags: Additional flags for every node that starts.
+        joiners: The names of the nodes that start with `--join`.
+    """
+
+    def __init__(self, loop: StreamLoop, root: Path, size: int = 3) -> None:
+        self.loop = loop
+        self.root = root
+        self.flags: list[str] = []
+        self.joiners: set[str] = set()
+        self.machines: list[Machine] = []
+        self.write_tokens({})
+        for _ in range(size):
+            self.add_machine()
+
+    def add_machine(self) -> Machine:
+        machine = Machine(self.loop, f"node{len(self.machines) + 1}", self.root, self._serve)
+        self.machines.append(machine)
+        return machine
+
+    def host(self, machine: Machine) -> str:
+        return f"10.0.0.{self.machines.index(machine) + 1}"
+
+    def url(self, machine: Machine) -> str:
+        return f"http://{self.host(machine)}:{HTTP_PORT}"
+
+    def write_tokens(self, rights: dict[str, str]) -> None:
+        """Replace the tokens file with one for the admin token and the given tokens."""
+        entries = [
+            {"name": token, "right": right, "sha256": hashlib.sha256(token.encode()).hexdigest()}
+            for token, right in {ADMIN_TOKEN: "admin", **rights}.items()
+        ]
+        (self.root / "tokens.new").write_text(json.dumps(entries), "utf-8")
+        (self.root / "tokens.new").replace(self.root / "tokens.json")
+
+    async def _serve(self, machine: Machine) -> int:
+        host, hosts = self.host(machine), list(map(self.host, self.machines))
+        config = parse(
+            [
+                f"--id={machine.name}",
+                f"--raft_addr={host}:{RAFT_PORT}",
+                f"--http_addr={host}:{HTTP_PORT}",
+                f"--peers={','.join(f'{peer}:{RAFT_PORT}' for peer in hosts)}",
+                f"--peer_http_addrs={','.join(f'{peer}:{HTTP_PORT}' for peer in hosts)}",
+                f"--data_dir={machine.directory}",
+                "--insecure",
+                *self.flags,
+                *["--join"] * (machine.name in self.joiners),
+            ],
+            {},
+        )
+        owner = Owner(config.node_id, config.position, str(config.raft_addr), str(config.http_addr))
+        sockets = [cast(socket.socket, BoundSocket(host, port)) for port in (RAFT_PORT, HTTP_PORT)]
+        tokens = Tokens.load(self.root / "tokens.json", server.NAME)
+        store = Store.open(config.data_dir, owner)
+        return await server.serve(config, store, (sockets[0], sockets[1]), None, tokens)
+
+    async def request(
+        self, machine: Machine, path: str, body: object = None, token: str = ADMIN_TOKEN
+    ) -> tuple[int, Any]:
+        """Send one request, and return its status and body. The status is 0 without a response."""
+        try:
+            async with (
+                asyncio.timeout(5),
+                aiohttp.request(
+                    "GET" if body is None else "POST",
+                    self.url(machine) + path,
+                    json=body,
+                    headers={"Authorization": f"Bearer {token}"},
+                    allow_redirects=False,
+                ) as response,
+            ):
+                return response.status, await response.json()
+        except (aiohttp.ClientError, TimeoutError):
+            return 0, {}
+
+    async def call(self, path: str, body: object = None, *, also: str = "") -> Any:
+        """Try the running nodes in turn, until one responds with 200 or with the error `also`."""
+        deadline_s = self.loop.time() + WAIT_LIMIT_S
+        responses = {}
+        while self.loop.time() < deadline_s:
+            for machine in [machine for machine in self.machines if machine.process]:
+                status, result = responses[machine.name] = await self.request(machine, path, body)
+                if status == 200 or result.get("error") == also:
+                    return result
+            await asyncio.sleep(0.1)
+        raise AssertionError(f"{path} {body} did not succeed: {responses}")
+
+
+class _FailOnError(logging.Handler):
+    """A log handler that ends the run when a node logs an error."""
+
+    def __init__(self, loop: StreamLoop) -> None:
+        super().__init__(logging.ERROR)
+        self._loop = loop
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._loop.failures.append({"exception": AssertionError(self.format(record))})
+
+
+@contextmanager
+def _environment(loop: StreamLoop, rng: Random) -> Iterator[None]:
+    logger, handler = logging.getLogger("lock_manager"), _FailOnError(loop)
+    logger.addHandler(handler)
+    try:
+        with (
+            simulated_system(loop, rng, "lock_manager", ["storage.store"]),
+            simulated_threads(),
+            mock.patch.object(disk_reserve, "LOW_SPACE_BYTES", 4096),  # Crashes copy the reserve.
+        ):
+            yield
+    finally:
+        logger.removeHandler(handler)
+        THREADS.clear()
+
+
+def simulate(
+    root: Path, rng: Random, script: Callable[[SimulatedCluster], Coroutine[Any, Any, T]]
+) -> T:
+    """Run `script` in virtual time, with a cluster of three machines that are not started yet."""
+
+    async def main(loop: StreamLoop) -> T:
+        with _environment(loop, rng):
+            return await script(SimulatedCluster(loop, root))
+
+    return run_streaming(main, rng)

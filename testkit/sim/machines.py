@@ -1,0 +1,233 @@
+"""Simulated machines, on which a service's unmodified server runs on the virtual event loop.
+
+`simulated_system` replaces what the service's modules take from the operating system: clocks,
+random numbers, threads, signals and SQLite's syncs. A `Machine` adds a disk and a process.
+
+The files are real. A crash copies the data directory as it is at that moment, without closing
+anything, and the next process starts on that copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+import shutil
+import sqlite3
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from random import Random
+from types import ModuleType
+from typing import Any
+from unittest import mock
+
+from testkit.sim.streams import StreamLoop
+from testkit.sim.threads import Threads
+from testkit.sim.virtual_loop import Process
+
+START_TIME_S = 1_767_225_600.0  # 2026-01-01, the wall-clock time at which every run starts.
+MAX_CONNECTIONS = 1024
+_current_machine: ContextVar[Machine | None] = ContextVar("machine", default=None)
+
+
+class Machine:
+    """A host that runs one node at a time.
+
+    Args:
+        loop: The event loop.
+        name: The name of the machine's processes, by which the network knows them.
+        root: The directory in which the machine creates its data directories.
+        main: Runs the node and returns its exit code.
+
+    Attributes:
+        directory: The data directory. It changes with every crash.
+        process: The running process, if any.
+        exit_codes: The exit code of each process that has ended by itself.
+        clock_error_s: How far the wall clock is ahead. Change it to step the clock.
+        sync_s: How long a sync takes.
+        statements_until_crash: If not None, the process is killed after this many more SQLite
+            statements, which may be in the middle of a transaction.
+    """
+
+    def __init__(
+        self,
+        loop: StreamLoop,
+        name: str,
+        root: Path,
+        main: Callable[[Machine], Coroutine[Any, Any, int]],
+    ) -> None:
+        self.name = name
+        self.directory = root / f"{name}-0"
+        self.process: Process | None = None
+        self.exit_codes: list[int] = []
+        self.clock_error_s = 0.0
+        self.sync_s = 0.0002
+        self.statements_until_crash: int | None = None
+        self.blocked_s = 0.0
+        """The time that the event loop has spent in syncs. Only `perf_counter` includes it."""
+        self.stop_event = asyncio.Event()
+        self.unsynced_files: set[str] = set()
+        """The names of the files that a power failure destroys."""
+        self._loop = loop
+        self._main = main
+        self._generation = 0
+
+    def start(self) -> None:
+        """Start the node, unless it is running."""
+        if self.process is None:
+            self.process = self._loop.process(self.name)
+            self.process.context.run(_current_machine.set, self)
+            self.stop_event = asyncio.Event()
+            self.process.spawn(self._run()).add_done_callback(lambda task: task.result())
+
+    async def _run(self) -> int:
+        process = self.process
+        exit_code = await self._main(self)
+        if self.process is process:
+            self.exit_codes.append(exit_code)
+            self.kill()
+        return exit_code
+
+    def terminate(self) -> None:
+        """Send SIGTERM."""
+        if self.process is not None:
+            self.process.call(self.stop_event.set)
+
+    def kill(self, *, loses_power: bool = False) -> None:
+        """End the process immediately. A power failure also destroys what was not synced."""
+        if self.process is not None:
+            self.process.kill()
+        self.process = self.statements_until_crash = None
+        previous = self._replace_directory()
+        if previous.exists():
+            lost = self.unsynced_files if loses_power else ()
+            shutil.copytree(previous, self.directory, ignore=lambda *_: lost)
+
+    def erase(self) -> None:
+        """Kill the process and replace the disk with an empty one."""
+        self.kill()
+        self._replace_directory()
+
+    def _replace_directory(self) -> Path:
+        previous = self.directory
+        self._generation += 1
+        self.directory = previous.with_name(f"{self.name}-{self._generation}")
+        return previous
+
+
+@contextmanager
+def simulated_system(
+    loop: StreamLoop, rng: Random, package: str, threaded_modules: Collection[str]
+) -> Iterator[None]:
+    """Make the imported modules of a service use the simulation.
+
+    Args:
+        loop: The event loop.
+        rng: The source of all random numbers.
+        package: The service's package, which contains its copy of nodekit.
+        threaded_modules: The modules whose threads are simulated, relative to `package`.
+    """
+    threads = Threads(loop, rng)
+    with ExitStack() as stack:
+        replacements = _replacements(loop, rng, _sqlite(threads, stack))
+        stack.callback(threads.close)
+        for name, module in list(sys.modules.items()):
+            if name.startswith(f"{package}."):
+                for attribute, value in list(vars(module).items()):
+                    if id(value) in replacements:
+                        stack.enter_context(
+                            mock.patch.object(module, attribute, replacements[id(value)])
+                        )
+        for name in threaded_modules:
+            stack.enter_context(mock.patch(f"{package}.{name}.{threading.__name__}", threads))
+        stack.enter_context(
+            mock.patch.multiple(
+                f"{package}.vendor.nodekit.system.process",
+                create_stop_event=lambda: _require_machine().stop_event,
+                raise_descriptor_limit=lambda: MAX_CONNECTIONS,
+                tune_garbage_collector=lambda: None,
+            )
+        )
+        yield
+
+
+def _require_machine() -> Machine:
+    machine = _current_machine.get()
+    assert machine is not None, "this code must run on a simulated machine"
+    return machine
+
+
+def _replacements(loop: StreamLoop, rng: Random, sqlite: ModuleType) -> dict[int, object]:
+    """Return the simulated modules and functions, by the ID of the real ones."""
+
+    def wall_s() -> float:
+        machine = _current_machine.get()
+        return START_TIME_S + loop.time() + (machine.clock_error_s if machine else 0.0)
+
+    def stopwatch_s() -> float:
+        machine = _current_machine.get()
+        return loop.time() + (machine.blocked_s if machine else 0.0)
+
+    clocks: dict[str, object] = {
+        "time": wall_s,
+        "time_ns": lambda: int(wall_s() * 1e9),
+        "monotonic": loop.time,
+        "clock_gettime": lambda _: loop.time(),
+        "perf_counter": stopwatch_s,
+    }
+    draws = {"token_hex": lambda size: rng.randbytes(size).hex(), "randbelow": rng.randrange}
+    return {
+        id(time): _imitate(time, clocks),
+        id(secrets): _imitate(secrets, draws),
+        id(random): _imitate(random, {"Random": lambda: Random(rng.random())}),
+        id(sqlite3): sqlite,
+        **{id(getattr(time, name)): clock for name, clock in clocks.items() if hasattr(time, name)},
+    }
+
+
+def _imitate(module: ModuleType, changes: Mapping[str, object]) -> ModuleType:
+    copy = ModuleType(module.__name__)
+    vars(copy).update(vars(module), **changes)
+    return copy
+
+
+def _sqlite(threads: Threads, stack: ExitStack) -> ModuleType:
+    """Return a `sqlite3` whose syncs take virtual time, and whose statements can crash."""
+
+    class Connection(sqlite3.Connection):
+        def __init__(self, file: Path, *arguments: Any, **options: Any) -> None:
+            super().__init__(file, *arguments, **options)
+            stack.callback(self.close)
+            super().execute("PRAGMA synchronous = OFF")
+            self._machine = _require_machine()
+            self._process = self._machine.process
+            self._wal_name = f"{Path(file).name}-wal"
+
+        def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
+            machine = self._machine
+            if sql.startswith("PRAGMA synchronous"):
+                if not sql.endswith(("FULL", "EXTRA")):
+                    machine.unsynced_files.add(self._wal_name)
+                return self.cursor()
+            if machine.statements_until_crash is not None and machine.process is self._process:
+                machine.statements_until_crash -= 1
+                if machine.statements_until_crash < 0:
+                    # The current callback continues, but on the old files and without a network.
+                    machine.kill()
+            changes = self.total_changes
+            cursor = super().execute(sql, parameters)
+            if not self.in_transaction and (sql == "COMMIT" or self.total_changes != changes):
+                if threads.running is None:
+                    machine.blocked_s += machine.sync_s
+                threads.pause(machine.sync_s)
+            return cursor
+
+    def connect(file: Path, **options: Any) -> sqlite3.Connection:
+        return sqlite3.connect(file, factory=Connection, **options)
+
+    return _imitate(sqlite3, {"connect": connect})
