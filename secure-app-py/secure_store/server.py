@@ -13,12 +13,14 @@ import sqlite3
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from secure_store.api import access
 from secure_store.api.app import SecureApi
 from secure_store.api.demo_tokens import demo_tokens_route
 from secure_store.api.openapi import Route
 from secure_store.api.service import Availability
+from secure_store.background import start_critical, start_restarting
 from secure_store.config import Config, ConfigError, command_line, parse
 from secure_store.core import machine
 from secure_store.core.changes import Genesis, encode_changes
@@ -273,12 +275,15 @@ async def serve(
         audit.check_files()
 
     install_sighup_handler(stop, reload_files)
-    tasks = [asyncio.create_task(reload_certificates(tls), name="certificates")]
+    tasks = [
+        # A node that cannot reload these files would keep accepting a removed token.
+        start_critical("tokens and policies files", partial(poll_access_files, node), on_fatal),
+        start_restarting("certificates", partial(reload_certificates, tls)),
+        start_restarting("clock", partial(run_clock, clock, config.data_dir)),
+    ]
     if witness_tls is not None and engine.witness_link is not None:
-        reloading = reload_certificates(witness_tls, engine.witness_link.reconnect)
-        tasks.append(asyncio.create_task(reloading, name="witness certificates"))
-    tasks.append(asyncio.create_task(poll_access_files(node), name="access files"))
-    tasks.append(asyncio.create_task(run_clock(clock, config.data_dir), name="clock"))
+        reload = partial(reload_certificates, witness_tls, engine.witness_link.reconnect)
+        tasks.append(start_restarting("witness certificates", reload))
     try:
         audit.start()
         recovered_entries = recover_audit_entries(node, database, state.visible_seq)

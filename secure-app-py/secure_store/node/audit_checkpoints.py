@@ -13,6 +13,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from secure_store.background import start_restarting
 from secure_store.config import Config, ConfigError, valid_name
 from secure_store.core.audit import Checkpoint
 from secure_store.storage.anchors import AnchorError, AnchorFile
@@ -58,7 +59,7 @@ class CheckpointExchange:
             return
         self._pending = message
         if self._store_task is None or self._store_task.done():
-            self._store_task = asyncio.create_task(self._store_pending(), name="anchors")
+            self._store_task = start_restarting("audit checkpoints", self._store_pending)
 
     async def _store_pending(self) -> None:
         while (message := self._pending) is not None:

@@ -20,6 +20,7 @@ import msgspec
 
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import VersionInfo
+from secure_store.background import start_restarting
 from secure_store.core.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
 from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.core.policy import Verb
@@ -76,7 +77,7 @@ class DashboardFeed:
         if subscriber.has_requested("state"):
             subscriber.send_event("state", self._node.status())
         if self._push_task is None or self._push_task.done():
-            self._push_task = asyncio.create_task(self._push_loop(), name="pages")
+            self._push_task = start_restarting("dashboard updates", self._push_loop)
 
     def on_decided(self, changes: Sequence[Change]) -> None:
         """Collect the keys that a committed record changes, and announce policy changes."""

@@ -14,11 +14,13 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 from secure_store import explain
+from secure_store.background import Work, start_critical
 from secure_store.core import machine, plan
 from secure_store.core.changes import Change, decode_changes, encode_changes
 from secure_store.core.effects import (
@@ -177,7 +179,7 @@ class Engine:
         self._run_effects(effects)
         self._is_stepping = False
         self._drain()
-        self._spawn(self._tick_loop())
+        self._spawn("replication timers", self._tick_loop)
 
     # Client requests
 
@@ -319,7 +321,7 @@ class Engine:
             position = self._reader.position(look_up.seq)
             self._events.append(LookedUp(look_up.link, look_up.seq, position, monotonic_ms()))
         for request in effects.snapshot:
-            self._spawn(self._send_snapshot(request))
+            self._spawn("snapshot transfer", partial(self._send_snapshot, request))
         if effects.reset:
             self._reset()
         audit_seqs = self._make_visible(effects.visible) if effects.visible is not None else {}
@@ -460,16 +462,10 @@ class Engine:
             database.close()
         self.feed(SnapshotSent(request.link, position, monotonic_ms()))
 
-    def _spawn(self, coroutine: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(coroutine)
+    def _spawn(self, name: str, work: Work) -> None:
+        task = start_critical(name, work, self._node.on_fatal)
         self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a background task failed", exc_info=error)
-            self._node.on_fatal(f"a background task failed: {error}")
+        task.add_done_callback(self._tasks.discard)
 
 
 def _begin_snapshot(database: Database) -> Position:

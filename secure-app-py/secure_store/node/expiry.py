@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
+from secure_store.background import start_restarting
 from secure_store.core.admission import can_admit
 from secure_store.core.changes import AuditInfo
 from secure_store.core.kv import CorruptDataError
@@ -67,9 +68,9 @@ class ExpirySweeper:
         self._audit_key = audit_key
         self._now_ms = now_ms
         self._tasks = [
-            asyncio.create_task(self._sweep_values(), name="expiry"),
-            asyncio.create_task(self._sweep_tokens(), name="sweep"),
-            asyncio.create_task(self._sweep_chunks(), name="chunks"),
+            start_restarting("value expiry", self._sweep_values),
+            start_restarting("token expiry", self._sweep_tokens),
+            start_restarting("chunk removal", self._sweep_chunks),
         ]
 
     async def stop(self) -> None:

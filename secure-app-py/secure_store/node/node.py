@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import logging
+import operator
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager
@@ -30,6 +31,7 @@ from secure_store.api.service import (
 )
 from secure_store.api.shared_reads import SharedReads
 from secure_store.api.watch import WatchHub, event_id, parse_event_id
+from secure_store.background import start_restarting
 from secure_store.config import Config, ConfigError, command_line
 from secure_store.core import plan
 from secure_store.core.changes import (
@@ -129,6 +131,8 @@ class StoreNode:
         )
         self._keyring = keyring
         self._access_files = access_files
+        # The contents of both files that the view, the token cache and the streams reflect.
+        self._applied_files = access_files.tokens.value, access_files.policies.value
         self.on_fatal = on_fatal
         self.checkpoints = CheckpointExchange(config, audit, keyring)
         self._disk_reserve = DiskReserve(config.data_dir)
@@ -206,11 +210,18 @@ class StoreNode:
         return principal
 
     def reload_access_files(self, *, settle: bool) -> None:
-        """Apply any changes to the tokens file and the policies file. See `Reloadable.poll`."""
-        if self._access_files.poll(settle=settle):
-            self._view.set_base_roles(self._access_files.policies.value)
+        """Apply any changes to the tokens file and the policies file. See `Reloadable.poll`.
+
+        If this raises for a signal or a request, the next poll applies the change again.
+        """
+        files = self._access_files
+        files.poll(settle=settle)
+        contents = files.tokens.value, files.policies.value
+        if any(map(operator.is_not, contents, self._applied_files)):
+            self._view.set_base_roles(files.policies.value)
             self._revalidate_tokens()
             self._dashboard.on_rights_changed()
+            self._applied_files = contents
 
     def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
         """Return whether the token of an open stream or a waiting request is still valid.
@@ -619,11 +630,9 @@ class StoreNode:
         self, subscriber: Subscriber, headers: Mapping[str, str]
     ) -> Iterator[None]:
         """Relay the peer's dashboard events to a subscriber, using the subscriber's token."""
-        proxy_task = asyncio.create_task(
-            self._peer_proxy.follow(
-                "/events?kinds=state,lines&here=true", headers["Authorization"], subscriber.put
-            )
-        )
+        target = "/events?kinds=state,lines&here=true"
+        follow = partial(self._peer_proxy.follow, target, headers["Authorization"], subscriber.put)
+        proxy_task = start_restarting("peer events", follow)
         try:
             yield
         finally:

@@ -52,12 +52,10 @@ class AccessFiles:
             lambda: load_policies(config),
         )
 
-    def poll(self, *, settle: bool) -> bool:
-        """Reload the files that have changed, and return whether there were any."""
-        tokens, policies = self.tokens.value, self.policies.value
+    def poll(self, *, settle: bool) -> None:
+        """Reload the files that have changed."""
         self.tokens.poll(settle=settle)
         self.policies.poll(settle=settle)
-        return self.tokens.value is not tokens or self.policies.value is not policies
 
 
 def load_tokens(config: Config) -> dict[bytes, Principal]:

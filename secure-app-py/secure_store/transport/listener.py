@@ -16,6 +16,7 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine
 
+from secure_store.background import start_restarting
 from secure_store.transport.tls import NODE_PROTOCOL
 from secure_store.vendor.nodekit.http.server import ProtocolFactory
 
@@ -66,7 +67,7 @@ class Listener:
         try:
             self._loop.add_reader(self._listening_socket, self._accept)
         except NotImplementedError:
-            self._accept_task = self._loop.create_task(self._accept_by_task(), name="accept")
+            self._accept_task = start_restarting("accept", self._accept_by_task)
         return self.close
 
     def close(self) -> None:

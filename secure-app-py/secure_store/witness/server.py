@@ -11,10 +11,12 @@ import logging
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from aiohttp import web
 
+from secure_store.background import start_restarting
 from secure_store.core import witness
 from secure_store.core.witness import Verdict, WitnessRecord
 from secure_store.metrics import Metrics
@@ -171,7 +173,7 @@ async def serve(
     )
     # The nodes report failed handshakes themselves, together with the flag to correct.
     listener = Listener(lambda: tls.server, lambda *_: None, max_connections)
-    reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")
+    reload_task = start_restarting("certificates", partial(reload_certificates, tls))
     install_sighup_handler(stop, lambda: log.info("SIGHUP: checking the certificates"))
     try:
         await http_server.listen(listening_socket, None, listener.accept)

@@ -107,6 +107,10 @@ class InProcessPair:
                 stop.set()
                 assert await task == 0
 
+    async def wait_for_exit(self, node: int) -> int:
+        """Wait until a node stops by itself, and return its exit code."""
+        return await asyncio.wait_for(self._running.pop(node)[1], DEADLINE_S)
+
     async def open(
         self, node: int, token: str, method: str, path: str, body: Any = None
     ) -> aiohttp.ClientResponse:

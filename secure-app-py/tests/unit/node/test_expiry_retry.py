@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import pytest
 
+from secure_store import background
 from secure_store.core import kv
 from secure_store.core.plan import OperationFailedError, Write
 from secure_store.metrics import Metrics
@@ -24,14 +25,15 @@ class StubView:
     def due(self, now_ms: int, limit: int) -> list[tuple[str, int]]:
         return self.remaining[:limit]
 
-    def expired(self, before_ms: int, limit: int) -> list[str]:
+    def removable(self, now_ms: int, limit: int) -> list[str]:
         return []
 
 
 class FlakyEngine:
     """An engine whose first write fails."""
 
-    def __init__(self, view: StubView) -> None:
+    def __init__(self, view: StubView, error: Exception) -> None:
+        self.error = error
         self.state = None
         self.view = view
         self.writes = 0
@@ -40,16 +42,20 @@ class FlakyEngine:
     async def write(self, write: Write) -> None:
         self.writes += 1
         if self.writes == 1:
-            raise OperationFailedError(0, kv.MissingError())
+            raise self.error
         self.view.remaining.clear()
         self.done.set()
 
 
-async def test_sweeper_retries_after_failed_write(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("error", [OperationFailedError(0, kv.MissingError()), RuntimeError()])
+async def test_sweeper_retries_after_failed_write(
+    monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    monkeypatch.setattr(background, "MIN_RESTART_DELAY_S", 0.001)
     monkeypatch.setattr(expiry, "SWEEP_INTERVAL_S", 0.001)
     monkeypatch.setattr(expiry, "can_admit", lambda state, now_ms: True)
     view, metrics = StubView(), Metrics()
-    engine = FlakyEngine(view)
+    engine = FlakyEngine(view, error)
     sweeper = ExpirySweeper(
         "n",
         cast(Any, view),
