@@ -52,7 +52,7 @@ async def adopt_tokens(context: RequestContext) -> Response:
 
     async def attempt() -> Response:
         service.reload_access_files(settle=False)
-        # For a name that is not in the file, this is only the caller's own set of roles.
+        # The caller's roles, and the current or last roles of the other static token.
         bounds = service.role_sets(Principal("", principal.roles, static_names=(name,)))
         adoption = Adoption(name, principal.name, bounds)
         approles, tokens = list(_find_approles(service, adoption)), _find_tokens(service, adoption)

@@ -13,6 +13,9 @@ APPROLES_PREFIX = INTERNAL_PREFIX + "approles/"
 ROLE_IDS_PREFIX = INTERNAL_PREFIX + "role_ids/"
 SECRET_IDS_PREFIX = INTERNAL_PREFIX + "secret_ids/"
 
+# See node/static_roles.py.
+REMOVED_TOKENS_KEY = INTERNAL_PREFIX + "removed_tokens"
+
 # See vault/mounts.py.
 MOUNTS_KEY = INTERNAL_PREFIX + "mounts"
 

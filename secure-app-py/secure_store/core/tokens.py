@@ -50,20 +50,12 @@ class StaticTokens:
 
     def __init__(self, principals: Iterable[Principal]) -> None:
         self.by_digest = {principal.static_digest: principal for principal in principals}
-        self._roles = {principal.name: principal.roles for principal in self.by_digest.values()}
+        self.roles = {principal.name: principal.roles for principal in self.by_digest.values()}
 
     def __contains__(self, principal: Principal) -> bool:
         """Return whether a static token still exists with the same secret and name."""
         current = self.by_digest.get(principal.static_digest)
         return current is not None and current.name == principal.name
-
-    def role_sets(self, principal: Principal) -> RoleSets:
-        """Return the sets of roles that must each allow a request of the principal."""
-        if principal.static_digest:
-            return (self._roles.get(principal.name, ()),)
-        roles = self._roles
-        current = [roles[name] for name in principal.static_names if name in roles]
-        return (principal.roles, *principal.ceilings, *current)
 
 
 def with_static_names(ceilings: RoleSets, static_names: tuple[str, ...]) -> RoleSets:

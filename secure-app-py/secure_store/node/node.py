@@ -58,6 +58,7 @@ from secure_store.node.dashboard_feed import DashboardFeed
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.failover_monitor import FailoverMonitor
+from secure_store.node.static_roles import StaticRoles
 from secure_store.storage.audit_files import read_entries, search_entries
 from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.database import Database
@@ -120,6 +121,7 @@ class StoreNode:
         self.limiter = AuthFailureLimiter()
         self.large_reads = SharedReads()
         self._view = StoreView(open_reader(), access_files.policies.value)
+        self._static_roles = StaticRoles(config, self._view, access_files.tokens.value)
         self.audit = audit = AuditLog(
             config.node_id,
             derive_log_id(keyring),
@@ -138,6 +140,7 @@ class StoreNode:
         self._disk_reserve = DiskReserve(config.data_dir)
         self._is_reencrypting = False
         self._rotation_task: asyncio.Task[int] | None = None
+        self._static_roles_task: asyncio.Task[None] | None = None
         self._sweeper: ExpirySweeper | None = None
         self._hmac_keys = config.audit_keys == "hmac"
         self.outbox = AuditOutbox(config.node_id, audit)
@@ -163,8 +166,10 @@ class StoreNode:
             self._failover_monitor = FailoverMonitor(state, link, self.report_event)
 
     def start_background_tasks(self, conservative_clock: ConservativeClock) -> None:
-        """Start re-encryption and expiry. The engine must be running."""
+        """Start re-encryption, expiry and the replication of static roles, after the engine."""
         self.start_reencryption()
+        replicate = partial(self._static_roles.replicate, self.engine)
+        self._static_roles_task = start_restarting("static roles", replicate)
         self._sweeper = ExpirySweeper(
             self._config.node_id,
             self._view,
@@ -216,6 +221,7 @@ class StoreNode:
         """
         files = self._access_files
         files.poll(settle=settle)
+        self._static_roles.update(files.tokens.value)
         contents = files.tokens.value, files.policies.value
         if any(map(operator.is_not, contents, self._applied_files)):
             self._view.set_base_roles(files.policies.value)
@@ -238,7 +244,7 @@ class StoreNode:
 
     def role_sets(self, principal: Principal) -> RoleSets:
         """Return the sets of roles that must each allow a request of the principal."""
-        return self._access_files.tokens.value.role_sets(self._view.tokens.refresh(principal))
+        return self._static_roles.role_sets(self._view.tokens.refresh(principal))
 
     def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
         """Return whether the principal may perform `verb` on `key`.
@@ -250,7 +256,7 @@ class StoreNode:
         # After a restart, also honor a stricter policy that is not decided yet.
         if allowed and (at_head or self.engine.state.has_unconfirmed_tail()):
             principal = self._view.head_tokens.refresh(principal)
-            role_sets = self._access_files.tokens.value.role_sets(principal)
+            role_sets = self._static_roles.role_sets(principal)
             return _grants(self._view.head_policies, role_sets, verb, key)
         return allowed
 
@@ -776,6 +782,8 @@ class StoreNode:
 
     async def stop(self) -> None:
         """Stop all background work, and flush the database and the audit log."""
+        if self._static_roles_task is not None:
+            self._static_roles_task.cancel()
         await self.engine.stop()
         if self._sweeper is not None:
             await self._sweeper.stop()

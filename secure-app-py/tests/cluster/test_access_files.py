@@ -116,7 +116,7 @@ async def test_unusable_files_keep_the_previous_contents(pair: Pair) -> None:
     await wait_for_verbs(pair, LEAD, READ_ONLY)
 
 
-async def test_current_roles_of_a_static_token_limit_all_descendants(pair: Pair) -> None:
+async def test_current_or_last_roles_of_a_static_token_limit_all_descendants(pair: Pair) -> None:
     child = await create_token(pair, LEAD)
     login = await log_in(pair, "created", creator=child, issuer=OPS)
     descendants = [
@@ -130,6 +130,10 @@ async def test_current_roles_of_a_static_token_limit_all_descendants(pair: Pair)
     unrelated = await log_in(pair, "unrelated", creator=OPS, issuer=OPS)
     all_verbs = (await send(pair, OPS, "GET", "/capabilities?key=k")).json["verbs"]
     write_tokens(pair.root, lead=(LEAD, "user"))
+    for token in descendants:
+        await wait_for_verbs(pair, token, READ_ONLY)
+    write_tokens(pair.root)
+    await wait_for_verbs(pair, LEAD, None)
     for token in descendants:
         await wait_for_verbs(pair, token, READ_ONLY)
     await pair.terminate_all()

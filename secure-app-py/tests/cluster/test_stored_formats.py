@@ -15,6 +15,7 @@ import pytest
 from secure_store.core.changes import KeySettings
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
+from secure_store.storage.last_roles import LastRoles
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
 from secure_store.vendor.nodekit.system.files import write_durably
@@ -154,3 +155,17 @@ async def test_clock_and_approle_with_a_static_creator_are_readable(tmp_path: Pa
         token = (await http_request(admin, "POST", "/login", login)).json["token"]
         async with cluster.client(0, {"Authorization": f"Bearer {token}"}) as client:
             assert (await http_get(client, "/capabilities?key=k")).json["verbs"] == ["read", "list"]
+
+
+@pytest.mark.full
+async def test_last_roles_of_a_removed_static_token_are_readable(tmp_path: Path) -> None:
+    unpack("seventh.tar.xz", tmp_path)
+    directory = tmp_path / "data" / "nodeA"
+    assert LastRoles(directory).by_name == {"file:ops": ("admin",), "file:lead": ("user",)}
+    (directory / "static_roles.json").unlink()  # Only the replicated copy remains.
+    (ops,) = json.loads((tmp_path / "tokens.json").read_text())
+    headers = {"Authorization": f"Bearer {ops['token']}"}
+    child = {"Authorization": "Bearer " + (tmp_path / "token.txt").read_text()}
+    cluster = make_pair(tmp_path, "--tokens_file=tokens.json", headers=headers)
+    async with cluster, cluster.client(1, child) as replica:
+        assert (await http_get(replica, "/capabilities?key=k")).json["verbs"] == ["read", "list"]

@@ -14,6 +14,7 @@ from typing import Any
 
 import aiohttp
 
+from secure_store.node.static_roles import read_removed_tokens
 from store_support.access_model import (
     VERBS,
     Caller,
@@ -26,7 +27,9 @@ from store_support.access_model import (
     Token,
     matches,
 )
+from store_support.cluster import DEADLINE_S
 from store_support.in_process_pair import NODES, InProcessPair
+from testkit.cluster import until
 
 # The test's own token. Its role is never changed, and it writes the keys that watches receive.
 OBSERVER = StaticToken("observer", "observer-0123456789abcdefghij")
@@ -137,7 +140,21 @@ class Comparison:
         if isinstance(caller, Token) and self.model.is_valid(caller):
             caller.uses_left -= 1
 
+    async def _wait_for_replicated_roles(self) -> None:
+        self.model.replicate_roles(self.files[self.pair.primary])
+
+        def has_roles(node: int) -> bool:
+            _, stored = read_removed_tokens(self.pair.nodes[node].view)
+            actual = {name.removeprefix("file:"): set(map(Roles, stored[name])) for name in stored}
+            return actual == self.model.removed_roles
+
+        async def is_replicated() -> bool:
+            return all(map(has_roles, NODES))
+
+        await until(is_replicated, "the replicated roles", timeout_s=DEADLINE_S, poll_s=0.01)
+
     async def _check_tokens(self, callers: list[Caller]) -> None:
+        await self._wait_for_replicated_roles()
         await asyncio.gather(*map(self._check_token, dict.fromkeys(callers)))
 
     async def _check_token(self, caller: Caller) -> None:
@@ -154,6 +171,7 @@ class Comparison:
 
     async def _check_watches(self) -> None:
         """Write the watched keys. An event that is not expected fails the next comparison."""
+        await self._wait_for_replicated_roles()
         ops = [{"op": "set", "key": key, "value": 1} for key in WATCHED_KEYS]
         await self._send_as_observer("/txn", {"ops": ops})
         for watch in list(self.watches):
@@ -323,6 +341,7 @@ class Comparison:
 
     def _write_files(self, node: int) -> None:
         files, root = self.files[node], self.pair.root
+        files.load()
         tokens = [
             {
                 "name": token.name,
@@ -352,11 +371,14 @@ class Comparison:
         is_removed = name != STATIC_NAMES[-1] and self.random.random() < 0.25
         self.secrets[token] = token.secret
         for node in self._random_nodes():
-            files = self.files[node]
+            files = self._at(node).files
+            permissions = self._permissions()
             files.tokens = {old: each for old, each in files.tokens.items() if old.name != name}
             if not is_removed:
                 files.tokens[token] = roles
             self._write_files(node)
+            if is_removed:
+                assert self._permissions() <= permissions, "the model's removal added a permission"
 
     async def change_policies_file(self) -> None:
         role, rules = self.random.choice(ROLES[1:]), self._random_rules()

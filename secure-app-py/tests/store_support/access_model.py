@@ -7,6 +7,8 @@ set of roles, whose rules are looked up at the time of the request. A token's li
 * The roles that each of its creators had when it created the next credential. The creators of a
   login are the last token that wrote the AppRole, and the token that issued the secret ID.
 * The current roles of its static ancestors, while those are in the node's tokens file.
+* The last roles of its other static ancestors: those that the node loaded, and those that a primary
+  has replicated.
 
 Each `may_*` method states the condition for an operation, and the next method states its effect.
 """
@@ -121,15 +123,25 @@ class Files:
 
     tokens: dict[StaticToken, Roles] = field(default_factory=dict)
     policies: dict[str, list[Rule]] = field(default_factory=dict)
+    last_roles: dict[str, Roles] = field(default_factory=dict)  # Includes the removed names.
+
+    def load(self) -> None:
+        """Remember the roles in the tokens file."""
+        self.last_roles |= {token.name: roles for token, roles in self.tokens.items()}
+
+    def has_token(self, name: str) -> bool:
+        """Return whether a name is in the tokens file."""
+        return any(token.name == name for token in self.tokens)
 
 
 @dataclass
 class Model:
-    """The state of a pair. Restarts and failovers do not change it.
+    """The state of a pair. A restart does not change it, and a failover only replicates roles.
 
     Attributes:
         keys: One key of each class that the patterns in use can distinguish.
         files: The files of the node that handles the request.
+        removed_roles: The replicated last roles of removed static tokens, by name.
     """
 
     keys: list[str]
@@ -139,11 +151,12 @@ class Model:
     tokens: list[Token] = field(default_factory=list)
     approles: dict[str, AppRole] = field(default_factory=dict)
     secret_ids: list[SecretId] = field(default_factory=list)
+    removed_roles: dict[str, set[Roles]] = field(default_factory=dict)
 
     # Authentication
 
     def is_valid(self, caller: Caller) -> bool:
-        """Return whether a token is accepted. Removing a static token affects only that token."""
+        """Return whether a token is accepted. Removing a static token revokes no other."""
         if isinstance(caller, StaticToken):
             return caller in self.files.tokens
         if caller.is_revoked or self.now_ms >= caller.expires_ms or not caller.uses_left:
@@ -181,8 +194,20 @@ class Model:
         return own | caller.origin | inherited
 
     def current_roles(self, names: frozenset[str]) -> frozenset[Roles]:
-        """Return the roles of those static tokens that are in the tokens file."""
-        return frozenset(roles for token, roles in self.files.tokens.items() if token.name in names)
+        """Return the roles of some static tokens. A removed one keeps its last roles."""
+        role_sets = {roles for name, roles in self.files.last_roles.items() if name in names}
+        for name in names:
+            if not self.files.has_token(name):
+                role_sets |= self.removed_roles.get(name, set())
+        return frozenset(role_sets)
+
+    def replicate_roles(self, primary: Files) -> None:
+        """Add the last roles of the primary's removed tokens, and drop its current tokens."""
+        for name, roles in primary.last_roles.items():
+            if primary.has_token(name):
+                self.removed_roles.pop(name, None)
+            else:
+                self.removed_roles.setdefault(name, set()).add(roles)
 
     def limits(self, caller: Caller) -> list[list[Rule]]:
         """Return the rules of each set of roles that must allow a request."""

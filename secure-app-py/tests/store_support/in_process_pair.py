@@ -20,6 +20,7 @@ import aiohttp
 
 from secure_store import server
 from secure_store.config import parse
+from secure_store.node.node import StoreNode
 from secure_store.storage.static_access import AccessFiles
 from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock, HostClocks
@@ -51,6 +52,7 @@ class InProcessPair:
     Attributes:
         primary: The node that is the primary.
         send_sighup: Each node's handler of SIGHUP.
+        nodes: Each node's latest instance.
     """
 
     def __init__(
@@ -60,6 +62,7 @@ class InProcessPair:
         self.clocks = ManualClocks()
         self.primary = 0
         self.send_sighup: dict[int, Callable[[], None]] = {}
+        self.nodes: dict[int, StoreNode] = {}
         self._addresses = addresses
         self._session = session
         self._admin_token = admin_token
@@ -88,7 +91,12 @@ class InProcessPair:
                     config, listening_socket, keyring, files, generated_cert=False
                 )
 
+        def create_node(*args: Any, **kwargs: Any) -> StoreNode:
+            self.nodes[node] = StoreNode(*args, **kwargs)
+            return self.nodes[node]
+
         with (
+            mock.patch.object(server, "StoreNode", create_node),
             mock.patch.object(process, "create_stop_event", return_value=stop),
             mock.patch.object(server, "install_sighup_handler", lambda _, f: handler.set_result(f)),
             mock.patch.object(server, "ClusterClock", partial(ClusterClock, host=self.clocks)),
