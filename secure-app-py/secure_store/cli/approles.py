@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -15,6 +16,7 @@ from secure_store.cli.common import (
     echo,
     expand_path,
     format_time,
+    warn,
 )
 from secure_store.cli.credentials import (
     deliver,
@@ -27,11 +29,12 @@ from secure_store.cli.credentials import (
 from secure_store.cli.parsing import Command, Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.cli.values import read_file
-from secure_store.client import NewSecretId
+from secure_store.client import NewSecretId, NotFound, SecureClient
 from secure_store.config import ConfigError
 from secure_store.core.policy import check_role_name
 from secure_store.vendor.nodekit.cli import terminal
 from secure_store.vendor.nodekit.formats import encoding
+from secure_store.vendor.nodekit.system import process
 
 ROLE_ID_VARIABLE = "SECURE_STORE_ROLE_ID"
 
@@ -71,11 +74,25 @@ def put_approle(
 ) -> int:
     """Create an AppRole or replace its settings, and print it as JSON.
 
-    An existing AppRole keeps its role ID and its secret IDs.
+    An existing AppRole keeps its role ID and its secret IDs. A setting that is not given returns to
+    its default.
     """
-    approle = run_admin_request(
-        connection, lambda client: client.put_approle(name, roles, **settings)
-    )
+
+    async def replace(client: SecureClient) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+        try:
+            previous = await client.approle(name)
+        except NotFound:
+            previous = {}
+        return previous, await client.put_approle(name, roles, **settings)
+
+    previous, approle = run_admin_request(connection, replace)
+    for option, value in settings.items():
+        field = option if option in approle else f"{option}_ms"
+        if value is None and previous.get(field, approle[field]) != approle[field]:
+            warn(
+                f"{process.program}: warning: --{option} was not given, so {field} has changed "
+                f"from {previous[field]} to its default"
+            )
     warn_about_roles(approle["undefined_roles"])
     _print_json(approle)
     return 0

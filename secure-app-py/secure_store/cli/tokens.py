@@ -13,7 +13,7 @@ from operator import attrgetter
 import click
 import msgspec
 
-from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path, format_time
+from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path, format_time, warn
 from secure_store.cli.credentials import (
     deliver,
     duration_option,
@@ -29,6 +29,7 @@ from secure_store.config import ConfigError
 from secure_store.core.policy import PolicyError, check_role_name
 from secure_store.core.tokens import TOKEN_PREFIX
 from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file
+from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
 
 token_group = Group(
@@ -226,6 +227,8 @@ def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     secret IDs that descend from NAME. The exit codes are those of `revoke`.
     """
     result = run_admin_request(connection, lambda client: client.adopt_tokens(name))
+    if not (result.tokens or result.approles):
+        warn(f"{process.program}: warning: nothing descends from {name}: check its spelling")
     message = f"adopted {result.tokens} tokens and {result.approles} AppRoles from {name}"
     return report_revocation(message, Written(None, result.degraded))
 

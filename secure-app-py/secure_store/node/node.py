@@ -714,6 +714,7 @@ class StoreNode:
             *status.readiness_warnings(self.engine.state, self._config),
             *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
             *quota_monitor.readiness_warnings(self._view.tokens),
+            *self._access_files.readiness_warnings(),
             *self.engine.links.clock_warnings(),
             *(witness_link.clock_warnings() if witness_link is not None else ()),
         ]

@@ -57,6 +57,14 @@ class AccessFiles:
         self.tokens.poll(settle=settle)
         self.policies.poll(settle=settle)
 
+    def readiness_warnings(self) -> list[str]:
+        """Return a warning for each file whose latest change has not taken effect."""
+        return [
+            f"The {name} file is unusable, so its previous contents apply. See this node's log."
+            for name, file in (("tokens", self.tokens), ("policies", self.policies))
+            if file.is_outdated
+        ]
+
 
 def load_tokens(config: Config) -> dict[bytes, Principal]:
     """Map the SHA-256 of each static token to its principal, or raise `ConfigError`."""

@@ -219,6 +219,14 @@ def test_approle_data_is_invisible_and_never_stored_in_plaintext(store: Store) -
         assert not any(secret.encode() in path.read_bytes() for secret in body.values()), path
 
 
+def test_put_warns_about_each_limit_that_it_resets(store: Store) -> None:
+    put = "approle", "put", "tight", "--role", "app"
+    limits = "--secret_id_uses", "1", "--token_ttl", "1m"
+    assert [store.command(*put, *limits).stderr for _ in range(2)] == ["", ""]
+    first, second = store.command(*put).stderr.splitlines()
+    assert ("--token_ttl" in first, "--secret_id_uses" in second) == (True, True)
+
+
 def test_commands_log_in_renew_and_revoke(store: Store, tmp_path: Path) -> None:
     secret_file, token_file = tmp_path / "ci.secret", tmp_path / "ci.token"
     created = store.command("approle", "put", "ci", "--role", "app", "--token_period", "2h")

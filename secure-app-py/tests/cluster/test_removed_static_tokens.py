@@ -116,3 +116,27 @@ def test_corrupt_file_is_rejected(tmp_path: Path, content: bytes) -> None:
     (tmp_path / FILE_NAME).write_bytes(content)
     with pytest.raises(ConfigError, match=FILE_NAME):
         LastRoles(tmp_path)
+
+
+async def test_descendants_of_a_suspended_token_cannot_be_adopted(
+    pair: InProcessPair, child: str
+) -> None:
+    file = pair.root / "tokens0.json"
+    ops, lead = json.loads(file.read_text())
+    for roles, status in (([], 403), (["admin"], 200)):
+        file.write_text(json.dumps([ops, {**lead, "roles": roles}]))
+        reply = await pair.send(0, "ops", "POST", "/tokens/adopt", {"accessor": "file:lead"})
+        assert reply.status == status
+    assert "write" in await get_verbs(pair, 0, child)
+
+
+async def test_unusable_tokens_file_is_reported_until_it_is_repaired(pair: InProcessPair) -> None:
+    async def warnings() -> list[str]:
+        return (await pair.send(0, "ops", "GET", "/readyz")).json.get("warnings", [])
+
+    before = await warnings()
+    (pair.root / "tokens0.json").write_text("[")
+    pair.send_sighup[0]()
+    assert len(await warnings()) == len(before) + 1
+    set_lead(pair, 0, "admin")
+    assert await warnings() == before
