@@ -101,6 +101,11 @@ IDLE_TICK_MS = 200
 
 It equals the heartbeat interval. Detection of a hung peer is delayed by up to this long.
 """
+REPEAT_LEASES_MS = 5_000
+"""How long unchanged consumer leases are sent again after a peer has connected.
+
+The peer may have restarted and lost them, and it accepts them only once it knows the leader.
+"""
 SETTLING_PERIOD_MS = 2_000
 LEADER_CHECK_MS = 200
 STABLE_LEADER_CHECK_MS = 1_000
@@ -177,6 +182,7 @@ class QueueNode:
         self._memory_usage_stale = True
         """Whether records were stored since the memory usage was last measured."""
         self._core_due_ms = self._settling_until_ms = 0
+        self._repeat_leases_until_ms = 0
         self._leases_due: dict[int, int] = {}
         """The earliest time at which each partition's consumer leases are shared again."""
 
@@ -545,6 +551,7 @@ class QueueNode:
     def on_up(self, hello: Hello) -> None:
         """Handle an established connection to a peer."""
         self._speed_up_ticks()
+        self._repeat_leases_until_ms = monotonic_ms() + REPEAT_LEASES_MS
         self.metrics.peers_connected += 1
         self.ids[hello.position] = hello.node_id
         self.addresses[hello.position] = hello.addr
@@ -676,7 +683,7 @@ class QueueNode:
         for partition, leader in self.leaders.items():
             if self._leases_due.get(partition, 0) > now_ms:
                 continue
-            leases = leader.machine.leases()
+            leases = leader.machine.leases(repeat=now_ms < self._repeat_leases_until_ms)
             if leases is not None:
                 # Share large lease tables less often, to stay below about 1 MB/s per partition.
                 self._leases_due[partition] = now_ms + len(leases) // 1000

@@ -41,6 +41,7 @@ def test_delay_of_a_nack_survives_a_rolling_restart(tmp_path: Path) -> None:
         for machine in cluster.roles("jobs"):
             await restart(cluster, machine)
             assert await cluster.consume("jobs") == []
+        cluster.roles("jobs")[0].kill()  # Its followers have restarted since the nacks.
         await cluster.sleep(due_s - 0.5 - cluster.loop.time())
         assert await cluster.consume("jobs") == []
         await cluster.sleep(1.5)

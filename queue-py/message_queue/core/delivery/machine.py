@@ -524,9 +524,13 @@ class PartitionMachine:
         """The LSN of the last committed record."""
         return pack_lsn(self.epoch, self._committed_seq)
 
-    def leases(self) -> bytes | None:
-        """Return the encoded consumer leases, or None if unchanged since the last call."""
-        if self.queues.deliveries_changed == self._leases_sent:
+    def leases(self, *, repeat: bool = False) -> bytes | None:
+        """Return the encoded consumer leases, or None if unchanged since the last call.
+
+        With `repeat`, unchanged leases are returned too, if there are any.
+        """
+        is_repeated = repeat and (self.queues.delivered or self.queues.in_flight.count)
+        if self.queues.deliveries_changed == self._leases_sent and not is_repeated:
             return None
         self._leases_sent = self.queues.deliveries_changed
         return encode_leases(self.queues.delivered.values(), self.queues.in_flight)
