@@ -25,7 +25,7 @@ from message_queue.node.declarations import Declarations, DeclaringService
 from message_queue.node.memory_budget import retain_freed_memory
 from message_queue.node.node import AnyMessage, QueueNode
 from message_queue.sqs.dispatch import Dispatcher
-from message_queue.sqs.http_api import SqsApi
+from message_queue.sqs.http_api import SqsApi, StartingApi
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.log import free_space_for_startup
 from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
@@ -93,7 +93,7 @@ async def start_node(
     client_ssl = tls.client if tls else None
 
     async def report_unavailable(reason: str) -> None:
-        http_server.serve_not_ready(reason)
+        http_server.serve_not_ready(reason, StartingApi)
         await http_server.listen(listener, tls.server if tls else None)
 
     assignment = bootstrap.initial_assignment(config)

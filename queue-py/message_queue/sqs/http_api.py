@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from aiohttp import web
 
 from message_queue.sqs.dispatch import Dispatcher
-from message_queue.sqs.errors import batch_too_long, message_too_long
+from message_queue.sqs.errors import SqsError, batch_too_long, message_too_long
 from message_queue.sqs.messages import ACCOUNT, MAX_MESSAGE_BYTES
 from message_queue.sqs.query_protocol import QueryRequest
 from message_queue.sqs.request import PendingAction, SqsRequest
@@ -57,7 +57,6 @@ class SqsApi(Api):
         limit = max(
             self.max_body_bytes, ESCAPE_FACTOR * min(self.max_body_bytes, MAX_MESSAGE_BYTES)
         )
-        self._scheme = dispatcher.scheme
         # These routes have no permission, because the dispatcher verifies signatures itself.
         sqs_routes = [
             Route(
@@ -82,28 +81,48 @@ class SqsApi(Api):
 
     def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
         """Report an oversized SQS request as SQS does, because SDKs cannot parse a native error."""
-        path = request.rel_url.raw_path
-        is_sqs = request.method == "POST" and (path == "/" or _QUEUE_PATH.fullmatch(path))
-        if not (is_sqs and error.status == 413):
+        if not (error.status == 413 and _is_action(request)):
             return super().format_error(request, error)
-        responses: list[web.Response] = []
+        is_batch = request.headers.get("X-Amz-Target") == "AmazonSQS.SendMessageBatch"
+        too_long = batch_too_long if is_batch else message_too_long
+        return _error_response(request, too_long(min(self.max_body_bytes, MAX_MESSAGE_BYTES)))
 
-        def write_response(status: int, headers: Headers, content_type: str, body: bytes) -> None:
-            responses.append(make_response(body, status, headers, content_type))
 
-        sqs_request = SqsRequest(
-            Request(
-                "POST", path, {}, b"", request[REQUEST_ID], request.headers, "", write_response
-            ),
-            self._scheme,
+class StartingApi(Api):
+    """The API of a node that cannot serve yet."""
+
+    def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
+        """Report the 503 as SQS and SNS do, because SDKs retry only errors that they can parse."""
+        if not (error.status == 503 and _is_action(request)):
+            return super().format_error(request, error)
+        return _error_response(
+            request, SqsError("ServiceUnavailable", "The node is starting.", 503)
         )
-        action = request.headers.get("X-Amz-Target")
-        if action is None:  # The action is in the unread body, but the signature names the service.
-            is_sns = "/sns/aws4_request" in request.headers.get("Authorization", "")
-            sqs_request = (SnsRequest if is_sns else QueryRequest)(sqs_request, "")
-        too_long = batch_too_long if action == "AmazonSQS.SendMessageBatch" else message_too_long
-        sqs_request.reject(too_long(min(self.max_body_bytes, MAX_MESSAGE_BYTES)))
-        return responses[0]
+
+
+def _is_action(request: web.BaseRequest) -> bool:
+    path = request.rel_url.raw_path
+    return request.method == "POST" and (path == "/" or _QUEUE_PATH.fullmatch(path) is not None)
+
+
+def _error_response(request: web.BaseRequest, error: SqsError) -> web.Response:
+    """Build an error in the client's protocol, for a request whose body has not been read."""
+    responses: list[web.Response] = []
+
+    def write_response(status: int, headers: Headers, content_type: str, body: bytes) -> None:
+        responses.append(make_response(body, status, headers, content_type))
+
+    path = request.rel_url.raw_path
+    sqs_request = SqsRequest(
+        Request("POST", path, {}, b"", request[REQUEST_ID], request.headers, "", write_response),
+        request.scheme,
+    )
+    if "X-Amz-Target" not in request.headers:
+        # The action is in the body, but the signature names the service.
+        is_sns = "/sns/aws4_request" in request.headers.get("Authorization", "")
+        sqs_request = (SnsRequest if is_sns else QueryRequest)(sqs_request, "")
+    sqs_request.reject(error)
+    return responses[0]
 
 
 class _RouteTable(RouteTable):

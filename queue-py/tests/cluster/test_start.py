@@ -36,6 +36,9 @@ async def test_recovering_node_is_live_but_not_ready(
             assert isinstance(reply, Reply)
             assert (reply.status, reply.json["error"]) == (503, "Not ready")
             assert "retry-after" in reply.headers
+            reply = await client.request("POST", "/", body=b"Action=Publish")
+            assert isinstance(reply, Reply)
+            assert (reply.status, b"<Code>ServiceUnavailable</Code>" in reply.body) == (503, True)
         assert await cluster.nodes[0].terminate() == 0
 
         cluster.start(0)
