@@ -131,6 +131,7 @@ def _message_records(
                 and logged.is_for(queue)
                 and (copy := leader.fanout.copy_for(subscriber, topic, lsn, logged))
             ):
+                copy = msgspec.structs.replace(copy, wall_ms=meta.wall_ms)
                 yield MessageRecord.of(queue, copy, wall_ms, pending=True)
         return
     if 0 < meta.expires_ms <= now_ms:

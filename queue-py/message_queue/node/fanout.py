@@ -260,7 +260,7 @@ class Fanout:
         machine, options = self._leader.machine, subscriber.options
         entry_id = logged.provisional_id and message_id(machine.partition, machine.tags.tagged(lsn))
         now_ms = self._node.cluster_ms()
-        return logged.copy_for(subscriber.queue, topic.name, entry_id, options.envelope, now_ms)
+        return logged.copy_for(subscriber.queue, options, topic.name, entry_id, now_ms)
 
     def _report_drop(
         self, reason: DropReason, topic: Topic, subscriber: Subscriber, count: int

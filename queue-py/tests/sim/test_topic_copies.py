@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
+from message_queue.core.backup_records import MessageRecord
 from message_queue.core.operations import (
     DeleteTopic,
+    Export,
+    ExportPage,
     NewMessage,
     Publication,
     Publish,
@@ -17,8 +22,10 @@ from message_queue.core.operations import (
     ShowQueue,
     ShowTopic,
     Subscribe,
+    Transfer,
     Unsubscribe,
 )
+from message_queue.core.placement.ring import partition_of
 from message_queue.node.service import NodeService
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
@@ -112,6 +119,26 @@ def test_each_queue_delays_its_own_copies(tmp_path: Path) -> None:
         assert bodies(await cluster.consume("delayed")) == ["plain"]
         await cluster.sleep(3)
         assert bodies(await cluster.consume("delayed")) == ["longer"]
+
+    run_script(tmp_path, script)
+
+
+def test_restored_pending_copy_keeps_the_time_of_its_publish(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe(cluster, "slow", max_length=1, sqs={"DelaySeconds": "20"})
+        await cluster.call(publish("first", "pending"))
+        await cluster.sleep(21)
+        [first] = await cluster.consume("slow")
+        page = (await cluster.request(Export(partition_of("ticks"), 0, 0))).body
+        record = msgspec.json.decode(
+            msgspec.msgpack.decode(page, type=ExportPage).records[-1], type=MessageRecord
+        )
+        message = record.to_message(record.enqueued_ms + 21_000)
+        await cluster.configure("restored", sqs={"DelaySeconds": "20"})
+        assert (await cluster.request(Transfer("restored", "backup", 1, (1,), (message,)))).messages
+        [copy] = await cluster.consume("restored")
+        times = [datetime.fromisoformat(each["enqueued_at"]) for each in (first, copy)]
+        assert (copy["body"], abs(times[0] - times[1]) < timedelta(seconds=1)) == ("pending", True)
 
     run_script(tmp_path, script)
 

@@ -76,6 +76,19 @@ def test_standard_queue_does_not_order_the_groups_of_a_fifo_topic(sns: Any, sqs:
     assert {message["Attributes"]["MessageGroupId"] for message in messages} == {"g"}
 
 
+def test_natively_subscribed_queue_orders_groups_unless_it_is_an_sqs_queue(
+    cluster: Cluster, sns: Any, sqs: Any
+) -> None:
+    topic = subscribe_to_fifo_topic(sns, sqs, "mixed.fifo", "mixed.fifo")
+    sqs.create_queue(QueueName="standard")
+    for queue in ("standard", "plain"):
+        native_request(cluster.url(0, f"/topics/mixed.fifo/subscriptions/{queue}"), {}, "PUT")
+    sns.publish(TopicArn=topic, Message="1", MessageGroupId="g")
+    for queue, group_id in (("standard", None), ("plain", "g")):
+        message = native_request(cluster.url(0, f"/consume?queue={queue}&wait_ms=15000"))
+        assert message.get("group_id") == group_id
+
+
 def test_duplicate_publish_returns_the_id_that_subscribers_see(sns: Any, sqs: Any) -> None:
     topic = subscribe_to_fifo_topic(sns, sqs, "ids.fifo", "ids.fifo")
     first = sns.publish(TopicArn=topic, Message="a", MessageGroupId="a")["MessageId"]

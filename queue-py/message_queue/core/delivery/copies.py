@@ -1,8 +1,12 @@
 """The rules by which a published message becomes a message of a subscribed queue.
 
 Every copy passes through the two steps in this module, whichever API published it or created its
-subscription. `LoggedMessage.copy_for` runs at the topic's leader and applies the rules that follow
-from the queue's name. `admit` runs at the queue's leader, which alone knows the current settings.
+subscription. `LoggedMessage.copy_for` runs at the topic's leader and builds the copy. `admit` runs
+at the queue's leader, which alone knows the current settings.
+
+The group ID of an SNS message travels in `GROUP_HEADER`. It orders the copy in a FIFO queue, and
+only labels it in a standard SQS queue. In any other queue, it orders the copy if the topic is FIFO,
+because the native API's consumers rely on that.
 
 A copy's delay, TTL and retention all count from the publish, so the time that it spends in the
 topic's log extends none of them.
@@ -18,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.core.delivery.message import Settings, is_fifo
-from message_queue.core.operations import NewMessage
+from message_queue.core.operations import NewMessage, Subscription
 
 SEPARATOR: Final = "\0"
 """A character that no name contains."""
@@ -48,13 +52,13 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
         return f"{SEPARATOR}{queue}{SEPARATOR}" in self.targets
 
     def copy_for(
-        self, queue: str, topic: str, entry_id: str, wants_envelope: bool, now_ms: int
+        self, queue: str, options: Subscription, topic: str, entry_id: str, now_ms: int
     ) -> NewMessage | None:
         """Return a queue's copy, or None if the message's own TTL has ended.
 
         `entry_id` is the message ID of this entry in the topic's log.
         """
-        message = self.envelope if wants_envelope and self.envelope else self.message
+        message = self.envelope if options.envelope and self.envelope else self.message
         age_ms = max(0, now_ms - self.published_ms)
         if 0 < message.ttl_ms <= age_ms:
             return None
@@ -64,7 +68,7 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
                 message, body=message.body.replace(self.provisional_id.encode(), final_id, 1)
             )
         if self.envelope is not None:
-            message = _apply_sns_group(message, queue)
+            message = _with_sns_group(message, queue, options)
         return replace(
             message,
             delay_ms=max(0, message.delay_ms - age_ms),
@@ -78,16 +82,23 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
 logged_message_decoder: Final = msgspec.msgpack.Decoder(LoggedMessage)
 
 
-def admit(message: NewMessage, settings: Settings) -> NewMessage | None:
+def admit(message: NewMessage, queue: str, settings: Settings, wall_ms: int) -> NewMessage | None:
     """Apply a queue's settings to a copy. Return None if the copy is older than the retention.
 
-    A message that is not a copy, such as one from a backup, is returned unchanged.
+    A message that is not a copy, such as most in a backup, is returned unchanged.
     """
-    if message.age_ms is None:
+    age_ms = message.age_ms
+    if age_ms is None:
         return message
-    if settings.retention_ms is not None and settings.retention_ms <= message.age_ms:
+    if settings.retention_ms is not None and settings.retention_ms <= age_ms:
         return None
-    delay_ms = settings.delay_ms - message.age_ms
+    if settings.follows_sqs and not is_fifo(queue) and message.group_id and _sns_group(message):
+        message = replace(message, group_id=None)
+    if (
+        message.wall_ms
+    ):  # A restore starts the retention of a pending copy again, but not its delay.
+        age_ms = max(0, wall_ms - message.wall_ms)
+    delay_ms = settings.delay_ms - age_ms
     return replace(message, delay_ms=delay_ms) if delay_ms > message.delay_ms else message
 
 
@@ -99,14 +110,21 @@ def publication_id(entry_id: str) -> str:
     return str(uuid5(NAMESPACE_URL, entry_id))
 
 
-def _apply_sns_group(message: NewMessage, queue: str) -> NewMessage:
-    """Make an SNS group ID order the message in a FIFO queue, and only label it in any other."""
+def _sns_group(message: NewMessage) -> str | None:
+    """Return the group ID in a message's `GROUP_HEADER`, if it has one."""
+    if message.headers is None or GROUP_HEADER.encode() not in message.headers:
+        return None
+    text = bytes(_headers_decoder.decode(message.headers).get(GROUP_HEADER, msgspec.Raw()))
+    return msgspec.json.decode(text, type=str) if text.startswith(b'"') else None
+
+
+def _with_sns_group(message: NewMessage, queue: str, options: Subscription) -> NewMessage:
+    """Apply the rules for an SNS group ID that need none of the queue's settings."""
     if is_fifo(queue):
-        if message.group_id is not None or GROUP_HEADER.encode() not in (message.headers or b""):
-            return message
-        group = _headers_decoder.decode(message.headers or b"{}").get(GROUP_HEADER)
-        return replace(message, group_id=msgspec.json.decode(group, type=str) if group else None)
+        return replace(message, group_id=message.group_id or _sns_group(message))
     if message.group_id is None:
         return message
     headers = {**_headers_decoder.decode(message.headers or b"{}"), GROUP_HEADER: message.group_id}
-    return replace(message, group_id=None, headers=_json.encode(headers))
+    # Only SNS's `Subscribe` sets `must_exist`, and it treats every queue as an SQS queue.
+    group_id = None if options.must_exist else message.group_id
+    return replace(message, group_id=group_id, headers=_json.encode(headers))

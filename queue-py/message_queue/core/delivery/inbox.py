@@ -71,7 +71,7 @@ class TopicInbox:
         positions = list(map(lsn_from_wire, op.positions))
         start = bisect_right(positions, position) if origin == op.origin else 0
         free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
-        messages, end = self._admit_leading(op, start, free_slots)
+        messages, end = self._admit_leading(op, start, free_slots, wall_ms)
         if end == start:
             if start:
                 return Response(200, _msgpack.encode(lsn_to_wire(position)))
@@ -93,13 +93,13 @@ class TopicInbox:
         return None
 
     def _admit_leading(
-        self, op: Transfer, start: int, free_slots: int
+        self, op: Transfer, start: int, free_slots: int, wall_ms: int
     ) -> tuple[list[NewMessage], int]:
         """Return the messages to store, and the index of the first message that does not fit."""
         settings = self._machine.queues.settings(op.queue)
         messages: list[NewMessage] = []
         for index in range(start, len(op.messages)):
-            if (message := admit(op.messages[index], settings)) is not None:
+            if (message := admit(op.messages[index], op.queue, settings, wall_ms)) is not None:
                 if len(messages) == free_slots:
                     return messages, index
                 messages.append(message)
