@@ -96,6 +96,7 @@ class UnreadableValue(CacheError):
     def __init__(self, key: str, reason: str) -> None:
         super().__init__(f"cannot read the value of {key!r}: {reason}")
         self.key = key
+        self._version = 0  # The version of the value if `entry` raised this, and otherwise 0.
 
 
 class ValueTooLarge(CacheError, ValueError):

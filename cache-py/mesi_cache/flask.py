@@ -81,12 +81,12 @@ class _Backend(BaseCache):
         failed_keys = frozenset(self._web_cache.set_many(mapping, self._to_ttl(timeout)))
         return [key for key in mapping if key not in failed_keys]
 
-    def inc(self, key: str, delta: int = 1) -> int:
-        """Atomically add to an integer, and return the sum. An absent key counts as 0."""
+    def inc(self, key: str, delta: Any = 1) -> Any:
+        """Atomically add to a number, and return the sum. An absent key counts as 0."""
         return self._web_cache.increment(key, delta, self._to_ttl(None))
 
-    def dec(self, key: str, delta: int = 1) -> int:
-        """Atomically subtract from an integer, and return the result. An absent key counts as 0."""
+    def dec(self, key: str, delta: Any = 1) -> Any:
+        """Atomically subtract from a number, and return the result. An absent key counts as 0."""
         return self.inc(key, -delta)
 
     def delete(self, key: str) -> bool:

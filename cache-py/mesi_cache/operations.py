@@ -24,7 +24,14 @@ from mesi_cache.core.records import (
     Write,
 )
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
-from mesi_cache.errors import CacheUnavailable, Entry, KeyReused, NotAnInteger, VersionMismatch
+from mesi_cache.errors import (
+    CacheUnavailable,
+    Entry,
+    KeyReused,
+    NotAnInteger,
+    UnreadableValue,
+    VersionMismatch,
+)
 from mesi_cache.serializers import Serializer, ValueCodec
 from mesi_cache.validation import (
     Duration,
@@ -119,7 +126,12 @@ class CacheOperations(ABC):
         found = self._found_or_none(key, await self._read(check_key(key)))
         if found is None:
             return None
-        return Entry(self._codec.decode(key, found.value), found.version, _remaining_ttl(found))
+        try:
+            value = self._codec.decode(key, found.value)
+        except UnreadableValue as error:
+            error._version = found.version
+            raise
+        return Entry(value, found.version, _remaining_ttl(found))
 
     async def ttl(self, key: str) -> float | None:
         """Read the remaining time to live of a value.

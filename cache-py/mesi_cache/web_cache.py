@@ -12,6 +12,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from mesi_cache.blocking import CacheClient, CacheNode
@@ -21,12 +22,13 @@ from mesi_cache.core.step import Unavailable
 from mesi_cache.errors import (
     CacheUnavailable,
     Entry,
+    NotAnInteger,
     UnreadableValue,
     ValueTooLarge,
     VersionMismatch,
 )
 from mesi_cache.log_labels import describe_without_key, label_key
-from mesi_cache.operations import MAX_VERSION
+from mesi_cache.operations import MAX_INCREMENT, MAX_VERSION
 from mesi_cache.serializers import PickleSerializer
 from mesi_cache.validation import MAX_TTL_S, check_prefix
 from mesi_cache.vendor.nodekit.client.arguments import read_timeout
@@ -36,6 +38,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Secrets = tuple[str | bytes | None, Iterable[str | bytes]]
 """The framework's secret key, and its earlier secret keys."""
+Create = Callable[[Any], bool]
+"""A function that writes a value if its key is absent, and returns whether it did."""
 
 MAX_CONFLICT_PAUSE_S = 0.02  # Before a compare-and-set is repeated.
 MAX_UNREADABLE_KEYS = 1_000
@@ -104,8 +108,8 @@ class WebCache:
         self._timeout_s = read_timeout(
             arguments.get("timeout"), arguments.get("timeout_s", DEFAULT_TIMEOUT_S)
         )
-        # The cache keys that `get` has reported as misses because their values are unreadable.
-        self._unreadable_keys: set[str] = set()
+        # Cache key -> the version of the unreadable value that was last reported as a miss.
+        self._unreadable_versions: dict[str, int] = {}
 
     def _to_cache_key(self, key: str) -> str:
         cache_key = f"{self._namespace}{key}"
@@ -118,12 +122,20 @@ class WebCache:
         cache_key = self._to_cache_key(key)
         try:
             return self.cache.get(cache_key, default)
+        except UnreadableValue:
+            entry = self._read_entry(cache_key)  # Unlike `get`, this reveals the version.
+            return default if entry is None else entry.value
+
+    def _read_entry(self, cache_key: str) -> Entry | None:
+        """Return the entry, or None if it is absent or unreadable. Record an unreadable version."""
+        try:
+            return self.cache.entry(cache_key)
         except UnreadableValue as error:
             log.warning("treating a value as a miss: %s", describe_without_key(error))
-            if len(self._unreadable_keys) >= MAX_UNREADABLE_KEYS:
-                self._unreadable_keys.clear()
-            self._unreadable_keys.add(cache_key)
-            return default
+            if len(self._unreadable_versions) >= MAX_UNREADABLE_KEYS:
+                self._unreadable_versions.clear()
+            self._unreadable_versions[cache_key] = error._version
+            return None
 
     def has(self, key: str) -> bool:
         """Return whether `get` would find a value."""
@@ -163,51 +175,33 @@ class WebCache:
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Write a value if the key is absent, and return whether it was written.
 
-        An unreadable value counts as absent only after `get` has reported it as a miss. Otherwise
-        it may be a lock that a process with another secret holds.
+        An unreadable value counts as absent only if `get` has reported that very value as a miss.
+        Any other may be a lock that a process with another secret holds.
         """
         if _has_expired(ttl):
             return not self.has(key)
         cache_key = self._to_cache_key(key)
-        write = self._replace_unreadable if cache_key in self._unreadable_keys else self.cache.add
-        self._unreadable_keys.discard(cache_key)
         try:
-            return self._attempt(lambda: write(cache_key, value, ttl=_limit(ttl)), False)
+            return self._attempt(lambda: self._add(cache_key, value, ttl), False)
         except ValueTooLarge as error:
             log.warning("not caching %s: %s", label_key(cache_key), error)
             return False
 
-    def _replace_unreadable(self, key: str, value: Any, *, ttl: float | None) -> bool:
-        """Atomically write a value if the cache key `key` is absent or its value is unreadable."""
-        try:
-            self.cache.cas(key, 0, value, ttl=ttl)
-        except VersionMismatch as mismatch:
-            version = mismatch.version
-        else:
-            return True
-        try:
-            if self.cache.entry(key) is not None:
-                return False
-            version = 0  # The value has expired or was deleted.
-        except UnreadableValue:
-            pass  # If this is a later value than `version`, the write below fails.
-        try:
-            self.cache.cas(key, version, value, ttl=ttl)
-        except VersionMismatch:
-            return False
-        return True
+    def _add(self, cache_key: str, value: Any, ttl: float | None) -> bool:
+        """Atomically write a value if the key is absent or still has the value that was a miss."""
+        if version := self._unreadable_versions.pop(cache_key, 0):
+            with suppress(VersionMismatch):  # The value has been replaced or is gone.
+                self.cache.cas(cache_key, version, value, ttl=_limit(ttl))
+                return True
+        return self.cache.add(cache_key, value, ttl=_limit(ttl))
 
     def get_or_set(self, key: str, create_value: Callable[[], Any], ttl: float | None) -> Any:
         """Return the value of `key`. If it is absent or cannot be decoded, write a new value."""
-        try:
-            value, write = self.cache.get(self._to_cache_key(key), _ABSENT), self.add
-        except UnreadableValue as error:  # `add` would fail until the value expires.
-            log.warning("replacing a value: %s", describe_without_key(error))
-            value, write = _ABSENT, self.set
+        value = self.get(key, _ABSENT)
         if value is not _ABSENT:
             return value
         value = create_value()
-        write(key, value, ttl)
+        self.add(key, value, ttl)
         return self.get(key, value)  # Another caller may have added a value first.
 
     def set_many(self, values: Mapping[str, Any], ttl: float | None) -> list[str]:
@@ -241,9 +235,18 @@ class WebCache:
             log.warning("ignoring a failed write to the cache: %s", describe_without_key(error))
             return on_outage
 
-    def increment(self, key: str, delta: int, ttl: float | None) -> int:
-        """Atomically add to an integer. An absent key counts as 0 and is created with `ttl`."""
-        return self.cache.incr(self._to_cache_key(key), delta, ttl=_limit(ttl))
+    def increment(self, key: str, delta: Any, ttl: float | None) -> Any:
+        """Atomically add to a number. An absent key counts as 0 and is created with `ttl`."""
+        cache_key = self._to_cache_key(key)
+        if type(delta) is int and abs(delta) <= MAX_INCREMENT:
+            with suppress(NotAnInteger):
+                return self.cache.incr(cache_key, delta, ttl=_limit(ttl))
+        try:
+            return self._increment_with_cas(
+                cache_key, delta, partial(self._add, cache_key, ttl=ttl)
+            )
+        except TypeError as error:
+            raise NotAnInteger(f"cannot add to the value of {cache_key!r}: {error}") from error
 
     def increment_existing(self, key: str, delta: Any) -> Any:
         """Atomically add to a number and keep its expiry time. Raise KeyError if it is absent."""
@@ -251,31 +254,34 @@ class WebCache:
         total = self.cache._incr_existing(cache_key, delta)
         return self._increment_with_cas(cache_key, delta) if total is None else total
 
-    def _increment_with_cas(self, cache_key: str, delta: Any) -> Any:
-        """Compute the sum in this process, and retry after conflicts until the timeout."""
+    def _increment_with_cas(self, cache_key: str, delta: Any, create: Create | None = None) -> Any:
+        """Compute the sum in this process, and retry after conflicts until the timeout.
+
+        For an absent key, pass the sum to `create`. Without that function, raise KeyError.
+        """
         deadline_s = time.monotonic() + self._timeout_s
-        while (entry := self._read_for_update(cache_key)) is not None:
-            total = entry.value + delta
-            with suppress(VersionMismatch):
-                self.cache.cas(cache_key, entry.version, total)
+        while True:
+            if (entry := self._read_for_update(cache_key)) is not None:
+                total = entry.value + delta
+                with suppress(VersionMismatch):
+                    self.cache.cas(cache_key, entry.version, total)
+                    return total
+            elif create is None:
+                raise KeyError(cache_key)
+            elif create(total := 0 + delta):
                 return total
             if time.monotonic() >= deadline_s:
                 raise CacheUnavailable(Unavailable(True, "The key keeps changing"), cache_key)
             time.sleep(random.uniform(0, MAX_CONFLICT_PAUSE_S))  # noqa: S311 - jitter
-        raise KeyError(cache_key)
 
     def _read_for_update(self, cache_key: str) -> Entry | None:
         """Return the entry, or None if it is absent or unreadable. Raise during an outage."""
-        try:
-            entry = self.cache.entry(cache_key)
-            if entry is None and self._misses_on_outage:
-                # The miss may hide an outage. A write reports that, and this one never matches.
-                with suppress(VersionMismatch):
-                    self.cache.cas(cache_key, MAX_VERSION, 0)
-                entry = self.cache.entry(cache_key)
-        except UnreadableValue as error:
-            log.warning("treating a value as a miss: %s", describe_without_key(error))
-            return None
+        entry = self._read_entry(cache_key)
+        if entry is None and self._misses_on_outage:
+            # The miss may hide an outage. A write reports that, and this one never matches.
+            with suppress(VersionMismatch):
+                self.cache.cas(cache_key, MAX_VERSION, 0)
+            entry = self._read_entry(cache_key)
         return entry
 
     def delete(self, key: str) -> bool:

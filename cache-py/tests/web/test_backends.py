@@ -17,6 +17,7 @@ import pytest
 from cache_support.embedded_nodes import free_ports
 from mesi_cache import web_cache
 from mesi_cache.blocking import CacheNode, CacheUnavailable, PickleSerializer
+from mesi_cache.errors import NotAnInteger
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
 
@@ -79,6 +80,49 @@ def test_add_replaces_an_unreadable_value_after_a_miss(
     assert (first.get("banner"), second.has_key("banner")) == (None, False)
     assert (first.add("banner", "first"), second.add("banner", "second")) == (True, False)
     assert second.get("banner") == "first"
+
+
+@pytest.mark.parametrize("is_taken_again", [False, True])
+def test_add_replaces_only_the_value_that_was_a_miss(
+    create_backend: CreateBackend, url: str, is_taken_again: bool
+) -> None:
+    old, new = (create_backend(url, signer=signer) for signer in ("old", "new"))
+    old.set("job", "held")
+    assert new.get("job") is None
+    old.delete("job")
+    if is_taken_again:
+        assert old.add("job", "held")
+    assert new.add("job", "mine") != is_taken_again
+
+
+def test_get_or_set_keeps_a_value_that_was_written_meanwhile(
+    create_backend: CreateBackend, url: str
+) -> None:
+    old, new = (create_backend(url, signer=signer) for signer in ("old", "new"))
+    old.set("report", "first")
+    assert new.get_or_set("report", lambda: old.set("report", "second") or "mine") == "mine"
+    assert old.get("report") == "second"
+
+
+@pytest.mark.parametrize(
+    ("value", "delta"), [(1.5, 1), (1, 0.5), (1, 2**53 + 1), (2**63 - 1, 1), (None, 0.5)]
+)
+def test_flask_inc_adds_numbers_that_a_node_cannot(
+    create_backend: CreateBackend, url: str, value: Any, delta: Any
+) -> None:
+    pytest.importorskip("flask_caching")
+    from mesi_cache.flask import ClientCache
+
+    shared = web_cache.WebCache(url, {}, "flask:", lambda: ("s", ()), is_embedded=False)
+    cache = ClientCache(shared)
+    cache.delete("number")
+    if value is not None:
+        cache.set("number", value)
+    assert cache.inc("number", delta) == cache.get("number") == (value or 0) + delta
+    assert shared.cache.ttl("flask:number") is not None
+    cache.set("number", "text")
+    with pytest.raises(NotAnInteger):
+        cache.inc("number", delta)
 
 
 def test_incr_is_one_request_on_a_busy_counter(create_backend: CreateBackend, url: str) -> None:
