@@ -132,6 +132,8 @@ class MembershipChanges:
         members = self._machine.membership.members
         if self._me in members.names and members.version:  # The version is 0 until it has joined.
             return None
+        if not self._cluster and not self._config.join:
+            return "This node has not finished joining: if this persists, restart it with --join"
         if not self._cluster:
             return f"Waiting to join through {', '.join(self._config.join)}"
         return "This node has left the cluster"
@@ -339,13 +341,14 @@ class MembershipChanges:
         membership, connected = self._machine.membership, self._require_peers().connected
         members, names = membership.members, self._machine.names
         backups, change = BackupStatus(self._machine), None
-        if members.previous:
+        changing = members if members.previous else self._pending_members()
+        if changing is not None:
             change = {
                 "joining": [
-                    self._url_of(name) for name in members.names if name not in members.previous
+                    self._url_of(name) for name in changing.names if name not in changing.previous
                 ],
                 "leaving": [
-                    self._url_of(name) for name in members.previous if name not in members.names
+                    self._url_of(name) for name in changing.previous if name not in changing.names
                 ],
                 "waits_for": [self._url_of(name) for name in membership.pending_sources],
             }
@@ -364,6 +367,14 @@ class MembershipChanges:
             "backups": backups.describe(now_ms()),
             "warnings": self.shared_process_warnings(),
         }
+
+    def _pending_members(self) -> Members | None:
+        """Return the list that begins a decided change, if this node has not switched to it yet.
+
+        The switch first deletes the node's backups, which can take seconds.
+        """
+        pending = self._adopting
+        return pending if pending is not None and pending.previous else None
 
     def shared_process_warnings(self) -> list[str]:
         """Return a warning for each process that runs several members."""

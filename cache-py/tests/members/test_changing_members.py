@@ -25,6 +25,7 @@ import pytest
 from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from mesi_cache.node.failover import Failover
+from mesi_cache.storage.main_memory import MainMemory
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full
@@ -202,6 +203,30 @@ def test_leave_is_reported_as_accepted_if_a_member_stores_the_view_late(
         await assert_all_keys_present(members[0])
 
     workers.run(main, seed=17)
+
+
+def test_change_is_listed_while_a_member_deletes_its_backups(
+    workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep_only = MainMemory.keep_only
+
+    async def delete_slowly(*args: Any) -> None:
+        await asyncio.sleep(6)
+        await keep_only(*args)
+
+    async def main(loop: StreamLoop) -> None:
+        a, b, _ = await start_cluster(workers, tmp_path)
+        driver = b.cache._member.require_node()
+        await until(lambda: driver.members()["backups"]["state"] == "in_sync", "backups exist")
+        await asyncio.sleep(1)
+        monkeypatch.setattr(MainMemory, "keep_only", delete_slowly)
+        status, _ = await post_admin(b, 2, "/admin/leave", addr="127.0.0.1:3")
+        assert status == 503
+        assert driver.members()["change"]["leaving"] == ["http://127.0.0.1:3"]
+        await wait_settled(a, b)
+        assert driver.members()["change"] is None
+
+    workers.run(main, seed=1)
 
 
 def test_versions_are_not_reused_after_disk_loss(workers: Workers, tmp_path: Path) -> None:
