@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import msgspec
 
@@ -18,16 +19,27 @@ from mesi_cache.config import Config
 from mesi_cache.storage.members_file import MEMBERS_FILE, StoredMembership
 from mesi_cache.vendor.nodekit.system import files
 
+_TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})
+
+
+def directory_name(address: str) -> str:
+    """Return the default ID of the member at `address`, which also names its data directory."""
+    return address.translate(_TO_DIRECTORY_NAME)
+
 
 def startup_configs(slots: Sequence[Config]) -> list[Config]:
     """Return the configuration for each slot: existing members first, then joining ones."""
     member_urls = {url for slot in slots for url in _read_member_urls(slot)}
     if not member_urls or len(slots) == 1:
         return list(slots)  # Either the first start, or a single member that may have moved.
+    new_urls = {slot.url for slot in slots} - member_urls
+    # A member that has never had a peer would adopt the new addresses as initial members. It must
+    # not if one of them may be joining already, because a joining node has a different name.
+    hidden_urls = new_urls if len(member_urls) == 1 else set()
     configs = [
-        slot
-        if slot.url in member_urls
-        else replace(slot, peers=(), join=tuple(sorted(member_urls)))
+        replace(slot, peers=(), join=tuple(sorted(member_urls)))
+        if slot.url in new_urls
+        else replace(slot, peers=tuple(url for url in slot.peers if url not in hidden_urls))
         for slot in slots
     ]
     return sorted(configs, key=lambda slot: bool(slot.join))
@@ -46,19 +58,20 @@ def archive_data_dir(slot: Config) -> None:
 
 def has_left(slot: Config) -> bool:
     """Return whether the directory of `slot` belongs to a member that has left the cluster."""
-    state = _read_membership(slot)
+    state = read_membership(slot.data_dir)
     return state is not None and state.has_left
 
 
 def _read_member_urls(slot: Config) -> set[str]:
     """Return the member URLs in the data directory of `slot`, or none if it has not joined."""
-    state = _read_membership(slot)
+    state = read_membership(slot.data_dir)
     return {*state.addresses.values()} if state is not None and state.cluster else set()
 
 
-def _read_membership(slot: Config) -> StoredMembership | None:
+def read_membership(directory: Path) -> StoredMembership | None:
+    """Return the member list in a data directory, or None if it is absent or unreadable."""
     try:
-        content = (slot.data_dir / MEMBERS_FILE).read_bytes()
+        content = (directory / MEMBERS_FILE).read_bytes()
         return msgspec.json.decode(content, type=StoredMembership)
     except (OSError, msgspec.MsgspecError):
         return None  # Opening this slot reports an unreadable file. The other slots stay usable.

@@ -29,6 +29,7 @@ from mesi_cache.embedded.address_list import (
     startup_configs,
 )
 from mesi_cache.embedded.fork_guard import close_resources, delaying_forks, open_resources
+from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.node.member import Member, MemberResources, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
@@ -42,7 +43,9 @@ VACANCY_CHECK_S = 0.25  # A slot gets a stand-in after two consecutive checks fi
 RELEASE_PATH = "/peer/room"
 
 
-async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResources:
+async def claim_slot(
+    slots: Sequence[Config], check: SlotCheck, timeout_s: float
+) -> MemberResources:
     """Open the first slot that is free or becomes free within `timeout_s`.
 
     Raises:
@@ -53,6 +56,7 @@ async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResourc
     started_at = next_request_at = loop.time()
     unusable_urls: set[str] = set()
     while True:
+        await asyncio.to_thread(check.run)  # The members can change while this process waits.
         errors: list[ConfigError] = []
         for slot in await asyncio.to_thread(_prepare_slots, slots):
             try:

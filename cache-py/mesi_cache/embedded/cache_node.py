@@ -14,6 +14,7 @@ running node, calls raise `NotRunning`.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from threading import get_ident
@@ -30,8 +31,10 @@ from mesi_cache.core.counters import Counters
 from mesi_cache.core.records import Operation, Outcome
 from mesi_cache.core.step import Found
 from mesi_cache.core.stored_form import MARKER_START
+from mesi_cache.embedded.address_list import directory_name
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.embedded.member_operations import MemberOperations
+from mesi_cache.embedded.slot_check import Layout
 from mesi_cache.memoize import Cache, Memoizer, Shared
 from mesi_cache.operations import found_or_raise
 from mesi_cache.serializers import Serializer
@@ -92,7 +95,7 @@ class CacheNode(MemberOperations, Memoizer):
             peers: The URLs of the other members.
             id: The node's ID. The default is derived from the address.
             data_dir: The data directory. The default is `data/<id>`. With a list of addresses, each
-                address gets its own subdirectory.
+                address gets its own subdirectory, and each cluster needs its own `data_dir`.
             serializer: An object with `dumps` and `loads` that encodes values and memoized results,
                 such as a `PickleSerializer`. The default is JSON.
             miss_on_outage: Whether reads treat an unavailable key as absent, instead of raising
@@ -112,7 +115,7 @@ class CacheNode(MemberOperations, Memoizer):
             raise ConfigError("id cannot be used with several addresses: omit it")
 
         def config_for(address: str) -> Config:
-            node_id = id or address.translate(_TO_DIRECTORY_NAME)
+            node_id = id or directory_name(address)
             return parse(
                 _to_argv(
                     {
@@ -127,7 +130,13 @@ class CacheNode(MemberOperations, Memoizer):
 
         is_list = not isinstance(addr, str)
         slots = [config_for(address) for address in addrs]
-        member = EmbeddedMember(slots, config_for if is_list else None, self._update_hit_path)
+        list_layout = Layout.DEFAULT if data_dir is None else Layout.CHOSEN
+        member = EmbeddedMember(
+            slots,
+            config_for if is_list else None,
+            list_layout if is_list else Layout.SINGLE,
+            self._update_hit_path,
+        )
         super().__init__(member, serializer, miss_on_outage=miss_on_outage)
         self.memoized = Shared()
         self._hit_path: _HitPath = _NO_HIT_PATH
@@ -144,7 +153,8 @@ class CacheNode(MemberOperations, Memoizer):
             The node itself.
 
         Raises:
-            ConfigError: The port or the data directory is unavailable.
+            ConfigError: The port or the data directory is unavailable, or the list of addresses
+                has changed in a way that would abandon the stored keys.
         """
         await self._member.start()
         return self
@@ -284,9 +294,6 @@ class CacheNode(MemberOperations, Memoizer):
         return self, self._codec.serializer
 
 
-_TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})
-
-
 def _to_argv(flags: Mapping[str, object]) -> list[str]:
     """Convert keyword arguments to command-line flags. Omit those that are None or False."""
     argv: list[str] = []
@@ -305,5 +312,6 @@ def _choose_directory(data_dir: str | Path | None, node_id: str, *, is_list: boo
     if data_dir is None:
         return None
     # Earlier releases accepted `data_dir` with a list of one address, and used it directly.
-    has_own_data = (Path(data_dir) / "identity.json").exists()
+    # Unlike `Path.exists`, this does not raise if access is denied. `start` reports that.
+    has_own_data = os.path.exists(Path(data_dir) / "identity.json")
     return Path(data_dir) / node_id if is_list and not has_own_data else Path(data_dir)

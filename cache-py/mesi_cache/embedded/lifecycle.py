@@ -18,6 +18,7 @@ from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, claim_slot
 from mesi_cache.embedded.fork_guard import close_resources
 from mesi_cache.embedded.host_loop import HostLoop, running_members
+from mesi_cache.embedded.slot_check import Layout, SlotCheck
 from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node import NodeDriver
 from mesi_cache.node.member import Member, MemberResources, SlotInUseError
@@ -49,6 +50,7 @@ class EmbeddedMember:
     Args:
         slots: The configuration of each address that the member may claim.
         config_for: Returns the configuration for any address. None unless workers share a list.
+        layout: Where the data directories of the slots are.
         on_change: Called when the node becomes available or unavailable.
     """
 
@@ -56,6 +58,7 @@ class EmbeddedMember:
         self,
         slots: Sequence[Config],
         config_for: Callable[[str], Config] | None,
+        layout: Layout,
         on_change: Callable[[], None],
     ) -> None:
         self.node: NodeDriver | None = None
@@ -63,6 +66,7 @@ class EmbeddedMember:
         self.slot_urls = frozenset(slot.url for slot in slots)
         self._slots = slots
         self._config_for = config_for
+        self._layout = layout
         self._on_change = on_change
         self._resources: MemberResources | None = None
         self._member: Member | None = None
@@ -98,13 +102,14 @@ class EmbeddedMember:
         local_urls = {
             member.config.url for member in running_members if isinstance(member, EmbeddedMember)
         }
+        check = SlotCheck(self._slots, self._layout, local_urls)
         all_held_locally = local_urls.issuperset(self.slot_urls)
         if all_held_locally:
             timeout_s = 0.0
         else:
             timeout_s = SLOT_TIMEOUT_S if has_several_slots else SINGLE_SLOT_TIMEOUT_S
         try:
-            await self._serve(await claim_slot(self._slots, timeout_s))
+            await self._serve(await claim_slot(self._slots, check, timeout_s))
         except SlotInUseError as e:
             if all_held_locally or not has_several_slots:
                 self.host = None
@@ -112,17 +117,17 @@ class EmbeddedMember:
                     raise type(e)(f"{e} ({_HELD_LOCALLY})") from None
                 raise
             self._not_running_reason = "no address is free: list one address for each process"
-            self._spawn(self._claim_in_background())
+            self._spawn(self._claim_in_background(check))
         except BaseException:
             self.host = None
             raise
         running_members.add(self)
 
-    async def _claim_in_background(self) -> None:
+    async def _claim_in_background(self, check: SlotCheck) -> None:
         """Wait for a slot and start serving. Try again after any error."""
         while True:
             try:
-                await self._serve(await self._wait_for_slot())
+                await self._serve(await self._wait_for_slot(check))
             except Exception as e:  # The cause may be temporary, such as a full disk.
                 if self._not_running_reason != str(e):
                     self._not_running_reason = str(e)
@@ -131,12 +136,12 @@ class EmbeddedMember:
             else:
                 return
 
-    async def _wait_for_slot(self) -> MemberResources:
+    async def _wait_for_slot(self, check: SlotCheck) -> MemberResources:
         try:
-            return await claim_slot(self._slots, SLOT_WARNING_S)
+            return await claim_slot(self._slots, check, SLOT_WARNING_S)
         except SlotInUseError:
             log.warning("cache node: %s", self._not_running_reason)
-            return await claim_slot(self._slots, float("inf"))
+            return await claim_slot(self._slots, check, float("inf"))
 
     async def _serve(self, resources: MemberResources) -> None:
         try:

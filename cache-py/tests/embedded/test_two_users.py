@@ -98,3 +98,14 @@ def test_worker_names_an_inaccessible_file_and_uses_another_address(
     result = site.run(SITE_USER, "wait_for_peers(1); print(cache.url)")
     assert result.stdout == f"http://127.0.0.1:{site.ports[1]}\n", result.stderr
     assert str(file) in result.stderr
+
+
+@pytest.mark.parametrize("mode", [0o700, 0o755])
+def test_another_user_gets_a_cache_error_that_names_the_path(site: Site, mode: int) -> None:
+    assert site.run(SITE_USER, "wait_for_peers(2)").returncode == 0
+    for directory in (site.home, site.data_dir.parent):
+        directory.chmod(0o755)
+    site.data_dir.chmod(mode)
+    code = "try: cache.get('k')\nexcept sys.modules['mesi_cache'].CacheError as e: print(e)"
+    result = site.run(SITE_USER + 1, code)
+    assert str(site.data_dir) in result.stdout, result.stderr
