@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from mesi_cache.storage.ownership import create_directory
+from mesi_cache.storage.ownership import create_directory, remove_unfinished_files
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
 
@@ -62,12 +62,13 @@ def open_directory(path: Path, identity: Identity) -> DataDir:
         if str(e).endswith("is in use by another process"):
             raise DirectoryInUseError(str(e)) from None
         raise
-    if directory.identity is None:
-        try:
+    try:
+        remove_unfinished_files(path)
+        if directory.identity is None:
             directory.claim(identity)
-        except OSError as e:
-            directory.close()
-            raise ConfigError(f"{e.filename or path}: {e.strerror or e}") from e
+    except OSError as e:
+        directory.close()
+        raise ConfigError(f"{e.filename or path}: {e.strerror or e}") from e
     return directory
 
 

@@ -38,6 +38,17 @@ def give_files_to_owner(directory: Path) -> None:
     _give_to_owner(directory, None)
 
 
+def remove_unfinished_files(directory: Path) -> None:
+    """Delete the temporary files of interrupted writes. The caller must have locked `directory`.
+
+    If root is killed before it has transferred such a file, the directory's owner cannot open the
+    file, and every later write through it would fail.
+    """
+    for path in directory.glob("*.json.new"):
+        if _is_node_file(path.name):
+            path.unlink(missing_ok=True)
+
+
 def _give_to_owner(directory: Path, name: str | None) -> None:
     """Transfer the entry `name`, or all of the node's files if `name` is None."""
     if sys.platform == "win32" or os.geteuid() != 0:

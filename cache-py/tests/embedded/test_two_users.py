@@ -109,3 +109,12 @@ def test_another_user_gets_a_cache_error_that_names_the_path(site: Site, mode: i
     code = "try: cache.get('k')\nexcept sys.modules['mesi_cache'].CacheError as e: print(e)"
     result = site.run(SITE_USER + 1, code)
     assert str(site.data_dir) in result.stdout, result.stderr
+
+
+def test_owner_can_write_after_root_was_killed_during_a_write(site: Site) -> None:
+    assert site.run(SITE_USER, "wait_for_peers(2)").returncode == 0
+    for directory in site.data_dir.iterdir():
+        (directory / "started.json.new").touch(0o600)
+    result = site.run(SITE_USER, "print(cache.incr('runs'))")
+    assert result.stdout == "1\n", result.stderr
+    assert "Permission denied" not in result.stderr
