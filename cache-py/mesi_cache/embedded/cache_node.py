@@ -34,7 +34,6 @@ from mesi_cache.core.stored_form import MARKER_START
 from mesi_cache.embedded.address_list import directory_name
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.embedded.member_operations import MemberOperations
-from mesi_cache.embedded.slot_check import Layout
 from mesi_cache.memoize import Cache, Memoizer, Shared
 from mesi_cache.operations import found_or_raise
 from mesi_cache.serializers import Serializer
@@ -95,7 +94,7 @@ class CacheNode(MemberOperations, Memoizer):
             peers: The URLs of the other members.
             id: The node's ID. The default is derived from the address.
             data_dir: The data directory. The default is `data/<id>`. With a list of addresses, each
-                address gets its own subdirectory, and each cluster needs its own `data_dir`.
+                address gets its own subdirectory.
             serializer: An object with `dumps` and `loads` that encodes values and memoized results,
                 such as a `PickleSerializer`. The default is JSON.
             miss_on_outage: Whether reads treat an unavailable key as absent, instead of raising
@@ -130,13 +129,7 @@ class CacheNode(MemberOperations, Memoizer):
 
         is_list = not isinstance(addr, str)
         slots = [config_for(address) for address in addrs]
-        list_layout = Layout.DEFAULT if data_dir is None else Layout.CHOSEN
-        member = EmbeddedMember(
-            slots,
-            config_for if is_list else None,
-            list_layout if is_list else Layout.SINGLE,
-            self._update_hit_path,
-        )
+        member = EmbeddedMember(slots, config_for if is_list else None, self._update_hit_path)
         super().__init__(member, serializer, miss_on_outage=miss_on_outage)
         self.memoized = Shared()
         self._hit_path: _HitPath = _NO_HIT_PATH

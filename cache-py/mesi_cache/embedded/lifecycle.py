@@ -18,7 +18,7 @@ from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, claim_slot
 from mesi_cache.embedded.fork_guard import close_resources
 from mesi_cache.embedded.host_loop import HostLoop, running_members
-from mesi_cache.embedded.slot_check import Layout, SlotCheck
+from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node import NodeDriver
 from mesi_cache.node.member import Member, MemberResources, SlotInUseError
@@ -50,7 +50,6 @@ class EmbeddedMember:
     Args:
         slots: The configuration of each address that the member may claim.
         config_for: Returns the configuration for any address. None unless workers share a list.
-        layout: Where the data directories of the slots are.
         on_change: Called when the node becomes available or unavailable.
     """
 
@@ -58,7 +57,6 @@ class EmbeddedMember:
         self,
         slots: Sequence[Config],
         config_for: Callable[[str], Config] | None,
-        layout: Layout,
         on_change: Callable[[], None],
     ) -> None:
         self.node: NodeDriver | None = None
@@ -66,7 +64,6 @@ class EmbeddedMember:
         self.slot_urls = frozenset(slot.url for slot in slots)
         self._slots = slots
         self._config_for = config_for
-        self._layout = layout
         self._on_change = on_change
         self._resources: MemberResources | None = None
         self._member: Member | None = None
@@ -102,7 +99,7 @@ class EmbeddedMember:
         local_urls = {
             member.config.url for member in running_members if isinstance(member, EmbeddedMember)
         }
-        check = SlotCheck(self._slots, self._layout, local_urls)
+        check = SlotCheck(self._slots, local_urls, is_list=self._config_for is not None)
         all_held_locally = local_urls.issuperset(self.slot_urls)
         if all_held_locally:
             timeout_s = 0.0

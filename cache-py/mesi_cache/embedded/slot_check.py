@@ -3,6 +3,7 @@
 A changed address list keeps its keys only through an address that is already a member (see
 `address_list.py`). Without one, the addresses would form a second, empty cluster. The first cluster
 would then miss all later writes, and serve outdated values if its addresses were listed again.
+On disk, that looks the same as two programs that share a directory, so it only causes a warning.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Collection, Iterable, Sequence
-from enum import Enum, auto
 from pathlib import Path
 
 from mesi_cache.config import Config, ConfigError
@@ -25,29 +25,21 @@ class UnusableDataError(ConfigError, CacheError):
     """The node cannot start with its data directory. A call that starts the node raises this."""
 
 
-class Layout(Enum):
-    """The location of the slots' directories, which other programs may or may not share."""
-
-    SINGLE = auto()  # The node has one address instead of a list, and its neighbors are unrelated.
-    DEFAULT = auto()  # They are in `data/`, where every program in the working directory stores.
-    CHOSEN = auto()  # They are in the program's own `data_dir`, which holds one cluster.
-
-
 class SlotCheck:
     """The check that a node can use its slots without abandoning or mixing stored keys.
 
     Args:
         slots: The configuration of each address in the list.
-        layout: Where the directories of the slots are.
         local_urls: The URLs of the nodes that run in this process. The program still uses their
             clusters, so `slots` is not a replacement for their lists.
+        is_list: Whether the program passed a list. A single address has unrelated neighbors.
     """
 
     def __init__(
-        self, slots: Sequence[Config], layout: Layout, local_urls: Collection[str]
+        self, slots: Sequence[Config], local_urls: Collection[str], *, is_list: bool
     ) -> None:
         self._slots = slots
-        self._layout = layout
+        self._is_list = is_list
         self._local_urls = local_urls
         self._root = slots[0].data_dir.parent
         self._listed_urls = {slot.url for slot in slots}
@@ -61,7 +53,7 @@ class SlotCheck:
                 f"permission denied for {denied_paths[0]}: run this process as the user that owns "
                 "the cache's data directory, or as root"
             )
-        if self._layout is not Layout.SINGLE:
+        if self._is_list:
             self._check_list()
 
     def _check_list(self) -> None:
@@ -142,7 +134,7 @@ class SlotCheck:
         overlapping = {
             path: state for path, state in others.items() if _urls(state) & self._listed_urls
         }
-        if others and (unjoined or overlapping or self._layout is Layout.CHOSEN):
+        if others and (unjoined or overlapping):
             raise UnusableDataError(self._describe_abandoned(overlapping or others, unjoined))
         if unjoined:
             raise UnusableDataError(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -40,19 +39,11 @@ async def fail(*_: object, **__: object) -> None:
 
 
 @pytest.mark.full
-def test_disjoint_list_is_rejected_and_both_remedies_work(workers: Workers) -> None:
+def test_all_addresses_can_be_replaced_in_two_steps(workers: Workers) -> None:
     async def main(loop: StreamLoop) -> None:
         assert await run_program(workers, [1, 2], "own") == 1
-        for ports in ([3, 4], [3]):
-            with pytest.raises(ConfigError, match=r"127\.0\.0\.1:1"):
-                await run_program(workers, ports, "own")
         assert await run_program(workers, [2, 3], "own") == 2
         assert await run_program(workers, [3, 4], "own") == 3
-        with pytest.raises(ConfigError, match=r"127\.0\.0\.1:3"):
-            await run_program(workers, [1, 2], "own")
-        for port in (3, 4):
-            shutil.rmtree(f"own/127.0.0.1-{port}")
-        assert await run_program(workers, [1, 2], "own") == 1
 
     workers.run(main, seed=1)
 
@@ -78,27 +69,19 @@ def test_address_that_never_joined_does_not_count_as_a_member(
 
 
 @pytest.mark.full
-def test_programs_share_the_default_directory_but_no_list_spans_their_clusters(
-    workers: Workers, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("data_dir", [None, "data"])
+def test_programs_share_a_directory_but_no_list_spans_their_clusters(
+    workers: Workers, caplog: pytest.LogCaptureFixture, data_dir: str | None
 ) -> None:
     async def main(loop: StreamLoop) -> None:
         for count in (1, 2):
             for ports in ([1, 2], [3, 4]):
-                assert await run_program(workers, ports, None) == count
+                assert await run_program(workers, ports, data_dir) == count
         assert caplog.text.count(str(Path("data/127.0.0.1-1"))) == 1
         with pytest.raises(ConfigError, match="different clusters"):
-            await run_program(workers, [1, 3], None)
+            await run_program(workers, [1, 3], data_dir)
 
     workers.run(main, seed=3)
-
-
-def test_clusters_that_already_share_a_chosen_directory_keep_working(workers: Workers) -> None:
-    async def main(loop: StreamLoop) -> None:
-        for count, data_dir in enumerate((None, "data"), 1):
-            for ports in ([1], [2]):
-                assert await run_program(workers, ports, data_dir) == count
-
-    workers.run(main, seed=4)
 
 
 @pytest.mark.full
