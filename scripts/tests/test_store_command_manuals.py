@@ -142,7 +142,7 @@ async def test_renewing_all_certificates(setup):
 
 
 async def test_retiring_the_first_admin_token(setup):
-    bootstrap, *adopt, check = (
+    bootstrap, *adopt = (
         command
         for command, _ in shell_commands("secure-app-py/docs/tokens.md", "Retiring a static token")
     )
@@ -155,7 +155,7 @@ async def test_retiring_the_first_admin_token(setup):
     entries = json.loads((setup.root / "a" / "tokens.json").read_text())
     remove = f"echo {shlex.quote(json.dumps(entries[1:]))} > tokens.json"
     await setup.run_and_wait_for_reload({"a": remove, "b": copy}, message)
-    assert "file:ops" not in setup.run("a", check)
+    assert "adopted 0 tokens and 0 AppRoles" in setup.run("a", "\n".join(adopt))
 
     setup.run("a", "secure-store token list", exit_code=1)
     setup.run("a", "secure-store login --secret_id_file web.secret --out web.token")

@@ -55,10 +55,11 @@ async def adopt_tokens(context: RequestContext) -> Response:
         # The caller's roles, and the current or last roles of the other static token.
         bounds = service.role_sets(Principal("", principal.roles, static_names=(name,)))
         if not all(bounds):
-            raise access.forbidden_error(
-                f"{name} has no roles, so the adopted credentials would permanently have no "
-                "permission: give it its roles again first"
+            detail = (
+                f"{name} has no roles, so the adopted credentials would never have a permission. "
+                "Give it its roles again first"
             )
+            raise ApiError(409, "Token is suspended", detail=detail)
         adoption = Adoption(name, principal.name, bounds)
         approles, tokens = list(_find_approles(service, adoption)), _find_tokens(service, adoption)
         _authorize(context, approles, tokens)

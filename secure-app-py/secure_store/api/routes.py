@@ -286,6 +286,7 @@ ROUTES = reauthorize_reads(
         "Adopt the descendants of another static token",
         body=AdoptBody,
         response=responses.TokensAdopted,
+        error_statuses=(409,),
         headers=("X-Replication",),
         is_write=True,
     ),

@@ -228,7 +228,7 @@ def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     """
     result = run_admin_request(connection, lambda client: client.adopt_tokens(name))
     if not (result.tokens or result.approles):
-        warn(f"{process.program}: warning: nothing descends from {name}: check its spelling")
+        warn(f"{process.program}: warning: nothing descends from {name}, or it is misspelled")
     message = f"adopted {result.tokens} tokens and {result.approles} AppRoles from {name}"
     return report_revocation(message, Written(None, result.degraded))
 

@@ -518,6 +518,7 @@ class SecureClient(CredentialMethods):
 
         Raises:
             Forbidden: The client's token is not static, or lacks a permission.
+            Conflict: The other token has no roles.
         """
         body = _encode_fields(accessor=accessor)
         tokens = approles = 0

@@ -123,7 +123,7 @@ async def test_descendants_of_a_suspended_token_cannot_be_adopted(
 ) -> None:
     file = pair.root / "tokens0.json"
     ops, lead = json.loads(file.read_text())
-    for roles, status in (([], 403), (["admin"], 200)):
+    for roles, status in (([], 409), (["admin"], 200)):
         file.write_text(json.dumps([ops, {**lead, "roles": roles}]))
         reply = await pair.send(0, "ops", "POST", "/tokens/adopt", {"accessor": "file:lead"})
         assert reply.status == status

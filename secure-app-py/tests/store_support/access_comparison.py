@@ -263,6 +263,8 @@ class Comparison:
         statics = [token for token in model.files.tokens if token != OBSERVER]
         caller = self.random.choice([*statics, self._random_caller()])
         name = self.random.choice([n for n in STATIC_NAMES if n != getattr(caller, "name", "")])
+        if not all(model.current_roles(frozenset([name]))):
+            return  # A suspended token cannot be adopted, whatever the caller's permissions.
         is_allowed, body = model.may_adopt(caller, name), {"accessor": f"file:{name}"}
         if await self._attempt(caller, is_allowed, "POST", "/tokens/adopt", body):
             permissions = self._permissions()

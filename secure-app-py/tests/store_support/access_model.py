@@ -309,8 +309,6 @@ class Model:
         """Return whether a token may adopt. It must be static, and able to create everything."""
         if not (isinstance(caller, StaticToken) and self.allows(caller, "admin", "tokens")):
             return False
-        if not all(self.current_roles(frozenset([name]))):  # The other token is suspended.
-            return False
         holders = [c.approle if isinstance(c, SecretId) else c for c in self.adoptable(name)]
         return all(
             self.covers(caller, each.roles)
