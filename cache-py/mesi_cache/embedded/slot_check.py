@@ -101,7 +101,7 @@ class SlotCheck:
         neighbors: dict[Path, StoredMembership],
         unjoined: Sequence[Path],
     ) -> None:
-        """Reject a changed list until all initial members have started, as a change needs them."""
+        """Reject a changed list until all initial members have connected. A change needs them."""
         cluster = next(iter(members.values()))
         urls = _urls(cluster)
         has_remote_peers = not self._listed_urls.issuperset(self._slots[0].peers)
@@ -110,11 +110,14 @@ class SlotCheck:
         states = [s for s in (members | neighbors).values() if s.cluster == cluster.cluster]
         known_peers = {name for state in states for name in state.known_peers}
         missing = cluster.addresses.keys() - known_peers - {state.me for state in states}
-        # A member that has never had a peer adopts the new list, unless an address is joining.
+        # A member that has never had a peer adopts the new list, unless an address is joining. If
+        # other members have connected, they keep the old list, and the cluster would split.
+        if known_peers:
+            missing |= {state.me for state in states if not state.known_peers}
         if missing and (known_peers or unjoined):
             raise UnusableDataError(
                 f"the address list has changed, but the members {_join(missing)} have never "
-                f"started: run the program with the previous list ({_join(urls)}) until "
+                f"connected: run the program with the previous list ({_join(urls)}) until "
                 "GET /members shows all members as connected"
             )
 

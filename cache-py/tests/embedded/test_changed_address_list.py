@@ -85,14 +85,20 @@ def test_programs_share_a_directory_but_no_list_spans_their_clusters(
 
 
 @pytest.mark.full
-def test_list_cannot_change_before_all_members_have_started(workers: Workers) -> None:
+@pytest.mark.parametrize("has_run_alone", [False, True])
+def test_list_cannot_change_before_all_members_have_connected(
+    workers: Workers, has_run_alone: bool
+) -> None:
     async def main(loop: StreamLoop) -> None:
         peers = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
+        if has_run_alone:
+            alone = await workers.start(CacheNode("127.0.0.1:3", peers))
+            await alone.call(alone.cache.stop())
         running = [await workers.start(CacheNode(f"127.0.0.1:{port}", peers)) for port in (1, 2)]
         await asyncio.sleep(2)
         for worker in running:
             await worker.call(worker.cache.stop())
-        for ports in ([1, 2, 4], [3, 4]):
+        for ports in ([1, 2, 4], [3, 4], [1, 2, 3, 4], [1, 2]):
             with pytest.raises(ConfigError):
                 await run_program(workers, ports, None)
         assert await run_program(workers, [1, 2, 3], None) == 1
