@@ -136,7 +136,9 @@ def parse_response(request: Request, response: Response) -> Row:
         raise ValueError(message or f"{response.url} returned HTTP {status}")
     if status == 413:
         limit = f"the node's --max_body_bytes={row.limit}" if row.limit else "a proxy's limit"
-        raise ValueTooLarge(f"Request body too large: {len(request.body)} bytes exceed {limit}")
+        detail = f" ({row.detail})" if row.detail else ""
+        size = len(request.body)
+        raise ValueTooLarge(f"Request body too large: {size} bytes exceed {limit}{detail}")
     if status >= 500 and status != 501:
         return Row(definite=bool(row.definite), reason=message or f"HTTP status {status}")
     if not message:
