@@ -67,9 +67,9 @@ class NodeService:
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Response:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
         new_settings = msgspec.json.decode(changes, type=dict[str, Any])
-        if (new_settings.get("max_deliveries") is None) != (
-            new_settings.get("dead_letter") is None
-        ):
+        has_limit = new_settings.get("max_deliveries") is not None
+        has_target = new_settings.get("dead_letter") is not None
+        if has_limit != has_target:
             response = await self.execute(ShowQueue(queue))
             if response.status not in (200, 404):
                 return response

@@ -27,7 +27,7 @@ from message_queue.core.operations import NewMessage, Subscription
 SEPARATOR: Final = "\0"
 """A character that no name contains."""
 GROUP_HEADER: Final = "AWS.MessageGroupId"
-"""The header that holds an SQS or SNS group ID that does not affect the order of delivery."""
+"""The header that holds an SQS or SNS group ID. Only `group_id` affects the order of delivery."""
 AGE_STEP_MS: Final = 100
 """A copy's age is rounded down to a multiple of this, so that copies can share their metadata."""
 _json = msgspec.json.Encoder()
@@ -85,7 +85,7 @@ logged_message_decoder: Final = msgspec.msgpack.Decoder(LoggedMessage)
 def admit(message: NewMessage, queue: str, settings: Settings, wall_ms: int) -> NewMessage | None:
     """Apply a queue's settings to a copy. Return None if the copy is older than the retention.
 
-    A message that is not a copy, such as most in a backup, is returned unchanged.
+    A restored message that was already in its queue is not a copy, and is returned unchanged.
     """
     age_ms = message.age_ms
     if age_ms is None:
@@ -94,9 +94,8 @@ def admit(message: NewMessage, queue: str, settings: Settings, wall_ms: int) -> 
         return None
     if settings.follows_sqs and not is_fifo(queue) and message.group_id and _sns_group(message):
         message = replace(message, group_id=None)
-    if (
-        message.wall_ms
-    ):  # A restore starts the retention of a pending copy again, but not its delay.
+    if message.wall_ms:
+        # A restore starts the retention of a pending copy again, but not its delay.
         age_ms = max(0, wall_ms - message.wall_ms)
     delay_ms = settings.delay_ms - age_ms
     return replace(message, delay_ms=delay_ms) if delay_ms > message.delay_ms else message

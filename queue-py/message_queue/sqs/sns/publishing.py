@@ -100,7 +100,7 @@ class PublishActions:
         request.respond(BatchResult(successes, failures))
 
     async def _store(self, topic: str, publications: Sequence[Publication]) -> dict[str, str]:
-        """Publish messages, and return the final IDs of a FIFO topic's messages by their first."""
+        """Publish messages. For a FIFO topic, return a map from provisional IDs to final IDs."""
         result = await execute(self._service, Publish(topic, tuple(publications)))
         final_ids: dict[str, str] = result.get("ids", {})
         return final_ids
