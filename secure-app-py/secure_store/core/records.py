@@ -23,7 +23,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     hash: bytes = bytes(HASH_BYTES)
 
 
-ORIGIN = Position()
+EMPTY_LOG = Position()  # The position before the first record.
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):

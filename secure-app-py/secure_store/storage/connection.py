@@ -26,7 +26,7 @@ import msgspec
 
 from secure_store.config import ConfigError
 from secure_store.core.kv import CorruptDataError
-from secure_store.core.records import ORIGIN, Position
+from secure_store.core.records import EMPTY_LOG, Position
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 
 SCHEMA_VERSION = 3
@@ -120,7 +120,7 @@ class Connection:
         self._row_hasher = hashlib.blake2b(key=keyring.derive(b"rows"), digest_size=ROW_HASH_BYTES)
         self._set_hash = 0
         self._rows = 0
-        self._log_end = ORIGIN
+        self._log_end = EMPTY_LOG
         self._log_rows = 0
         self._is_summary_loaded = False
         self._changed = False
@@ -287,7 +287,7 @@ class Connection:
     def _load_summary(self) -> None:
         summary = self.read_summary()
         if summary is None:
-            self._set_hash, self._rows, self._log_end, self._log_rows = 0, 0, ORIGIN, 0
+            self._set_hash, self._rows, self._log_end, self._log_rows = 0, 0, EMPTY_LOG, 0
         else:
             self._set_hash = int.from_bytes(summary.set_hash, "big")
             self._rows, self._log_end, self._log_rows = (

@@ -15,7 +15,7 @@ from secure_store.core.audit import AuditWatermark
 from secure_store.core.effects import DurableState
 from secure_store.core.internal_keys import SECRET_IDS_PREFIX
 from secure_store.core.kv import CorruptDataError
-from secure_store.core.records import ORIGIN, Position, Record, follows
+from secure_store.core.records import EMPTY_LOG, Position, Record, follows
 from secure_store.storage.connection import (
     HEADER_SQL,
     ROW_HASH_BYTES,
@@ -95,7 +95,7 @@ class Database(StateTables):
     def position(self, seq: int) -> Position | None:
         """Return the position of record `seq`, or None if it was trimmed."""
         if seq == 0:
-            return ORIGIN
+            return EMPTY_LOG
         row = self.db.execute("SELECT sealed FROM log WHERE seq = ?", (seq,)).fetchone()
         if row is not None:
             return self._decrypt_record(seq, row[0]).position

@@ -27,7 +27,7 @@ from secure_store.core.changes import (
     decode_changes,
 )
 from secure_store.core.kv import CorruptDataError, KeyState
-from secure_store.core.records import ORIGIN, Position, Record
+from secure_store.core.records import EMPTY_LOG, Position, Record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.connection import (
     HEADER_SQL,
@@ -119,7 +119,7 @@ class StateTables(Connection):
     def applied(self) -> Position:
         """Return the position of the last record that was applied to the tables."""
         raw = self.get_meta("applied")
-        return ORIGIN if raw is None else _decode_position(raw)
+        return EMPTY_LOG if raw is None else _decode_position(raw)
 
     def agreed_ms(self, now_ms: int) -> int:
         """Return the stored reading of the conservative clock (see `core/cluster_clock.py`).

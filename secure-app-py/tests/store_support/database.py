@@ -16,7 +16,7 @@ from secure_store.core.changes import (
 from secure_store.core.effects import DurableState
 from secure_store.core.messages import Role
 from secure_store.core.policy import Rule
-from secure_store.core.records import ORIGIN, Record, next_record
+from secure_store.core.records import EMPTY_LOG, Record, next_record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -25,7 +25,7 @@ MASTER = b"m" * 32
 VALUE = b'"a secret value"'
 
 
-def make_records(*changes, start=ORIGIN) -> tuple[Record, ...]:
+def make_records(*changes, start=EMPTY_LOG) -> tuple[Record, ...]:
     """Return a chain of records, one for each change."""
     records = []
     for change in changes:

@@ -37,7 +37,7 @@ from secure_store.core.effects import (
 from secure_store.core.invariants import check_chain
 from secure_store.core.messages import Message, Role, SnapshotBegin, SnapshotEnd, SnapshotRows
 from secure_store.core.pair import PairState
-from secure_store.core.records import ORIGIN, Position, Record
+from secure_store.core.records import EMPTY_LOG, Position, Record
 from store_support.sim_streams import Reset, Segment, Stream, Syn
 from store_support.sim_witness import WITNESS, WitnessPacket
 from testkit.sim import Disk, Host
@@ -74,7 +74,7 @@ class SimNode:
     def start(self, disk: Disk) -> None:
         """Recover the state from the disk and start the timers."""
         self.disk = disk
-        applied: Position = disk.get("applied", ORIGIN)
+        applied: Position = disk.get("applied", EMPTY_LOG)
         log: list[Record] = [r for r in disk.log() if r.seq > applied.seq]
         durable: DurableState = disk.get("durable", DurableState())
         check_chain(durable.cluster_id, disk.log())
@@ -348,8 +348,8 @@ class SimNode:
     def position(self, seq: int) -> Position | None:
         """Return the position of record `seq`, or None if this node does not have it."""
         if seq == 0:
-            return ORIGIN
-        applied: Position = self.disk.get("applied", ORIGIN)
+            return EMPTY_LOG
+        applied: Position = self.disk.get("applied", EMPTY_LOG)
         if applied.seq == seq:
             return applied
         return next((r.position for r in self.disk.log() if r.seq == seq), None)
@@ -358,7 +358,7 @@ class SimNode:
         stream = self.streams.get(request.link)
         if stream is None:
             return
-        position: Position = self.disk.get("applied", ORIGIN)
+        position: Position = self.disk.get("applied", EMPTY_LOG)
         rows: tuple[bytes, ...] = self.disk.get("tables", ())
         messages: list[Message] = [
             SnapshotBegin(position, request.set_aside),

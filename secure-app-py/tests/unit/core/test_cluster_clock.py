@@ -12,7 +12,7 @@ from pathlib import Path
 from secure_store.core.changes import PutValue, encode_changes
 from secure_store.core.cluster_clock import WINDOW_MS, ConservativeClock
 from secure_store.core.effects import DurableState
-from secure_store.core.records import ORIGIN, next_record
+from secure_store.core.records import EMPTY_LOG, next_record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -50,7 +50,7 @@ def test_wrong_clock_during_write_and_restart_is_ignored(tmp_path: Path) -> None
     with closing(Database(tmp_path / "store.db", keyring, writable=True)) as database:
         clock = ConservativeClock(database.agreed_ms(NOON_MS), 0)
         written = PutValue("k", 1, b"1", wrong_ms, wrong_ms + 1)
-        record = next_record("c", ORIGIN, 1, encode_changes((written,)))
+        record = next_record("c", EMPTY_LOG, 1, encode_changes((written,)))
         with database.transaction():
             database.append((record,))
             database.save_state(DurableState())

@@ -21,10 +21,10 @@ from secure_store.core.effects import (
 )
 from secure_store.core.messages import Ack, Hello, LeaseRequest, Mode, Records, Role, Welcome
 from secure_store.core.pair import Phase
-from secure_store.core.records import ORIGIN, Position, next_record
+from secure_store.core.records import EMPTY_LOG, Position, next_record
 from secure_store.core.witness import Outcome, Verdict, WitnessRecord
 
-FIRST = next_record("c", ORIGIN, 1, b"1")
+FIRST = next_record("c", EMPTY_LOG, 1, b"1")
 SECOND = next_record("c", FIRST.position, 1, b"2")
 RECORD = WitnessRecord("w", "c", epoch=1, primary_id="a", revision=2, replica_id="b")
 ARMED_PRIMARY = DurableState(
@@ -95,14 +95,14 @@ def test_verdict_about_earlier_report_does_not_let_primary_continue_alone() -> N
 
 def test_other_replica_is_not_accepted_while_witness_lists_previous_one() -> None:
     node = Node("a", ARMED_PRIMARY, FIRST.position)
-    node.connect_replica("c", ORIGIN)
+    node.connect_replica("c", EMPTY_LOG)
     assert (node.state.session, node.state.durable.peer_id) == (None, "b")
 
 
 def test_wiped_replica_is_not_in_step_until_it_has_every_record() -> None:
     node = Node("a", ARMED_PRIMARY, FIRST.position)
     node.state.recent[1] = FIRST
-    node.connect_replica("b", ORIGIN)
+    node.connect_replica("b", EMPTY_LOG)
     assert node.state.session is not None
     assert node.state.session.phase is Phase.CATCHUP
     node.step(Received(1, Ack(1, 1), 1))
@@ -122,7 +122,7 @@ def test_replica_ignores_election_from_before_primary_reconnected() -> None:
 
 
 def test_new_replica_is_catching_up_even_after_restart() -> None:
-    node = Node("b", DurableState(), ORIGIN)
+    node = Node("b", DurableState(), EMPTY_LOG)
     node.connect_primary(SECOND.position, 1)
     node.step(Received(1, Records(1, (FIRST,), 2), 1))
     node = Node("b", node.state.durable, FIRST.position)

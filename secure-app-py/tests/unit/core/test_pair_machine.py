@@ -30,7 +30,7 @@ from secure_store.core.effects import (
 from secure_store.core.invariants import check_node
 from secure_store.core.messages import HandoverReady, Hello, Mode, Reject, Role
 from secure_store.core.pair import Phase
-from secure_store.core.records import ORIGIN, Position, follows, next_record
+from secure_store.core.records import EMPTY_LOG, Position, follows, next_record
 
 
 class ManualPair:
@@ -54,7 +54,7 @@ class ManualPair:
                 node_id=name,
                 url=name,
                 durable=DurableState(),
-                last=ORIGIN,
+                last=EMPTY_LOG,
                 visible_seq=0,
                 has_replica_flag=name == "A",
                 may_bootstrap=False,
@@ -339,11 +339,11 @@ def test_replica_of_another_cluster_blocks_writes() -> None:
 
 
 def test_follows_checks_cluster_sequence_hash_and_epoch() -> None:
-    first = next_record("c", ORIGIN, 1, b"x")
+    first = next_record("c", EMPTY_LOG, 1, b"x")
     second = next_record("c", first.position, 1, b"y")
-    assert follows("c", ORIGIN, (first, second))
-    assert not follows("d", ORIGIN, (first, second)), "another cluster"
-    assert not follows("c", ORIGIN, (second,)), "a gap"
+    assert follows("c", EMPTY_LOG, (first, second))
+    assert not follows("d", EMPTY_LOG, (first, second)), "another cluster"
+    assert not follows("c", EMPTY_LOG, (second,)), "a gap"
     assert not follows("c", Position(1, 1, b"z" * 32), (second,)), "wrong previous hash"
     epoch_3_record = next_record("c", first.position, 3, b"y")
     assert not follows(

@@ -13,7 +13,7 @@ import pytest
 
 from secure_store.core.audit import AuditWatermark, VerifyCode, verify
 from secure_store.core.changes import AuditInfo, PutValue, encode_changes
-from secure_store.core.records import ORIGIN, Record, next_record
+from secure_store.core.records import EMPTY_LOG, Record, next_record
 from secure_store.node.audit_outbox import MAX_LINES_AFTER_WATERMARK, AuditOutbox
 from secure_store.storage.audit_files import raw_lines
 from secure_store.storage.audit_log import AuditLog
@@ -25,7 +25,7 @@ KEY = b"m" * 32
 def make_history(count: int, *, node: str = "nodeA") -> list[tuple[tuple, Record]]:
     """Return (changes, record) pairs for `count` audited writes."""
     history = []
-    last = ORIGIN
+    last = EMPTY_LOG
     for n in range(1, count + 1):
         changes = (
             PutValue(f"k{n}", 1, b"1", n, 0),

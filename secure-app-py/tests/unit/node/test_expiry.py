@@ -15,7 +15,7 @@ import pytest
 from secure_store.core import plan
 from secure_store.core.changes import Genesis, decode_changes, encode_changes
 from secure_store.core.kv import CorruptDataError
-from secure_store.core.records import ORIGIN, Position, Record, next_record
+from secure_store.core.records import EMPTY_LOG, Position, Record, next_record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -76,7 +76,7 @@ class Simulation:
     def __init__(self, seed: int, directory: Path, keyring: Keyring) -> None:
         self.rng = random.Random(seed)
         self.now_ms = 1_000
-        self.last: Position = ORIGIN
+        self.last: Position = EMPTY_LOG
         self.model = Model()
         self.nodes = [NodeStorage(directory / f"{seed}-{n}.db", keyring) for n in range(2)]
         for node in self.nodes:

@@ -10,7 +10,7 @@ import pytest
 from secure_store.core.audit import AuditWatermark
 from secure_store.core.changes import AuditInfo, PutValue, encode_changes
 from secure_store.core.effects import DurableState
-from secure_store.core.records import ORIGIN, Position, next_record
+from secure_store.core.records import EMPTY_LOG, Position, next_record
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
@@ -25,7 +25,7 @@ class NodeFiles:
         self.directory = directory
         self.keyring = Keyring.open_or_create(directory / "keyring.json", b"m" * 32)
         self.path, self.log = directory / "store.db", directory / "audit.log"
-        self.last: Position = ORIGIN
+        self.last: Position = EMPTY_LOG
         self.epoch = 1
         Database(self.path, self.keyring, writable=True).close()
 
