@@ -18,7 +18,8 @@ from unittest.mock import patch
 import import_paths  # noqa: F401
 
 from secure_store import server
-from secure_store.node.node import StoreNode
+from secure_store.node.authenticator import Authenticator
+from secure_store.node.authorizer import Authorizer
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.connection import Connection
 from secure_store.storage.keyring import OVERHEAD_BYTES, Keyring
@@ -51,7 +52,7 @@ def disable(part: str) -> None:
                 decrypt=lambda _self, _aad, ciphertext: ciphertext[OVERHEAD_BYTES:],
             )
         case "authorization":
-            real_authenticate = StoreNode.authenticate
+            real_authenticate = Authenticator.authenticate
             principals: list[Any] = []
 
             def authenticate_once(self: Any, token: str) -> Any:
@@ -59,7 +60,8 @@ def disable(part: str) -> None:
                     principals.append(real_authenticate(self, token))
                 return principals[0]
 
-            _replace(StoreNode, authenticate=authenticate_once, allows=lambda *_: True)
+            _replace(Authenticator, authenticate=authenticate_once)
+            _replace(Authorizer, allows=lambda *_: True)
         case "cache":
             _replace(StoreView, _add_to_cache=_do_nothing)
         case "integrity":

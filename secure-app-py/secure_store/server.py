@@ -246,7 +246,7 @@ async def serve(
         on_up=engine.on_up,
         on_down=engine.on_down,
         on_frame=engine.on_frame,
-        is_full=node.is_full_replica,
+        is_full=node.writes.is_full_replica,
         clock=clock,
     )
     peer_route = Route(
@@ -347,7 +347,7 @@ def report_startup(
     for path in dict.fromkeys((config.cert, *config.peer_certs, *config.witness_certs)):
         for problem in certificate_problems(path):
             log.warning("%s", problem)
-    if config.peer_certs and node.availability() is Availability.EMPTY:
+    if config.peer_certs and node.routing.availability() is Availability.EMPTY:
         log.warning(
             "this node has no data, and its first write will start a new cluster: if it is meant "
             "to be a replica, restart it with --primary"

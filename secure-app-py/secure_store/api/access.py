@@ -46,7 +46,8 @@ def authenticate(context: RequestContext) -> None:
     )
     if not token:
         raise ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": REALM})
-    principal = context.service.authenticate(token) if len(token) <= MAX_TOKEN_CHARACTERS else None
+    authenticator = context.service.authenticator
+    principal = authenticator.authenticate(token) if len(token) <= MAX_TOKEN_CHARACTERS else None
     if principal is None:
         raise _count_invalid_token(context)
     context.principal = principal
@@ -102,7 +103,7 @@ async def consume_token_use(context: RequestContext) -> None:
     principal, context.principal = context.principal, ANONYMOUS
     require_primary(context.service)
     try:
-        await context.service.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
+        await context.service.writes.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
     except OperationFailedError:
         raise _count_invalid_token(context) from None
     context.principal = principal
@@ -111,8 +112,8 @@ async def consume_token_use(context: RequestContext) -> None:
 
 def require(context: RequestContext, verb: Verb, key: str) -> None:
     """Raise a 403 unless the principal may perform `verb` on `key`."""
-    if not context.service.allows(context.principal, verb, key):
-        context.service.log_denied(context.principal, verb, key)
+    if not context.service.authorizer.allows(context.principal, verb, key):
+        context.service.authorizer.log_denied(context.principal, verb, key)
         raise forbidden_error()
     context.permissions.append((verb, key))
 
@@ -123,11 +124,11 @@ def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:
     If `at_head` is true, undecided records count too.
     """
     service, principal = context.service, context.principal
-    if not service.is_still_valid(principal, at_head=at_head):
+    if not service.authenticator.is_still_valid(principal, at_head=at_head):
         raise invalid_token_error()
     for verb, key in context.permissions:
-        if not service.allows(principal, verb, key, at_head=at_head):
-            service.log_denied(principal, verb, key)
+        if not service.authorizer.allows(principal, verb, key, at_head=at_head):
+            service.authorizer.log_denied(principal, verb, key)
             raise forbidden_error()
 
 
@@ -141,19 +142,19 @@ def forbidden_error(reason: str = "") -> ApiError:
 
 def require_primary(service: Service) -> None:
     """Raise a 421 on a replica."""
-    if not service.accepts_writes():
+    if not service.routing.accepts_writes():
         raise not_primary_error(service)
 
 
 def check_read_from(context: RequestContext) -> None:
     """Raise a 421 on a replica if the request has the header `X-Read-From: primary`."""
-    if not context.service.accepts_writes() and context.headers.get("X-Read-From") == "primary":
-        raise not_primary_error(context.service)
+    if context.headers.get("X-Read-From") == "primary":
+        require_primary(context.service)
 
 
 def not_primary_error(service: Service) -> ApiError:
     """Build the 421 that directs a client to the primary."""
-    return ApiError(421, "Not the primary", primary=service.primary_url())
+    return ApiError(421, "Not the primary", primary=service.routing.primary_url())
 
 
 def audit_outcome(status: int) -> str:
@@ -183,11 +184,11 @@ def audit_request(
     service.metrics.unauthenticated += status == 401
     service.metrics.forbidden += status == 403
     if status == 401:
-        service.log_unauthenticated(context.action)
+        service.authorizer.log_unauthenticated(context.action)
     if status == 503 and service.audit.unavailable_reason() is not None:
         service.audit.count_rejection()
         return None
-    principal, key = context.principal, service.audit_key(context.key)
+    principal, key = context.principal, service.audit_access.audit_key(context.key)
     who, name, roles = principal.name, principal.token_name, ",".join(principal.roles)
     if status == 200 and not is_write:
         service.audit.append_read(
@@ -233,7 +234,7 @@ def build_audit_info(context: RequestContext) -> AuditInfo:
         service.node_id,
         context.action,
         context.remote,
-        service.audit_key(context.key),
+        service.audit_access.audit_key(context.key),
         context.request_id,
         time.time_ns() // 1_000_000,
         context.principal.name,
@@ -255,7 +256,7 @@ def audit_disconnect(context: RequestContext) -> None:
         request_id=context.request_id,
         status=499,
         who=context.principal.name,
-        key=context.service.audit_key(context.key),
+        key=context.service.audit_access.audit_key(context.key),
         name=context.principal.token_name,
         roles=",".join(context.principal.roles),
     )

@@ -42,7 +42,7 @@ _encode = msgspec.json.Encoder().encode
 def list_policies(context: RequestContext) -> Response:
     """Return the rules of all roles."""
     access.require(context, "admin", "policies")
-    return json_response({"roles": context.service.policies()})
+    return json_response({"roles": context.service.view.policies.roles})
 
 
 def check_policy(context: RequestContext) -> Response:
@@ -51,7 +51,7 @@ def check_policy(context: RequestContext) -> Response:
     query = read_query(context, CheckQuery)
     validate_key(query.key)
     access.require(context, "admin", "policies")
-    rules = context.service.policies().get(role)
+    rules = context.service.view.policies.roles.get(role)
     if rules is None:
         raise ApiError(404, "Role not found")
     rule = find_deciding_rule(effective_rules(rules), query.verb, query.key)
@@ -65,7 +65,7 @@ def get_policy(context: RequestContext) -> Response:
     """Return the rules of one role."""
     role = _role_from_path(context)
     access.require(context, "admin", "policies")
-    rules = context.service.policies().get(role)
+    rules = context.service.view.policies.roles.get(role)
     if rules is None:
         raise ApiError(404, "Role not found")
     return json_response({"role": role, "rules": rules})
@@ -79,7 +79,7 @@ async def put_policy(context: RequestContext) -> Response:
     access.require(context, "admin", "policies")
     service, principal = context.service, context.principal
     if role in principal.roles:
-        policies = {**service.policies(), role: body.rules}
+        policies = {**service.view.policies.roles, role: body.rules}
         combined_rules = [rule for name in principal.roles for rule in policies.get(name, ())]
         if not is_allowed(combined_rules, "admin", "policies"):
             raise ApiError(409, "This would lock you out of the policies")
@@ -102,25 +102,27 @@ async def read_audit(context: RequestContext) -> Response:
     access.require(context, "audit", "audit")
     service = context.service
     if query.node and query.node != service.node_id:
-        if query.node != service.peer_id:
+        if query.node != service.routing.peer_id:
             raise ApiError(404, "No such node")
-        peer_response = await service.proxy_to_peer(context.target, context.headers)
+        peer_response = await service.peer_proxy.get(
+            context.target, context.headers["Authorization"]
+        )
         if peer_response is None:
             # Released `error` value: the peer is unreachable.
             raise ApiError(503, "The other node does not answer", headers={"Retry-After": "1"})
         status, body = peer_response
         return Response(body, status)
     if not query.search:
-        entries = await service.audit_entries(query.after, query.limit)
+        entries = await service.audit_access.entries(query.after, query.limit)
         return Response(b'{"entries":[%s]}' % b",".join(entries))
-    entries, before = await service.search_audit(query.search, query.before, query.limit)
+    entries, before = await service.audit_access.search(query.search, query.before, query.limit)
     return Response(b'{"entries":[%s],"before":%s}' % (b",".join(entries), _encode(before)))
 
 
 async def read_anchors(context: RequestContext) -> Response:
     """Return the peer's signed checkpoints that this node stores, as JSON lines."""
     access.require(context, "audit", "audit")
-    path = context.service.anchors_path()
+    path = context.service.checkpoints.anchors_path()
     if path is None:
         # Released `error` value. A "head" is a signed checkpoint of an audit log.
         raise ApiError(404, "No head of another node is kept here")
@@ -149,7 +151,7 @@ async def rotate(context: RequestContext) -> Response:
     access.require(context, "admin", "admin")
     context.key = "master" if body.master else ""
     try:
-        key_id = await context.service.rotate(master=body.master)
+        key_id = await context.service.rotation.rotate(master=body.master)
     except RotationRejectedError as e:
         raise ApiError(409, "The keys cannot be changed now", detail=str(e)) from None
     return json_response(

@@ -53,7 +53,7 @@ async def adopt_tokens(context: RequestContext) -> Response:
     async def attempt() -> Response:
         service.reload_access_files(settle=False)
         # The caller's roles, and the current or last roles of the other static token.
-        bounds = service.role_sets(Principal("", principal.roles, static_names=(name,)))
+        bounds = service.authorizer.role_sets(Principal("", principal.roles, static_names=(name,)))
         if not all(bounds):
             detail = (
                 f"{name} has no roles, so the adopted credentials would never have a permission. "
@@ -80,7 +80,8 @@ async def adopt_tokens(context: RequestContext) -> Response:
 
 
 def _find_tokens(service: Service, adoption: Adoption) -> list[PutToken]:
-    return [token for token in service.tokens() if adoption.applies_to_token(token)]
+    tokens = service.view.tokens.by_accessor.values()
+    return [token for token in tokens if adoption.applies_to_token(token)]
 
 
 def _find_approles(service: Service, adoption: Adoption) -> Iterator[_AffectedAppRole]:
@@ -102,7 +103,9 @@ def _authorize(
     for affected in approles:
         access.require(context, "admin", f"approles/{affected.approle.name}")
     role_sets = {token.roles for token in tokens} | {a.approle.settings.roles for a in approles}
-    if any(context.service.would_escalate(context.principal, roles) for roles in role_sets):
+    if any(
+        context.service.authorizer.would_escalate(context.principal, roles) for roles in role_sets
+    ):
         raise access.forbidden_error(access.ESCALATION)
 
 

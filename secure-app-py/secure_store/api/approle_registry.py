@@ -160,12 +160,14 @@ def list_names(context: RequestContext) -> list[str]:
     """Return the names of the AppRoles that the caller may administer."""
     service = context.service
     names = all_names(service)
-    return [n for n in names if service.allows(context.principal, "admin", f"approles/{n}")]
+    return [
+        n for n in names if service.authorizer.allows(context.principal, "admin", f"approles/{n}")
+    ]
 
 
 def find(service: Service, name: str) -> tuple[AppRole, int] | None:
     """Return an AppRole and the version of its key, or None."""
-    stored = service.read(APPROLES_PREFIX + name, None)
+    stored = service.reader.read(APPROLES_PREFIX + name, None)
     return None if stored is None else (msgspec.json.decode(stored[1], type=AppRole), stored[0])
 
 
@@ -179,7 +181,7 @@ def require(service: Service, name: str) -> tuple[AppRole, int]:
 
 def find_by_role_id(service: Service, role_id: str) -> tuple[AppRole, int] | None:
     """Return the AppRole that has this role ID, and the version of its key, or None."""
-    stored = service.read(_role_id_key(service, role_id), None)
+    stored = service.reader.read(_role_id_key(service, role_id), None)
     return None if stored is None else find(service, msgspec.json.decode(stored[1], type=str))
 
 
@@ -213,18 +215,18 @@ def _secret_id_keys(service: Service, approle: AppRole) -> list[str]:
 
 
 def _read_secret_id(service: Service, key: str) -> StoredSecretId | None:
-    stored = service.read(key, None)
+    stored = service.reader.read(key, None)
     if stored is None:
         return None
     return StoredSecretId(key, stored[0], msgspec.json.decode(stored[1], type=SecretId))
 
 
 def _role_id_key(service: Service, role_id: str) -> str:
-    return ROLE_IDS_PREFIX + service.new_token_hash(f"role_id\0{role_id}").hex()
+    return ROLE_IDS_PREFIX + service.authenticator.new_token_hash(f"role_id\0{role_id}").hex()
 
 
 def _secret_id_key(service: Service, approle: AppRole, secret: str) -> str:
-    digest = service.new_token_hash(f"secret_id\0{approle.uid}\0{secret}")
+    digest = service.authenticator.new_token_hash(f"secret_id\0{approle.uid}\0{secret}")
     return approle.secret_ids_prefix + digest.hex()
 
 
@@ -261,7 +263,7 @@ async def put(
         _validate_credential(role_id, "role_id", 1)
 
     async def attempt() -> tuple[AppRole, Headers]:
-        await service.ensure_bootstrapped()
+        await service.writes.ensure_bootstrapped()
         old, version = find(service, name) or (None, 0)
         settings = update(old.settings if old else AppRoleSettings())
         _validate_settings(settings)

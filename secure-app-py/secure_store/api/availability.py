@@ -40,7 +40,7 @@ def admit(route: Route, context: RequestContext) -> None:
         ApiError: 400, 401 or 429 for a bad token, 421 if only the primary can serve the request,
             or 503 if this node cannot serve it now.
     """
-    availability = context.service.availability()
+    availability = context.service.routing.availability()
     if availability is Availability.EMPTY and not _expects_cluster(route, context):
         availability = Availability.SERVING  # A single node starts its cluster at the first write.
     if not route.is_public:
@@ -71,4 +71,4 @@ def _expects_cluster(route: Route, context: RequestContext) -> bool:
     """
     if context.headers.get("X-Existing-Cluster") == "true":
         return True
-    return is_always_forwarded(route) and context.service.has_pinned_peer
+    return is_always_forwarded(route) and context.service.routing.has_pinned_peer

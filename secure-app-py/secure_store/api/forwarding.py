@@ -51,7 +51,7 @@ def restore_caller(context: RequestContext) -> None:
     """Replace the request's address with the real caller's, if the peer has forwarded it."""
     header = context.headers.get("Forwarded")
     if header is not None and (match := _FORWARDED.fullmatch(header)):
-        expected_mac = context.service.forwarding_mac(match[1])
+        expected_mac = context.service.authenticator.forwarding_mac(match[1])
         if expected_mac is not None and hmac.compare_digest(expected_mac, match[2]):
             context.remote = match[1]
 
@@ -78,7 +78,9 @@ async def forward(context: RequestContext, method: str) -> Response:
     """Forward a request to the primary and return its response, or raise a 503."""
     context.action = f"forward/{context.action}"
     headers = _build_headers(context)
-    async with context.service.forward(method, context.target, headers, context.body) as response:
+    async with context.service.forwarder.request(
+        method, context.target, headers, context.body
+    ) as response:
         return await _read_response(response)
 
 
@@ -89,7 +91,7 @@ async def forward_stream(context: RequestContext, request: web.BaseRequest) -> w
     stream = web.StreamResponse(headers=request[COMMON_HEADERS])
     stream.content_type = "text/event-stream"
     try:
-        async with context.service.forward(
+        async with context.service.forwarder.request(
             request.method, context.target, headers, b""
         ) as response:
             if response.status != 200:
@@ -119,7 +121,7 @@ def _build_headers(context: RequestContext) -> Mapping[str, str]:
     if content_type := context.headers.get("Content-Type"):
         # The body has already been converted to UTF-8, so its original charset no longer applies.
         headers["Content-Type"] = content_type.partition(";")[0]
-    mac = context.service.forwarding_mac(context.remote)
+    mac = context.service.authenticator.forwarding_mac(context.remote)
     if mac is None:
         raise _retry_error("Primary is not reached")
     headers["Forwarded"] = f'for="{context.remote}";mac={mac}'

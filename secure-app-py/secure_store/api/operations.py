@@ -85,13 +85,13 @@ def get(context: RequestContext) -> Response | Awaitable[Response]:
     service = context.service
     access.require(context, "read", key)
     access.check_read_from(context)
-    if service.has_unconfirmed_writes():
+    if service.reader.has_unconfirmed_writes():
         return _get_when_decided(context, key, version)
     return _read_value(context, key, version)
 
 
 async def _get_when_decided(context: RequestContext, key: str, version: int | None) -> Response:
-    await context.service.wait_until_decided(key)
+    await context.service.reader.wait_until_decided(key)
     response = _read_value(context, key, version)
     return response if isinstance(response, Response) else await response
 
@@ -100,7 +100,7 @@ def _read_value(
     context: RequestContext, key: str, requested_version: int | None
 ) -> Response | Awaitable[Response]:
     context.service.metrics.gets += 1
-    stored = context.service.read(key, requested_version)
+    stored = context.service.reader.read(key, requested_version)
     if stored is None:
         raise not_found()
     version, text = stored
@@ -240,7 +240,7 @@ async def submit_write(
     access.require_primary(service)
     idempotency = await _parse_idempotency(context) if cache_response else None
     try:
-        result = await service.write(
+        result = await service.writes.write(
             Write(
                 ops,
                 render,
@@ -274,8 +274,9 @@ async def _parse_idempotency(context: RequestContext) -> Idempotency | None:
     condition_bytes = "\0".join(condition_headers).encode() if any(condition_headers) else b""
     path = unquote_utf8(context.target.partition("?")[0])
     request_hash = hashlib.sha256(path.encode() + b"\0" + context.body + condition_bytes).digest()
-    await context.service.ensure_bootstrapped()  # The scope hash needs the cluster's token key.
-    scope = context.service.scope_hash(context.principal, key)
+    # The scope hash needs the cluster's token key.
+    await context.service.writes.ensure_bootstrapped()
+    scope = context.service.authenticator.scope_hash(context.principal, key)
     return Idempotency(scope, request_hash, context.service.clock.now_ms() + IDEMPOTENCY_TTL_MS)
 
 
@@ -283,12 +284,12 @@ async def list_keys(context: RequestContext) -> Response:
     """List the keys under a prefix that the caller may see."""
     query = read_query(context, ListQuery)
     prefix = context.key = validate_prefix(query.prefix, "prefix")
-    after = context.service.cursor_key(query.after)
+    after = context.service.reader.cursor_key(query.after)
     if after is None:
         after = validate_prefix(query.after, "after")
     access.check_read_from(context)
-    await context.service.wait_until_decided(prefix, prefix=True)
-    listing = context.service.list_keys(context.principal, prefix, after, query.limit)
+    await context.service.reader.wait_until_decided(prefix, prefix=True)
+    listing = context.service.reader.list_keys(context.principal, prefix, after, query.limit)
     return json_response(listing, context.read_headers())
 
 
@@ -298,12 +299,12 @@ async def history(context: RequestContext) -> Response:
     key = context.key = validate_key(query.key)
     access.require(context, "read", key)
     access.check_read_from(context)
-    await context.service.wait_until_decided(key)
-    versions = context.service.history(key)
+    await context.service.reader.wait_until_decided(key)
+    versions = context.service.reader.history(key)
     if versions is None:
         raise not_found()
     body: dict[str, object] = {"key": key, "versions": versions}
-    state = context.service.key_state(key)
+    state = context.service.view.state(key)
     if state is not None and state.settings is not None and state.settings.ttl_ms:
         body["default_ttl_ms"] = state.settings.ttl_ms
     return json_response(body, context.read_headers())
@@ -318,8 +319,8 @@ async def watch(context: RequestContext, request: web.BaseRequest) -> web.Stream
     service.watches.check_capacity()
     watcher = Watcher(
         prefix,
-        lambda key: service.allows(principal, "read", key),
-        lambda: service.is_still_valid(principal),
+        lambda key: service.authorizer.allows(principal, "read", key),
+        lambda: service.authenticator.is_still_valid(principal),
         principal,
         now_ms=service.clock.now_ms,
         needs_primary=context.headers.get("X-Read-From") == "primary",
@@ -334,8 +335,8 @@ async def watch(context: RequestContext, request: web.BaseRequest) -> web.Stream
 def _initial_events(service: Service, watcher: Watcher, last_id: str) -> bytes:
     """Return the events that a resuming watcher missed, or the position for a new one."""
     if not last_id:
-        return service.watch_position()
-    records = service.changes_after(last_id)
+        return service.reader.watch_position()
+    records = service.reader.changes_after(last_id)
     if records is None or (last_event := parse_event_id(last_id)) is None:
         return LOST_EVENT
     watcher.resumed_seq = last_event[0]

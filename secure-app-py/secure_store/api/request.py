@@ -86,11 +86,11 @@ class RequestContext:
     def peer_headers(self) -> Headers:
         """Return the header that names the other node. Only clients with a valid token get it."""
         is_eligible = self.dialect is None and self.principal is not ANONYMOUS
-        return self.service.peer_headers() if is_eligible else ()
+        return self.service.routing.peer_headers() if is_eligible else ()
 
     def read_headers(self) -> Headers:
         """Return the headers for a read response, which indicate degraded replication."""
-        return DEGRADED if self.service.is_degraded() else ()
+        return DEGRADED if self.service.routing.is_degraded() else ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,12 +50,12 @@ _DASHBOARD_FILES = StaticFiles("secure_store.dashboard")
 
 def status(context: RequestContext) -> Response:
     """Return the status of this node."""
-    return json_response(context.service.status())
+    return json_response(context.service.health.status())
 
 
 def replication(context: RequestContext) -> Response:
     """Return the replication status."""
-    return json_response(context.service.replication())
+    return json_response(context.service.health.replication())
 
 
 def healthz(context: RequestContext) -> Response:
@@ -65,11 +65,11 @@ def healthz(context: RequestContext) -> Response:
 
 def readyz(context: RequestContext) -> Response:
     """Report that the node can serve requests, or raise a 503 with the reason."""
-    reason = context.service.not_ready_reason()
+    reason = context.service.health.not_ready_reason()
     if reason is not None:
         raise health.not_ready(reason)
     body: dict[str, object] = {"status": "ready"}
-    if warnings := context.service.readiness_warnings():
+    if warnings := context.service.health.readiness_warnings():
         body["warnings"] = warnings
     return json_response(body, context.read_headers())
 
@@ -80,8 +80,8 @@ def metrics(context: RequestContext) -> Response:
     if output_format is None and health.prefers_text(context.headers.get("Accept")):
         output_format = "prometheus"
     if output_format == "prometheus":
-        return Response(context.service.metrics_prometheus(), content_type=health.PROMETHEUS)
-    return json_response(context.service.metrics_json())
+        return Response(context.service.health.metrics_prometheus(), content_type=health.PROMETHEUS)
+    return json_response(context.service.health.metrics_json())
 
 
 async def events(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
@@ -92,11 +92,15 @@ async def events(context: RequestContext, request: web.BaseRequest) -> web.Strea
     access.audit_request(context, 200)
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None
     subscriber = Subscriber(
-        principal, lambda: service.is_still_valid(principal), kinds, now_ms=service.clock.now_ms
+        principal,
+        lambda: service.authenticator.is_still_valid(principal),
+        kinds,
+        now_ms=service.clock.now_ms,
     )
     is_local_only = query.here or kinds is None
-    with nullcontext() if is_local_only else service.relay_peer_events(subscriber, context.headers):
-        return await service.events.serve(request, subscriber, service.on_subscribe)
+    feed = service.dashboard
+    with nullcontext() if is_local_only else feed.relay_peer_events(subscriber, context.headers):
+        return await service.events.serve(request, subscriber, feed.on_subscribe)
 
 
 def openapi(context: RequestContext) -> Response:

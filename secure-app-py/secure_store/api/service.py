@@ -1,9 +1,7 @@
-"""The interface that the HTTP handlers require of the node.
+"""The interfaces that the HTTP handlers require of the node and its parts.
 
-It is defined as a protocol so that the API layer does not import the node.
-
-A write is *decided* when it is durable on enough nodes to be acknowledged and read. See
-`core/pair.py`.
+They are protocols so that the API layer does not import the node. `Service` leads to all the
+others, and `node/node.py` shows which class implements each.
 """
 
 from __future__ import annotations
@@ -22,13 +20,12 @@ from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.shared_reads import SharedReads
 from secure_store.api.stored_state import StoredState
 from secure_store.api.watch import WatchHub
-from secure_store.core.changes import Change, PutToken
+from secure_store.core.changes import Change
 from secure_store.core.effects import PromotionResult
-from secure_store.core.kv import KeyState
 from secure_store.core.lease import NO_LEASE
 from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.plan import Write, WriteResult
-from secure_store.core.policy import Rule, Verb
+from secure_store.core.policy import Verb
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, RoleSets
 from secure_store.metrics import Metrics
@@ -124,8 +121,200 @@ class Audit(Protocol):
         """Append an entry. If `urgent`, return a future that completes when it is durable."""
 
 
+class AuditAccess(Protocol):
+    """Read access to the audit log."""
+
+    def audit_key(self, key: str) -> str:
+        """Return a key's name as the audit log records it."""
+
+    async def entries(self, after_seq: int, limit: int) -> list[bytes]:
+        """Return raw audit lines after entry `after_seq`."""
+
+    async def search(self, text: str, before: int, limit: int) -> tuple[list[bytes], int | None]:
+        """Return matching audit lines, newest first, and the start of the next page."""
+
+    @property
+    def durable_seq(self) -> int:
+        """The sequence number of the last durable audit entry."""
+
+
+class Checkpoints(Protocol):
+    """The peer's audit checkpoints that this node stores."""
+
+    def anchors_path(self) -> Path | None:
+        """Return the path of the file with the peer's checkpoints, if it exists."""
+
+
+class Authenticator(Protocol):
+    """The validator of tokens, and the source of hashes under the cluster's token key."""
+
+    def authenticate(self, token: str) -> Principal | None:
+        """Return the principal for a token, or None if the token is not valid."""
+
+    def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
+        """Return whether the principal's token is still valid. `at_head` adds undecided records."""
+
+    def new_token_hash(self, token: str) -> bytes:
+        """Return the hash under which a token is stored."""
+
+    def scope_hash(self, principal: Principal, idempotency_key: str) -> bytes:
+        """Return the hash that scopes an idempotency key to a principal."""
+
+    def forwarding_mac(self, address: str) -> str | None:
+        """Return the MAC that vouches for a caller's address, or None without the cluster's key."""
+
+
+class Authorizer(Protocol):
+    """The checker of permissions."""
+
+    def role_sets(self, principal: Principal) -> RoleSets:
+        """Return the sets of roles that must each allow a request of the principal."""
+
+    def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
+        """Return whether the principal may perform `verb` on `key`, optionally also at the head."""
+
+    def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
+        """Return whether `roles` allow anything that the principal may not do."""
+
+    def log_unauthenticated(self, action: str) -> None:
+        """Log a request without a valid token."""
+
+    def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
+        """Log a denial and the rule that caused it."""
+
+
+class KeyReader(Protocol):
+    """The reader of decided data. Only `list_keys` checks permissions."""
+
+    def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
+        """Return a key's version and JSON text, or None if that version is not readable.
+
+        If `version` is None, the current version is read.
+        """
+
+    def has_unconfirmed_writes(self) -> bool:
+        """Return whether writes from before a restart are still undecided."""
+
+    async def wait_until_decided(self, key: str, *, prefix: bool = False) -> None:
+        """Wait until writes to this key or prefix from before a restart are decided."""
+
+    def list_keys(
+        self, principal: Principal, prefix: str, after: str, limit: int, *, deleted: bool = False
+    ) -> Listing:
+        """Return a page of the keys that the principal may list."""
+
+    def cursor_key(self, after: str) -> str | None:
+        """Return the key in an encrypted cursor, or None if `after` is not one."""
+
+    def history(self, key: str) -> tuple[VersionInfo, ...] | None:
+        """Return the retained versions of a key, or None."""
+
+    def watch_position(self) -> bytes:
+        """Return an `id:` event with the current log position."""
+
+    def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
+        """Return the records decided after an event ID, or None if they cannot be replayed."""
+
+
+class WriteGate(Protocol):
+    """The entry point of client writes. Its methods raise the errors of `core.plan`."""
+
+    async def write(self, write: Write) -> WriteResult:
+        """Perform a write and wait until it is decided."""
+
+    async def ensure_bootstrapped(self) -> None:
+        """Make sure that the cluster and its token key exist."""
+
+
+class KeyRotation(Protocol):
+    """The rotation of the encryption keys."""
+
+    async def rotate(self, *, master: bool) -> int:
+        """Rotate the keys and return the new data key's ID, or raise `RotationRejectedError`."""
+
+
+class Routing(Protocol):
+    """This node's role, and the URLs of the other node."""
+
+    @property
+    def peer_id(self) -> str:
+        """The peer's name, or "" if it is not known."""
+
+    @property
+    def has_pinned_peer(self) -> bool:
+        """Whether the node was started with `--peer_cert`."""
+
+    def accepts_writes(self) -> bool:
+        """Return whether this node is the primary, or is new and may become one."""
+
+    def availability(self) -> Availability:
+        """Return whether this node's data can be served."""
+
+    def is_degraded(self) -> bool:
+        """Return whether this is a primary whose replica is disconnected or still catching up."""
+
+    def primary_url(self) -> str | None:
+        """Return the URL to which a replica redirects writes."""
+
+    def peer_headers(self) -> Headers:
+        """Return the header with the URL at which clients reach the other node, if it is known."""
+
+
+class Forwarder(Protocol):
+    """The HTTP client with which a replica forwards requests."""
+
+    def request(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """Send a request to the primary. The context raises a 503 if the primary is unreachable."""
+
+
+class PeerProxy(Protocol):
+    """The HTTP client that reads from the peer with the caller's own token."""
+
+    async def get(self, target: str, authorization: str) -> tuple[int, bytes] | None:
+        """Send a GET, and return the status and body, or None if the peer is unreachable."""
+
+
+class DashboardFeed(Protocol):
+    """The publisher of dashboard events."""
+
+    def on_subscribe(self, subscriber: Subscriber) -> None:
+        """Start sending dashboard events to a new subscriber."""
+
+    def relay_peer_events(
+        self, subscriber: Subscriber, headers: Mapping[str, str]
+    ) -> AbstractContextManager[None]:
+        """Relay the peer's dashboard events to a subscriber while the context is active."""
+
+
+class Health(Protocol):
+    """The node's reports about itself."""
+
+    def not_ready_reason(self) -> str | None:
+        """Return the reason why the node cannot serve requests, or None."""
+
+    def readiness_warnings(self) -> list[str]:
+        """Return the problems that do not stop the node from serving requests."""
+
+    def replication(self) -> dict[str, object]:
+        """Return the body of `GET /replication`."""
+
+    def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
+
+    def metrics_json(self) -> dict[str, object]:
+        """Return the metrics as a dictionary."""
+
+    def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
+
+
 class Service(Protocol):
-    """The node, as seen by the HTTP handlers. Writes raise the errors of `core.plan`."""
+    """The node, as seen by the HTTP handlers.
+
+    The parts are properties, because a writable attribute would have to match its type exactly.
+    """
 
     metrics: Metrics
     events: EventHub
@@ -138,18 +327,6 @@ class Service(Protocol):
         """The name of this node."""
 
     @property
-    def peer_id(self) -> str:
-        """The peer's name, or "" if it is not known."""
-
-    @property
-    def has_pinned_peer(self) -> bool:
-        """Whether the node was started with `--peer_cert`."""
-
-    @property
-    def audit(self) -> Audit:
-        """The audit log."""
-
-    @property
     def clock(self) -> ClusterClock:
         """The clock of all stored times. Responses convert them with `to_unix_ms`."""
 
@@ -157,153 +334,60 @@ class Service(Protocol):
     def view(self) -> StoredState:
         """The decided data, without permission checks."""
 
-    def audit_key(self, key: str) -> str:
-        """Return a key's name as the audit log records it."""
+    @property
+    def audit(self) -> Audit:
+        """The audit log."""
 
-    async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]:
-        """Return raw audit lines after entry `after_seq`."""
+    @property
+    def audit_access(self) -> AuditAccess:
+        """Read access to the audit log."""
 
-    async def search_audit(
-        self, text: str, before: int, limit: int
-    ) -> tuple[list[bytes], int | None]:
-        """Return matching audit lines, newest first, and the start of the next page."""
+    @property
+    def checkpoints(self) -> Checkpoints:
+        """The peer's audit checkpoints."""
 
-    async def proxy_to_peer(
-        self, target: str, headers: Mapping[str, str]
-    ) -> tuple[int, bytes] | None:
-        """Forward a GET to the peer with the client's token.
+    @property
+    def authenticator(self) -> Authenticator:
+        """The validator of tokens."""
 
-        Return the status and body of the response, or None if the peer is unreachable.
-        """
+    @property
+    def authorizer(self) -> Authorizer:
+        """The checker of permissions."""
 
-    def on_subscribe(self, subscriber: Subscriber) -> None:
-        """Start sending dashboard events to a new subscriber."""
+    @property
+    def reader(self) -> KeyReader:
+        """The reader of decided data."""
 
-    def relay_peer_events(
-        self, subscriber: Subscriber, headers: Mapping[str, str]
-    ) -> AbstractContextManager[None]:
-        """Relay the peer's dashboard events to a subscriber while the context is active."""
+    @property
+    def writes(self) -> WriteGate:
+        """The entry point of client writes."""
 
-    def anchors_path(self) -> Path | None:
-        """Return the path of the file with the peer's checkpoints, if it exists."""
+    @property
+    def rotation(self) -> KeyRotation:
+        """The rotation of the encryption keys."""
 
-    def authenticate(self, token: str) -> Principal | None:
-        """Return the principal for a token, or None if the token is not valid."""
+    @property
+    def routing(self) -> Routing:
+        """This node's role, and the URLs of the other node."""
+
+    @property
+    def forwarder(self) -> Forwarder:
+        """The HTTP client for forwarded requests."""
+
+    @property
+    def peer_proxy(self) -> PeerProxy:
+        """The HTTP client for the peer's audit log."""
+
+    @property
+    def dashboard(self) -> DashboardFeed:
+        """The publisher of dashboard events."""
+
+    @property
+    def health(self) -> Health:
+        """Readiness, status and metrics."""
 
     def reload_access_files(self, *, settle: bool) -> None:
         """Apply any changes to the tokens file and the policies file."""
 
-    def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
-        """Return whether the principal's token is still valid. `at_head` adds undecided records."""
-
-    def role_sets(self, principal: Principal) -> RoleSets:
-        """Return the sets of roles that must each allow a request of the principal."""
-
-    def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
-        """Return whether the principal may perform `verb` on `key`, optionally also at the head."""
-
-    def log_unauthenticated(self, action: str) -> None:
-        """Log a request without a valid token."""
-
-    def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
-        """Log a denial and the rule that caused it."""
-
-    def accepts_writes(self) -> bool:
-        """Return whether this node is the primary, or is new and may become one."""
-
-    def peer_headers(self) -> Headers:
-        """Return the header with the URL at which clients reach the other node, if it is known."""
-
-    def primary_url(self) -> str | None:
-        """Return the URL to which a replica redirects writes."""
-
-    def availability(self) -> Availability:
-        """Return whether this node's data can be served."""
-
-    def forward(
-        self, method: str, target: str, headers: Mapping[str, str], body: bytes
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Send a request to the primary. The context raises a 503 if the primary is unreachable."""
-
-    def forwarding_mac(self, address: str) -> str | None:
-        """Return the MAC that vouches for a caller's address, or None without the cluster's key."""
-
-    def has_unconfirmed_writes(self) -> bool:
-        """Return whether writes from before a restart are still undecided."""
-
-    async def wait_until_decided(self, key: str, *, prefix: bool = False) -> None:
-        """Wait until writes to this key or prefix from before a restart are decided."""
-
-    def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
-        """Return a key's version and JSON text, or None if that version is not readable.
-
-        If `version` is None, the current version is read.
-        """
-
-    def list_keys(
-        self, principal: Principal, prefix: str, after: str, limit: int, *, deleted: bool = False
-    ) -> Listing:
-        """Return a page of the keys that the principal may list."""
-
-    def cursor_key(self, after: str) -> str | None:
-        """Return the key in an encrypted cursor, or None if `after` is not one."""
-
-    def key_state(self, key: str) -> KeyState | None:
-        """Return a key's decided state, or None."""
-
-    def history(self, key: str) -> tuple[VersionInfo, ...] | None:
-        """Return the retained versions of a key, or None."""
-
-    def tokens(self) -> tuple[PutToken, ...]:
-        """Return all stored tokens."""
-
-    def policies(self) -> dict[str, tuple[Rule, ...]]:
-        """Return the rules of each role."""
-
-    def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
-        """Return whether `roles` allow anything that the principal may not do."""
-
-    def watch_position(self) -> bytes:
-        """Return an `id:` event with the current log position."""
-
-    def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
-        """Return the records decided after an event ID, or None if they cannot be replayed."""
-
-    async def write(self, write: Write) -> WriteResult:
-        """Perform a write and wait until it is decided."""
-
-    async def ensure_bootstrapped(self) -> None:
-        """Make sure that the cluster and its token key exist."""
-
-    def new_token_hash(self, token: str) -> bytes:
-        """Return the hash under which a token is stored."""
-
-    def scope_hash(self, principal: Principal, idempotency_key: str) -> bytes:
-        """Return the hash that scopes an idempotency key to a principal."""
-
     async def promote(self, *, force: bool) -> PromotionResult:
         """Promote this node, or raise `PromotionRejectedError`."""
-
-    async def rotate(self, *, master: bool) -> int:
-        """Rotate the keys and return the new data key's ID, or raise `RotationRejectedError`."""
-
-    def replication(self) -> dict[str, object]:
-        """Return the body of `GET /replication`."""
-
-    def status(self) -> dict[str, object]:
-        """Return the body of `GET /status`."""
-
-    def is_degraded(self) -> bool:
-        """Return whether this is a primary whose replica is disconnected or still catching up."""
-
-    def metrics_json(self) -> dict[str, object]:
-        """Return the metrics as a dictionary."""
-
-    def metrics_prometheus(self) -> bytes:
-        """Return the metrics in the Prometheus text format."""
-
-    def not_ready_reason(self) -> str | None:
-        """Return the reason why the node cannot serve requests, or None."""
-
-    def readiness_warnings(self) -> list[str]:
-        """Return the problems that do not stop the node from serving requests."""

@@ -11,10 +11,13 @@ from secure_store.core.tokens import TokenSet
 
 
 class StoredState(Protocol):
-    """The result of all committed writes. No permissions are checked, so the caller must do so."""
+    """The result of all decided writes. No permissions are checked, so the caller must do so."""
 
     tokens: TokenSet
     policies: PolicySet
+
+    def state(self, key: str) -> KeyState | None:
+        """Return a key's versions and settings, or None if it was never written."""
 
     def value(self, key: str, version: int) -> bytes | None:
         """Return the JSON text of a version, even if that version is deleted or has expired."""

@@ -61,7 +61,7 @@ def validate_spec(spec: TokenSpec) -> None:
 
 def undefined_roles(context: RequestContext, roles: tuple[str, ...]) -> list[str]:
     """Return the roles that have no policy, and therefore grant nothing."""
-    return [role for role in roles if role not in context.service.policies()]
+    return [role for role in roles if role not in context.service.view.policies.roles]
 
 
 def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceilings:
@@ -69,7 +69,7 @@ def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceili
     principal = context.principal
     if principal.uses_left >= 0:
         raise access.forbidden_error("a token with a use limit cannot create tokens")
-    if roles != principal.roles and context.service.would_escalate(principal, roles):
+    if roles != principal.roles and context.service.authorizer.would_escalate(principal, roles):
         raise access.forbidden_error(access.ESCALATION)
     ceilings = tuple(dict.fromkeys((*principal.ceilings, principal.roles)))
     if len(ceilings) > MAX_CEILINGS:
@@ -87,7 +87,7 @@ def may_create_children(context: RequestContext) -> bool:
     principal, policies = context.principal, context.service.view.policies
     rules = (
         find_deciding_rule(policies.rules(roles), "admin", "tokens")
-        for roles in context.service.role_sets(principal)
+        for roles in context.service.authorizer.role_sets(principal)
     )
     return not any(rule is not None and rule.effect is Effect.DENY for rule in rules)
 
@@ -99,7 +99,7 @@ async def create_child(context: RequestContext, spec: TokenSpec) -> IssuedToken:
     """
     service, principal = context.service, context.principal
     parent, quota_owner = principal.accessor or principal.name, ""
-    if not service.allows(principal, "admin", "tokens"):
+    if not service.authorizer.allows(principal, "admin", "tokens"):
         if not may_create_children(context):
             access.require(context, "admin", "tokens")
         stored_parent = service.view.tokens.by_accessor.get(parent)
@@ -130,13 +130,13 @@ async def issue(
     """
     service = context.service
     access.require_primary(service)
-    await service.ensure_bootstrapped()
+    await service.writes.ensure_bootstrapped()
     secret, accessor = TOKEN_PREFIX + secrets.token_urlsafe(32), secrets.token_hex(8)
     created_ms = service.clock.now_ms()
     ttl_ms = min(filter(None, (spec.ttl_ms, spec.max_ttl_ms)), default=0)
     token = PutToken(
         accessor=accessor,
-        token_hash=service.new_token_hash(secret),
+        token_hash=service.authenticator.new_token_hash(secret),
         roles=spec.roles,
         name=spec.name,
         created_ms=created_ms,

@@ -49,17 +49,19 @@ _encode = msgspec.json.Encoder().encode
 def capabilities(context: RequestContext) -> Response:
     """Return the verbs that the caller may apply to a key, whether or not the key exists."""
     key = context.key = validate_key(read_query(context, KeyQuery).key)
-    verbs = [verb for verb in VERBS if context.service.allows(context.principal, verb, key)]
+    verbs = [
+        verb for verb in VERBS if context.service.authorizer.allows(context.principal, verb, key)
+    ]
     return json_response(Capabilities(key, verbs))
 
 
 def whoami(context: RequestContext) -> Response:
     """Describe the caller's token and the dashboard sections that it may see."""
-    principal, allows = context.principal, context.service.allows
+    principal, allows = context.principal, context.service.authorizer.allows
     policies = context.service.view.policies
     may_write = all(
         any("write" in rule.verbs and rule.effect is Effect.ALLOW for rule in policies.rules(roles))
-        for roles in context.service.role_sets(principal)
+        for roles in context.service.authorizer.role_sets(principal)
     )
     return json_response(
         Whoami(
@@ -82,7 +84,8 @@ async def list_tokens(context: RequestContext) -> Response:
     query = read_query(context, TokensQuery)
     access.require(context, "admin", "tokens")
     clock = context.service.clock
-    tokens, encoded_batches = context.service.tokens(), []
+    # Copy the tokens, because they can change while this handler yields to the event loop.
+    tokens, encoded_batches = tuple(context.service.view.tokens.by_accessor.values()), []
     if query.limit is not None:
         return await _list_token_page(clock, tokens, query.limit, query.after)
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):

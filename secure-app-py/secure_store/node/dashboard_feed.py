@@ -13,18 +13,18 @@ No work is done while no dashboard is open. The peer's dashboard receives the sa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 
 import msgspec
 
 from secure_store.api.events import EventHub, Subscriber
-from secure_store.api.service import VersionInfo
+from secure_store.api.service import AuditAccess, Authorizer, Health, KeyReader
 from secure_store.background import start_restarting
 from secure_store.core.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
 from secure_store.core.internal_keys import INTERNAL_PREFIX
-from secure_store.core.policy import Verb
-from secure_store.core.tokens import Principal
+from secure_store.transport.peer_proxy import PeerProxy
 
 PUSH_INTERVAL_S = 0.5
 PUSHES_PER_STATE = 2
@@ -39,48 +39,52 @@ class _EntrySeq(msgspec.Struct):
 _seq_decoder = msgspec.json.Decoder(_EntrySeq)
 
 
-class DashboardSource(Protocol):
-    """The part of the node that the dashboard feed reads."""
-
-    @property
-    def node_id(self) -> str:
-        """The name of the node."""
-
-    @property
-    def audit_seq(self) -> int:
-        """The sequence number of the last durable audit entry."""
-
-    def status(self) -> dict[str, object]:
-        """Return the body of `GET /status`."""
-
-    def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
-        """Return whether the principal may perform `verb` on `key`."""
-
-    def history(self, key: str) -> tuple[VersionInfo, ...] | None:
-        """Return the retained versions of a key, or None."""
-
-    async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]:
-        """Return raw audit lines after entry `after_seq`."""
-
-
 class DashboardFeed:
     """The publisher of dashboard events."""
 
-    def __init__(self, node: DashboardSource, events: EventHub) -> None:
-        self._node = node
+    def __init__(
+        self,
+        node_id: str,
+        events: EventHub,
+        *,
+        health: Health,
+        authorizer: Authorizer,
+        reader: KeyReader,
+        audit_access: AuditAccess,
+        peer_proxy: PeerProxy,
+    ) -> None:
+        self._node_id = node_id
         self._events = events
+        self._health = health
+        self._authorizer = authorizer
+        self._reader = reader
+        self._audit_access = audit_access
+        self._peer_proxy = peer_proxy
         self._changed_keys: dict[str, None] = {}  # Used as an ordered set.
         self._push_task: asyncio.Task[None] | None = None
 
     def on_subscribe(self, subscriber: Subscriber) -> None:
         """Send the initial state to a new subscriber, and start pushing updates."""
         if subscriber.has_requested("state"):
-            subscriber.send_event("state", self._node.status())
+            subscriber.send_event("state", self._health.status())
         if self._push_task is None or self._push_task.done():
             self._push_task = start_restarting("dashboard updates", self._push_loop)
 
+    @contextmanager
+    def relay_peer_events(
+        self, subscriber: Subscriber, headers: Mapping[str, str]
+    ) -> Iterator[None]:
+        """Relay the peer's dashboard events to a subscriber, using the subscriber's token."""
+        target = "/events?kinds=state,lines&here=true"
+        follow = partial(self._peer_proxy.follow, target, headers["Authorization"], subscriber.put)
+        proxy_task = start_restarting("peer events", follow)
+        try:
+            yield
+        finally:
+            proxy_task.cancel()
+
     def on_decided(self, changes: Sequence[Change]) -> None:
-        """Collect the keys that a committed record changes, and announce policy changes."""
+        """Collect the keys that a decided record changes, and announce policy changes."""
         if not self._events.subscribers_of("keys"):
             return
         for change in changes:
@@ -104,7 +108,7 @@ class DashboardFeed:
             await asyncio.sleep(PUSH_INTERVAL_S)
             push_count = (push_count + 1) % PUSHES_PER_STATE
             if push_count == 0 and (subscribers := self._events.subscribers_of("state")):
-                status = self._node.status()
+                status = self._health.status()
                 for subscriber in subscribers:
                     subscriber.send_event("state", status)
             self._push_keys()
@@ -120,22 +124,22 @@ class DashboardFeed:
             visible = {
                 key: exists
                 for key, exists in existence.items()
-                if self._node.allows(subscriber.principal, "list", key)
+                if self._authorizer.allows(subscriber.principal, "list", key)
             }
             if visible or has_more:
                 subscriber.send_event("keys", {"there": visible, "more": has_more})
 
     def _exists(self, key: str) -> bool:
-        versions = self._node.history(key) or ()
+        versions = self._reader.history(key) or ()
         return any(version.readable for version in versions[-1:])
 
     async def _push_audit_lines(self) -> None:
-        newest_seq = self._node.audit_seq
+        newest_seq = self._audit_access.durable_seq
         subscribers = [
             subscriber
             for subscriber in self._events.subscribers_of("lines")
             if subscriber.line_seq < newest_seq
-            and self._node.allows(subscriber.principal, "audit", "audit")
+            and self._authorizer.allows(subscriber.principal, "audit", "audit")
         ]
         if not subscribers:
             return
@@ -143,13 +147,13 @@ class DashboardFeed:
         after_seq = max(
             0, min(subscriber.line_seq for subscriber in subscribers), newest_seq - MAX_LINES
         )
-        raw_lines = await self._node.audit_entries(after_seq, MAX_LINES)
+        raw_lines = await self._audit_access.entries(after_seq, MAX_LINES)
         lines = [(_seq_decoder.decode(line).seq, msgspec.Raw(line)) for line in raw_lines]
         for subscriber in subscribers:
             entries = [line for seq, line in lines if seq > subscriber.line_seq]
             # `line_seq` is -1 for a new subscriber, which has missed nothing.
             missed = 0 if subscriber.line_seq < 0 else max(0, after_seq - subscriber.line_seq)
             subscriber.send_event(
-                "lines", {"node": self._node.node_id, "entries": entries, "missed": missed}
+                "lines", {"node": self._node_id, "entries": entries, "missed": missed}
             )
             subscriber.line_seq = max(lines[-1][0] if lines else newest_seq, subscriber.line_seq)

@@ -84,8 +84,8 @@ async def split_path(request: RequestContext, path: str) -> KvPath | None:
 
 async def _read_enabled(request: RequestContext) -> tuple[int, dict[str, str]]:
     """Return the mount table's version (0 if there is none) and each mount's description."""
-    await request.service.wait_until_decided(MOUNTS_KEY)
-    version, value = request.service.read(MOUNTS_KEY, None) or (0, b"{}")
+    await request.service.reader.wait_until_decided(MOUNTS_KEY)
+    version, value = request.service.reader.read(MOUNTS_KEY, None) or (0, b"{}")
     return version, msgspec.json.decode(value, type=dict[str, str])
 
 
@@ -114,8 +114,8 @@ async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object
     visible = [
         mount
         for mount in enabled
-        if request.service.allows(request.principal, "read", f"{mount}/*")
-        or request.service.allows(request.principal, "list", f"{mount}/*")
+        if request.service.authorizer.allows(request.principal, "read", f"{mount}/*")
+        or request.service.authorizer.allows(request.principal, "list", f"{mount}/*")
     ]
     return {f"{mount}/": _describe(mount, enabled) for mount in (ROOT_MOUNT, *visible)}
 
@@ -202,8 +202,8 @@ async def disable_mount(request: RequestContext) -> Response:
     """Handle `DELETE sys/mounts/<path>` for an empty mount. Unlike Vault, never destroy secrets."""
     mount = _authorize_mount_change(request)
     prefix = key_prefix(mount)
-    await request.service.wait_until_decided(prefix, prefix=True)
-    listing = request.service.list_keys(request.principal, prefix, "", 1, deleted=True)
+    await request.service.reader.wait_until_decided(prefix, prefix=True)
+    listing = request.service.reader.list_keys(request.principal, prefix, "", 1, deleted=True)
     if mount == ROOT_MOUNT or listing.keys:
         raise ApiError(400, f"{mount}/ cannot be disabled: destroy its secrets first")
     return await _update_enabled(

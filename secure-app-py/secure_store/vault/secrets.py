@@ -127,8 +127,8 @@ def _reject_irregular_path(path: str) -> None:
 async def _key_state(request: RequestContext, key: str) -> KeyState:
     """Return a key's versions and settings. Raise ApiError 404 if the key does not exist."""
     access.check_read_from(request)
-    await request.service.wait_until_decided(key)
-    state = request.service.key_state(key)
+    await request.service.reader.wait_until_decided(key)
+    state = request.service.view.state(key)
     if state is None:
         raise not_found()
     return state
@@ -160,7 +160,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     if version is None or not version.number:
         raise not_found()
     metadata = _encode(_describe_version(request, state, version))
-    stored = request.service.read(key, query.version or None)
+    stored = request.service.reader.read(key, query.version or None)
     if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
         return envelope(request, template % (b"null", metadata), 404, request.read_headers())
     text = _as_object(await large_values.resolve(request.service, stored[1]))
@@ -251,9 +251,9 @@ async def list_secrets(request: RequestContext) -> Response:
     service, names, after = request.service, dict[str, None](), ""
     warnings = []
     access.check_read_from(request)
-    await service.wait_until_decided(prefix, prefix=True)
+    await service.reader.wait_until_decided(prefix, prefix=True)
     for _ in range(MAX_PAGES):
-        page = service.list_keys(request.principal, prefix, after, PAGE_SIZE, deleted=True)
+        page = service.reader.list_keys(request.principal, prefix, after, PAGE_SIZE, deleted=True)
         for key in page.keys:
             if has_irregular_segment(key):
                 warnings = ["keys with an empty or '.' segment are listed only by GET /list"]
@@ -262,7 +262,7 @@ async def list_secrets(request: RequestContext) -> Response:
                 names[name + slash] = None
         if page.next is None:
             break
-        after = service.cursor_key(page.next) or page.next
+        after = service.reader.cursor_key(page.next) or page.next
         name, slash, _ = after[len(prefix) :].partition("/")
         # Skip the remaining keys of a subfolder that is already listed.
         if slash and name + slash in names:
@@ -297,8 +297,8 @@ async def _restore_type(request: RequestContext, key: str, text: bytes) -> bytes
     if await run_offloaded(_count_fields, text) != 1:
         return text
     unwrapped = text[len(_WRAPPER_START) : -1]
-    await request.service.wait_until_decided(key)
-    state, choice = request.service.key_state(key), None
+    await request.service.reader.wait_until_decided(key)
+    state, choice = request.service.view.state(key), None
     for version in () if state is None else reversed(state.versions):
         stored = None if version.destroyed else request.service.view.value(key, version.number)
         if stored in (text, unwrapped):
@@ -336,7 +336,7 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
         written, headers = await submit_write(request, (SetOp(key, text, newest=cas),), key=key)
     except OperationFailedError:
         raise ApiError(400, CAS_REQUIRED if cas is None else CAS_MISMATCH) from None
-    state = request.service.key_state(key)
+    state = request.service.view.state(key)
     version = state.find(written.version) if state is not None else None
     # The version may be gone if this request is a retry of an earlier write.
     if state is None or version is None:
@@ -356,7 +356,7 @@ async def patch(request: RequestContext) -> Response:
             raise ApiError(400, CAS_MISMATCH)
         if not state.newest.number:
             raise not_found()
-        stored = request.service.read(key, None)
+        stored = request.service.reader.read(key, None)
         if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
             return envelope(request, _encode(_describe_version(request, state, state.newest)), 404)
         secret = _as_object(await large_values.resolve(request.service, stored[1]))
@@ -445,8 +445,8 @@ async def _requested_versions(
     if not numbers:
         raise ApiError(400, "No version number provided")
     access.require_primary(request.service)
-    await request.service.wait_until_decided(key)
-    state = request.service.key_state(key)
+    await request.service.reader.wait_until_decided(key)
+    state = request.service.view.state(key)
     versions = () if state is None else state.versions
     return key, [v for v in versions if v.number in numbers and v.number]
 
@@ -498,7 +498,7 @@ async def _update_settings(
 
     Shortening retention or turning off `cas_required` needs the `destroy` permission.
     """
-    may_destroy = request.service.allows(request.principal, "destroy", key)
+    may_destroy = request.service.authorizer.allows(request.principal, "destroy", key)
 
     # The comparison runs when the write is planned, so a concurrent change cannot invalidate it.
     def checked_change(old: KeySettings) -> KeySettings:

@@ -26,8 +26,8 @@ def health(request: RequestContext) -> Response:
     status codes.
     """
     query = request.query()
-    is_sealed = request.service.not_ready_reason() is not None
-    is_standby = not request.service.accepts_writes()
+    is_sealed = request.service.health.not_ready_reason() is not None
+    is_standby = not request.service.routing.accepts_writes()
     parameter, code = "activecode", 200
     if is_sealed:
         parameter, code = "sealedcode", 503
@@ -58,7 +58,7 @@ def initialized(request: RequestContext) -> Response:
 
 def seal_status(request: RequestContext) -> Response:
     """Report a node that is not ready as sealed."""
-    is_sealed = request.service.not_ready_reason() is not None
+    is_sealed = request.service.health.not_ready_reason() is not None
     state = {"type": "none", "initialized": True, "sealed": is_sealed, "t": 1, "n": 1,
              "progress": 0, "nonce": "", "version": VERSION, "build_date": "", "migration": False,
              "recovery_seal": False, "storage_type": "replicated"}  # fmt: skip
@@ -72,13 +72,13 @@ async def leader(request: RequestContext) -> Response:
     revealed only to callers with a valid token.
     """
     service = request.service
-    is_self = service.accepts_writes()
+    is_self = service.routing.accepts_writes()
     url = None
     if find_token(request.headers):
         access.authenticate(request)
         if request.principal.uses_left >= 0:  # -1 means that the token has no use limit.
             await access.consume_token_use(request)
-        url = service.status()["url"] if is_self else service.primary_url()
+        url = service.health.status()["url"] if is_self else service.routing.primary_url()
     data = {
         "ha_enabled": True,
         "is_self": is_self,

@@ -114,8 +114,8 @@ async def read(request: RequestContext) -> Response:
         # Terraform would take a 200 response to mean that it holds the lock.
         raise ApiError(400, "Invalid request", detail="GET cannot lock: use LOCK, POST or PUT")
     key = _authorize(request, "read", _state_key(request))
-    await request.service.wait_until_decided(key)
-    stored = request.service.read(key, None)
+    await request.service.reader.wait_until_decided(key)
+    stored = request.service.reader.read(key, None)
     if stored is None:
         raise not_found()
     state = await large_values.resolve(request.service, stored[1])
@@ -255,14 +255,14 @@ async def _find_lock(request: RequestContext, lock_id: str) -> _Lock:
     service = request.service
     after: str | None = ""
     while after is not None:
-        page = service.list_keys(_LOCK_FINDER, KEY_PREFIX, after, PAGE_SIZE)
+        page = service.reader.list_keys(_LOCK_FINDER, KEY_PREFIX, after, PAGE_SIZE)
         for key in page.keys:
             if (
                 key.endswith(LOCK_SUFFIX)
                 and (stored_lock := await _read_lock(request, key)).id == lock_id
             ):
                 return stored_lock
-        after = page.next and (service.cursor_key(page.next) or page.next)
+        after = page.next and (service.reader.cursor_key(page.next) or page.next)
     raise ApiError(409, "The lock is no longer held", ID=lock_id)
 
 
@@ -292,14 +292,14 @@ def _authorize(request: RequestContext, verb: Verb, key: str) -> str:
 
 async def _current_version(request: RequestContext, key: str) -> int:
     """Return the current version of a key, or 0 if it has no value."""
-    await request.service.wait_until_decided(key)
-    stored = request.service.read(key, None)
+    await request.service.reader.wait_until_decided(key)
+    stored = request.service.reader.read(key, None)
     return 0 if stored is None else stored[0]
 
 
 async def _read_lock(request: RequestContext, lock_key: str) -> _Lock:
-    await request.service.wait_until_decided(lock_key)
-    stored = request.service.read(lock_key, None)
+    await request.service.reader.wait_until_decided(lock_key)
+    stored = request.service.reader.read(lock_key, None)
     if stored is None:
         return _Lock(lock_key)
     try:

@@ -167,7 +167,7 @@ def _find_by_secret(request: RequestContext, secret: str | None) -> PutToken | N
     if not secret:
         raise ApiError(400, "missing token ID")
     access.require(request, "admin", "tokens")
-    principal = request.service.authenticate(secret)
+    principal = request.service.authenticator.authenticate(secret)
     return None if principal is None else _token_of(request, principal)
 
 
@@ -220,7 +220,7 @@ def list_accessors(request: RequestContext) -> Response:
     time_ms = request.service.clock.now_ms()
     accessors = [
         token.accessor
-        for token in request.service.tokens()
+        for token in request.service.view.tokens.by_accessor.values()
         if token.uses_left and not 0 < token.expires_ms <= time_ms
     ]
     if not accessors:

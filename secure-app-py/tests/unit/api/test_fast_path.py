@@ -70,12 +70,17 @@ class StubAudit:
 
 
 class StubService:
-    """A fake node. The key "a" exists, "no" is forbidden and "broken" is corrupt."""
+    """A fake node that is also each of its parts.
+
+    The key "a" exists, "no" is forbidden and "broken" is corrupt.
+    """
 
     node_id = "nodeA"
 
     def __init__(self) -> None:
         self.audit = StubAudit()
+        self.authenticator = self.authorizer = self.audit_access = self
+        self.routing = self.reader = self.writes = self
         self.metrics, self.limiter = Metrics(), AuthFailureLimiter()
         self.tokens = {"good": ADMIN, "limited": LIMITED}
         self.is_primary = True

@@ -13,8 +13,12 @@ from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 async def test_listing_many_tokens_yields_to_event_loop() -> None:
     names = [str(n) for n in range(2 * TOKEN_BATCH_SIZE + 1)]
-    tokens = tuple(PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names)
-    service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True, clock=ClusterClock())
+    tokens = {name: PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names}
+    service = SimpleNamespace(
+        view=SimpleNamespace(tokens=SimpleNamespace(by_accessor=tokens)),
+        authorizer=SimpleNamespace(allows=lambda *_: True),
+        clock=ClusterClock(),
+    )
     context = SimpleNamespace(service=service, principal=None, query=dict, permissions=[])
     listing = asyncio.create_task(list_tokens(context))
     for _ in range(2):

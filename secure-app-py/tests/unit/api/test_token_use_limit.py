@@ -13,7 +13,7 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 async def test_request_that_loses_race_for_last_use_gets_401(monkeypatch):
     monkeypatch.setattr(access, "require_primary", lambda service: None)
     context = Mock()
-    context.service.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
+    context.service.writes.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
     context.service.limiter.record_failure.return_value = 0
     with pytest.raises(ApiError) as rejected:
         await access.consume_token_use(context)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,10 +21,10 @@ WRITTEN = VersionInfo(1, 1, None, None, destroyed=False, readable=True)
 
 
 class StubNode:
-    """A node on which the auditor may only read the log, and the clerk only list `open/`."""
+    """A node's parts. The auditor may only read the log, and the clerk only list `open/`."""
 
     node_id = "nodeA"
-    audit_seq = 0
+    durable_seq = 0
 
     def status(self) -> dict[str, object]:
         return {"id": self.node_id}
@@ -36,8 +37,8 @@ class StubNode:
     def history(self, key: str) -> tuple[VersionInfo, ...] | None:
         return (WRITTEN,)
 
-    async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]:
-        last = min(self.audit_seq, after_seq + limit)
+    async def entries(self, after_seq: int, limit: int) -> list[bytes]:
+        last = min(self.durable_seq, after_seq + limit)
         return [b'{"seq":%d}' % seq for seq in range(after_seq + 1, last + 1)]
 
 
@@ -46,7 +47,15 @@ class Dashboards:
 
     def __init__(self) -> None:
         self.node, self.hub = StubNode(), EventHub()
-        self.feed = DashboardFeed(self.node, self.hub)
+        self.feed = DashboardFeed(
+            self.node.node_id,
+            self.hub,
+            health=self.node,
+            authorizer=self.node,
+            reader=self.node,
+            audit_access=self.node,
+            peer_proxy=Mock(),
+        )
         self.received: list[tuple[Principal, str]] = []
 
     def open(self, principal: Principal) -> Subscriber:
@@ -81,7 +90,7 @@ def put(key: str) -> PutValue:
 
 async def test_events_are_filtered_by_permissions(dashboards: Dashboards) -> None:
     auditor, clerk = dashboards.open(AUDITOR), dashboards.open(CLERK)
-    dashboards.node.audit_seq = 2
+    dashboards.node.durable_seq = 2
     dashboards.feed.on_decided([put("open/a"), put("closed/b")])
     assert (await dashboards.next_event(auditor, "lines"))["entries"] == [{"seq": 1}, {"seq": 2}]
     assert await dashboards.next_event(clerk, "keys") == {"there": {"open/a": True}, "more": False}
@@ -102,9 +111,9 @@ async def test_policy_change_is_announced(dashboards: Dashboards) -> None:
 
 async def test_events_are_limited_and_report_overflow(dashboards: Dashboards) -> None:
     auditor = dashboards.open(AUDITOR)
-    dashboards.node.audit_seq = 1
+    dashboards.node.durable_seq = 1
     await dashboards.next_event(auditor, "lines")
-    dashboards.node.audit_seq = 1000
+    dashboards.node.durable_seq = 1000
     event = await dashboards.next_event(auditor, "lines")
     assert event["missed"] == 999 - MAX_LINES
     clerk = dashboards.open(CLERK)

@@ -1,0 +1,78 @@
+"""Authorization: the check of a principal's requests against the policies of its roles."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from secure_store import explain
+from secure_store.core.pair import PairState
+from secure_store.core.policy import PolicySet, Verb
+from secure_store.core.privilege_check import exceeds_permissions
+from secure_store.core.tokens import Principal, RoleSets
+from secure_store.node.static_roles import StaticRoles
+from secure_store.storage.view import StoreView
+from secure_store.vendor.nodekit.observability.explain import Explainer
+
+
+class Authorizer:
+    """The checker of permissions.
+
+    Attributes:
+        static_roles: The roles with which static tokens limit themselves and their descendants.
+    """
+
+    def __init__(
+        self,
+        state: PairState,
+        view: StoreView,
+        static_roles: StaticRoles,
+        explainer: Explainer,
+        audit_key: Callable[[str], str],
+    ) -> None:
+        self._state = state
+        self._view = view
+        self.static_roles = static_roles
+        self._explainer = explainer
+        self._audit_key = audit_key
+
+    def role_sets(self, principal: Principal) -> RoleSets:
+        """Return the sets of roles that must each allow a request of the principal."""
+        return self.static_roles.role_sets(self._view.tokens.refresh(principal))
+
+    def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
+        """Return whether the principal may perform `verb` on `key`.
+
+        If `at_head` is true, the policies and adoptions in undecided records must allow it too.
+        """
+        role_sets = self.role_sets(principal)
+        allowed = _grants(self._view.policies, role_sets, verb, key)
+        # After a restart, also honor a stricter policy that is not decided yet.
+        if allowed and (at_head or self._state.has_unconfirmed_tail()):
+            principal = self._view.head_tokens.refresh(principal)
+            role_sets = self.static_roles.role_sets(principal)
+            return _grants(self._view.head_policies, role_sets, verb, key)
+        return allowed
+
+    def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
+        """Return whether `roles` allow anything that the principal may not do."""
+        policies = self._view.policies
+        requested = policies.compiled(roles)
+        bounds = self.role_sets(principal)
+        return any(exceeds_permissions(requested, policies.compiled(bound)) for bound in bounds)
+
+    def log_unauthenticated(self, action: str) -> None:
+        """Log a request without a valid token."""
+        self._explainer.event(f"DENIED nobody: {action} (no valid token)")
+
+    def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
+        """Log a denial and the rule that caused it."""
+        roles, *ceilings = self.role_sets(principal)
+        current = Principal(principal.name, roles, ceilings=tuple(ceilings))
+        self._explainer.event(
+            explain.describe_denial(self._view.policies, current, verb, key, self._audit_key(key))
+        )
+
+
+def _grants(policies: PolicySet, role_sets: RoleSets, verb: Verb, key: str) -> bool:
+    """Return whether the token's own roles and those of all its ancestors allow the request."""
+    return all(policies.allows(roles, verb, key) for roles in role_sets)

@@ -1,0 +1,136 @@
+"""The node's reports about itself: readiness, status and metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from secure_store.config import Config
+from secure_store.core.messages import DISK_FULL
+from secure_store.metrics import Metrics
+from secure_store.node import quota_monitor, status
+from secure_store.node.audit_checkpoints import CheckpointExchange
+from secure_store.node.engine import Engine, monotonic_ms
+from secure_store.node.failover_monitor import FailoverMonitor
+from secure_store.node.key_rotation import KeyRotation
+from secure_store.node.routing import Routing
+from secure_store.node.write_gate import WriteGate
+from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.keyring import Keyring
+from secure_store.storage.static_access import AccessFiles
+
+
+class Health:
+    """The source of `/readyz`, `/status`, `/replication` and `/metrics`.
+
+    It owns the monitors of failover readiness and of the token quotas.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        engine: Engine,
+        *,
+        routing: Routing,
+        writes: WriteGate,
+        rotation: KeyRotation,
+        keyring: Keyring,
+        audit: AuditLog,
+        checkpoints: CheckpointExchange,
+        access_files: AccessFiles,
+        metrics: Metrics,
+        report_event: Callable[[str, str], None],
+    ) -> None:
+        self._config = config
+        self._engine = engine
+        self._routing = routing
+        self._writes = writes
+        self._rotation = rotation
+        self._keyring = keyring
+        self._audit = audit
+        self._checkpoints = checkpoints
+        self._access_files = access_files
+        self._metrics = metrics
+        self._quota_monitor = quota_monitor.QuotaMonitor()
+        self._failover_monitor: FailoverMonitor | None = None  # None without a witness.
+        if engine.witness_link is not None:
+            self._failover_monitor = FailoverMonitor(
+                engine.state, engine.witness_link, report_event
+            )
+
+    def tick(self, now_ms: int) -> None:
+        """Report changes in failover readiness and in the use of the token quotas."""
+        if self._failover_monitor is not None:
+            self._failover_monitor.tick(now_ms)
+        self._quota_monitor.tick(self._engine.view.tokens, now_ms)
+
+    def not_ready_reason(self) -> str | None:
+        """Return the reason why the node cannot serve requests, or None if it is ready."""
+        if (
+            self._writes.is_full_replica()
+        ):  # The primary polls for this reason before it reconnects.
+            return DISK_FULL
+        reason = status.not_ready_reason(self._engine.state, self._audit.unavailable_reason())
+        return reason or (DISK_FULL if self._writes.is_disk_full() else None)
+
+    def readiness_warnings(self) -> list[str]:
+        """Return the problems that `GET /readyz` reports although the node is ready."""
+        witness_link, monitor = self._engine.witness_link, self._failover_monitor
+        return [
+            *status.readiness_warnings(self._engine.state, self._config),
+            *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
+            *quota_monitor.readiness_warnings(self._engine.view.tokens),
+            *self._access_files.readiness_warnings(),
+            *self._engine.links.clock_warnings(),
+            *(witness_link.clock_warnings() if witness_link is not None else ()),
+        ]
+
+    def replication(self) -> dict[str, object]:
+        """Return the body of `GET /replication`."""
+        body = status.replication(
+            self._engine.state, self._config, self._engine.link_monitor.reason
+        )
+        if self._failover_monitor is not None:
+            body["witness"] = self._failover_monitor.status(monotonic_ms())
+        return body
+
+    def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
+        anchor = self._checkpoints.last_anchor
+        return {
+            "id": self._config.node_id,
+            "url": self._routing.own_url(),
+            **self.replication(),
+            "audit": {
+                "seq": self._audit.seq,
+                "failure": self._audit.unavailable_reason(),
+                "peer_anchor_seq": anchor.seq if anchor is not None else None,
+            },
+            "data_key": self._keyring.active_key,
+            "data_keys": self._keyring.key_ids,
+            "resealing": self._rotation.is_reencrypting,
+            "demo_tokens": self._config.demo_tokens,
+        }
+
+    def metrics_json(self) -> dict[str, object]:
+        """Return the metrics as a dictionary."""
+        self._update_gauges()
+        return self._metrics.as_json()
+
+    def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
+        self._update_gauges()
+        return self._metrics.as_prometheus()
+
+    def _update_gauges(self) -> None:
+        gauges = status.gauges(self._engine.state)
+        gauges["audit_seq"] = self._audit.seq
+        gauges["tokens"] = len(self._engine.view.tokens.by_accessor)
+        gauges["data_keys"] = len(self._keyring.key_ids)
+        if self._failover_monitor is not None:
+            gauges["failover_ready"] = int(
+                not self._failover_monitor.unready_reason(monotonic_ms())
+            )
+        self._metrics.gauges = gauges
+        self._metrics.audit_fsyncs = self._audit.fsyncs
+        self._metrics.commits = self._engine.writer.commits
+        self._metrics.links = self._engine.links.opened_count
