@@ -1,8 +1,7 @@
 """Handlers for reading, writing, listing and watching keys.
 
-A write is *decided* when it is durable on enough nodes to be acknowledged and read. After a
-restart, a read waits until earlier writes to its key are decided, because it could otherwise return
-older data.
+After a restart, a read waits until earlier writes to its key are decided, because it could
+otherwise return older data.
 """
 
 from __future__ import annotations

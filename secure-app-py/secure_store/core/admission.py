@@ -3,9 +3,7 @@
 A new write is admitted, rejected, or held for up to one second while the primary connects to its
 replica. The node plans and appends an admitted write immediately.
 
-While the *in-step flag* is set, a write must reach both nodes before it is acknowledged (see
-`pair.py`). The rejection reasons are the `error` values of the HTTP API, so they must not be
-reworded.
+The rejection reasons are the `error` values of the HTTP API, so they must not be reworded.
 """
 
 from __future__ import annotations

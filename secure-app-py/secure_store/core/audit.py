@@ -95,7 +95,7 @@ class StartMarker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AuditWatermark(msgspec.Struct, frozen=True, array_like=True):
-    """How far the audit log has caught up with committed writes (see `node/audit_outbox.py`).
+    """How far the audit log has caught up with decided writes (see `node/audit_outbox.py`).
 
     Attributes:
         record: Every committed record up to this sequence number has a durable audit entry.

@@ -10,8 +10,7 @@ The node must carry out effects in this order:
    clients.
 
 A `link` identifies a peer connection, and a `request` identifies a pending call by a client or an
-operator. A write is *admitted* when the primary lets it start, and *decided* when it may be
-acknowledged. The replica is *in step* while it has every acknowledged write. See `pair.py`.
+operator.
 """
 
 from __future__ import annotations
@@ -32,29 +31,58 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     witness.
     """
 
+    # `UNJOINED` until the node bootstraps a cluster or follows a primary, and never again after.
     role: Role = Role.UNJOINED
+    # The cluster's random ID, or "" while the node is `UNJOINED`. Nodes whose IDs differ reject
+    # each other.
     cluster_id: str = ""
-    epoch: int = 0  # The highest epoch seen.
+    # The epoch that this node leads or follows, or 0 while it is `UNJOINED`.
+    # Invariant: it never falls, and the two nodes are never the primary of the same epoch.
+    epoch: int = 0
+    # The replica stores the mode from each `Hello`. The primary stores `STRICT` before it sends
+    # that mode, and `AVAILABLE` only after the replica has stored it. A replica that has stored
+    # `STRICT` can therefore rely on it for a promotion.
     mode: Mode = Mode.AVAILABLE
-    in_step: bool = False  # On the primary: only writes that the replica has are acknowledged.
-    # On the replica: the primary has confirmed that it is in step.
+    # On the primary: the in-step flag, which selects the commit rule that `pair.py` describes.
+    # Every epoch starts with the flag clear.
+    in_step: bool = False
+    # On the replica: the primary has sent `InStep`, so this node had every acknowledged write at
+    # that time. In `available` mode, the primary may have continued alone since. A `Hello` clears
+    # the field if it has another epoch or a cleared in-step flag.
     confirmed_in_step: bool = msgspec.field(default=False, name="told_in_step")
-    # On the replica: the final position of a primary that shut down cleanly.
+    # On the replica: the final position of a primary that shut down cleanly, or None. While it
+    # equals the end of this log, a promotion loses no write. The next `Hello` clears it.
     handover_position: Position | None = msgspec.field(default=None, name="sealed")
-    # After a demotion: later records may have diverged and must stay invisible.
+    # On the replica: the last record that may become visible at a start, or None for no limit. It
+    # is set at a demotion, and when a replica with a witness follows a new epoch, because later
+    # records may have diverged. It is cleared once the primary has verified or replaced the log.
     visible_limit: int | None = msgspec.field(default=None, name="shown_limit")
+    # The peer's URL and name from the latest handshake, or "" before the first. A promoted
+    # replica dials this URL.
     peer_url: str = ""
     peer_id: str = ""
-    # On a new replica: the record that completes its first copy of the data. 0 once it has that.
+    # On a replica that joined with an empty log: the record that completes its first copy of the
+    # data. The replica serves no reads until that record is visible, and then resets this to 0.
     first_copy_seq: int = 0
-    # The witness that the pair has agreed on, or "". See `failover.py`.
+
+    # Automatic failover. See `failover.py` and `lease.py`.
+
+    # The witness whose verdicts count, or "" for none. The primary proposes it, and the replica
+    # stores it from a `LeaseRequest`. A demotion, a forced promotion and a `Hello` of a new epoch
+    # clear it, so the nodes must then agree again.
     witness_id: str = ""
-    # On the primary: the replica has not confirmed `witness_id` yet.
+    # On the primary: the replica has not confirmed that it has stored `witness_id`. Until it does,
+    # the primary neither renews a lease nor claims an epoch at any witness.
     witness_pending: bool = False
-    # On the primary: the witness may list the replica as in step. See `lease.py`.
+    # On the primary: a witness may list the replica as in step, so the primary needs a lease. It
+    # is set before the replica is reported, and cleared only after the witness has withdrawn it.
+    # Invariant: it implies `in_step`.
     failover_armed: bool = False
-    # On the primary: the replica to report to the witness as in step, and the report's revision.
+    # On the primary: the replica to report to the witness as in step, or "" to withdraw it.
+    # Invariant: it is "" unless `failover_armed` is set.
     witness_replica: str = ""
+    # On the primary: the revision of that report. It increases with each new report in an epoch,
+    # so that the witness can reject a delayed earlier one.
     witness_revision: int = 0
 
 

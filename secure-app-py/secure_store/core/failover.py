@@ -92,17 +92,26 @@ def _update_report(state: PairState, effects: Effects, now_ms: int) -> None:
     # The witness identifies the nodes by name, so nodes with the same name cannot use it.
     if desired.witness_pending or desired.peer_id == state.node_id:
         return
-    verdict = failover.recent_verdict(now_ms)
-    is_usable = verdict is not None and verdict.record.cluster_id in ("", desired.cluster_id)
-    witness_id = verdict.record.witness_id if verdict is not None and is_usable else ""
-    if witness_id != desired.witness_id:
-        if not failover.has_witness or (witness_id and witness_id == failover.replica_witness_id):
-            failover.witness_lease_until_ms = 0
-            lease.report_replica(
-                state, effects, "", witness_id=witness_id, witness_pending=True, failover_armed=True
-            )
-    elif witness_id and desired.witness_replica != desired.peer_id:
-        lease.report_replica(state, effects, desired.peer_id, failover_armed=True)
+    witness_id = _usable_witness_id(state, now_ms)
+    if witness_id == desired.witness_id:
+        if witness_id and desired.witness_replica != desired.peer_id:
+            lease.report_replica(state, effects, desired.peer_id, failover_armed=True)
+        return
+    # A primary without --witness proposes to use none. A witness that is merely unreachable stays.
+    do_both_reach_it = bool(witness_id) and witness_id == failover.replica_witness_id
+    if do_both_reach_it or not failover.has_witness:
+        failover.witness_lease_until_ms = 0
+        lease.report_replica(
+            state, effects, "", witness_id=witness_id, witness_pending=True, failover_armed=True
+        )
+
+
+def _usable_witness_id(state: PairState, now_ms: int) -> str:
+    """Return the ID of the witness, or "" if it does not respond or serves another cluster."""
+    verdict = state.failover.recent_verdict(now_ms)
+    if verdict is None or verdict.record.cluster_id not in ("", state.desired.cluster_id):
+        return ""
+    return verdict.record.witness_id
 
 
 def on_lease_grant(state: PairState, effects: Effects, grant: LeaseGrant) -> None:
@@ -152,20 +161,20 @@ def _on_verdict_as_primary(
     record, desired = verdict.record, state.desired
     if state.persisting_promotion is not None:
         return
-    if record.epoch > desired.epoch:
-        if (record.epoch, record.primary_id) != (desired.epoch + 1, state.node_id):
-            demote(state, effects, record.epoch)
-            end_session(state, effects, "replaced")
-            handover.on_link_lost(state, effects)
-        elif not desired.witness_pending:
-            effects.notes.append(("failover", f"the replica {desired.peer_id} is unreachable"))
-            replica.begin_promotion(state, effects, forced=False, revision=record.revision)
-    elif (
-        verdict.outcome is Outcome.LEASED
-        and record.epoch == desired.epoch
-        and not desired.witness_pending
-    ):
+    is_elected = record.epoch == desired.epoch + 1 and record.primary_id == state.node_id
+    if record.epoch > desired.epoch and not is_elected:  # The other node has taken over.
+        demote(state, effects, record.epoch)
+        end_session(state, effects, "replaced")
+        handover.on_link_lost(state, effects)
+    elif desired.witness_pending:
+        return  # The primary relies on a witness only after the replica has stored its ID.
+    elif is_elected:
+        effects.notes.append(("failover", f"the replica {desired.peer_id} is unreachable"))
+        replica.begin_promotion(state, effects, forced=False, revision=record.revision)
+    elif verdict.outcome is Outcome.LEASED and record.epoch == desired.epoch:
         state.failover.witness_lease_until_ms = verdict.sent_ms + lease.HELD_LEASE_MS
+        # The replica is withdrawn only if the witness has stored the latest report, and that
+        # report names no replica. A verdict on an earlier report proves nothing.
         is_withdrawn = record.revision == desired.witness_revision and not desired.witness_replica
         if desired.failover_armed and is_withdrawn:
             save_state(state, effects, failover_armed=False)
@@ -183,17 +192,20 @@ def _has_been_handed_over(state: PairState) -> bool:
     )
 
 
+def _has_stored_witness(state: PairState) -> bool:
+    """Return whether a witness's ID is durable and is not being changed."""
+    witness_id = state.durable.witness_id
+    return bool(witness_id) and witness_id == state.desired.witness_id
+
+
 def _replica_may_claim(state: PairState, now_ms: int) -> bool:
     """Return whether this is a replica that is in step and has no outstanding lease."""
     durable, desired = state.durable, state.desired
-    return (
-        durable.role is desired.role is Role.REPLICA
-        and durable.witness_id == desired.witness_id != ""
-        # The witness cannot know that a replica has lost its disk since it was listed.
-        and durable.confirmed_in_step
-        and desired.confirmed_in_step
-        and (now_ms >= state.failover.promised_until_ms or _has_been_handed_over(state))
-    )
+    is_replica = durable.role is Role.REPLICA and desired.role is Role.REPLICA
+    # The witness cannot know that a replica has lost its disk since it was listed.
+    is_in_step = durable.confirmed_in_step and desired.confirmed_in_step
+    is_lease_over = now_ms >= state.failover.promised_until_ms or _has_been_handed_over(state)
+    return is_replica and is_in_step and is_lease_over and _has_stored_witness(state)
 
 
 def _primary_may_claim(state: PairState, now_ms: int) -> bool:
@@ -206,7 +218,7 @@ def _primary_may_claim(state: PairState, now_ms: int) -> bool:
         state.is_primary
         and (state.handing_over or not state.confirmed)
         and now_ms >= state.failover.claim_after_ms
-        and state.durable.witness_id == state.desired.witness_id != ""
+        and _has_stored_witness(state)
         and not (state.durable.witness_pending or state.conflict_reason)
     )
 

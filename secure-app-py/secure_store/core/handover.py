@@ -1,8 +1,7 @@
 """Orderly handover from the primary to its replica, for a promotion or a shutdown.
 
-The primary stops admitting writes, waits until the started ones are decided (durable on both
-nodes), and then reports its final log position. A handover requires a replica that is *in step*,
-which means that it has every acknowledged write.
+The primary stops admitting writes, waits until the started ones are decided, and then reports its
+final log position. A handover requires a replica that is in step.
 """
 
 from __future__ import annotations

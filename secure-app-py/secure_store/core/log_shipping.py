@@ -1,8 +1,7 @@
 """Log shipping from the primary to the replica.
 
 A window limits the amount of unacknowledged data. When the replica has nearly caught up, the
-primary sets the *in-step flag*. From then on, a write must reach both nodes before it is
-acknowledged (see `pair.py`).
+primary sets the in-step flag (see `pair.py`).
 """
 
 from __future__ import annotations

@@ -70,14 +70,17 @@ from secure_store.core.pair import (
     LINK_TIMEOUT_MS,
     REPLICA_WAIT_MS,
     FailoverState,
+    Greeting,
     PairState,
     Phase,
     Session,
     complete_ops,
     demote,
+    discard_session,
     end_session,
     save_state,
     send,
+    send_after,
 )
 from secure_store.core.records import Position
 from secure_store.core.witness import LEASE_MS
@@ -100,10 +103,7 @@ def start(
 ) -> tuple[PairState, Effects]:
     """Build a node's initial state from its stored data, and return it with the startup effects.
 
-    `visible_seq` is the last record that the database knows to be decided (committed). A replica
-    may make its whole log visible, and so may a primary that was acknowledging writes alone. A
-    primary that was in step (waiting for its replica on every write) must reach the replica first.
-    A replica with a witness must reach its primary, which may have started a new epoch without it.
+    `visible_seq` is the last record that the database knows to be decided.
     """
     state = PairState(
         node_id=node_id,
@@ -125,16 +125,11 @@ def start(
         ),
     )
     effects = Effects()
-    if durable.role is Role.UNJOINED and has_replica_flag and not has_witness:
+    if durable.role is not Role.UNJOINED:
+        _restore_visibility(state)
+    elif has_replica_flag and not has_witness:
+        # With a witness, the node bootstraps only after the witness has reported no cluster.
         primary.bootstrap(state, effects)
-    elif durable.role is Role.PRIMARY and durable.in_step:
-        state.confirmed = False
-        state.restart_seq = last.seq
-    elif durable.role is Role.REPLICA and durable.witness_id and durable.visible_limit is None:
-        state.restart_seq = last.seq
-    elif durable.role is not Role.UNJOINED:
-        limit = last.seq if durable.visible_limit is None else durable.visible_limit
-        state.visible_seq = max(visible_seq, min(last.seq, limit))
     if durable.role is Role.PRIMARY and requested_mode is Mode.STRICT:
         # The mode must be durable before the replica learns of it.
         save_state(state, effects, mode=Mode.STRICT)
@@ -142,6 +137,21 @@ def start(
         state.connect_deadline_ms = now_ms + REPLICA_WAIT_MS
     effects.visible = state.visible_seq
     return state, effects
+
+
+def _restore_visibility(state: PairState) -> None:
+    """Make the stored log visible after a restart, unless its end may be undecided."""
+    durable, last = state.durable, state.last
+    if durable.role is Role.PRIMARY and durable.in_step:
+        # The replica may lack the last records, or may have records that this node has lost.
+        state.confirmed = False
+        state.restart_seq = last.seq
+    elif durable.role is Role.REPLICA and durable.witness_id and durable.visible_limit is None:
+        # The primary may have started a new epoch without the last records.
+        state.restart_seq = last.seq
+    else:
+        limit = last.seq if durable.visible_limit is None else durable.visible_limit
+        state.visible_seq = max(state.visible_seq, min(last.seq, limit))
 
 
 def step(state: PairState, event: Event) -> Effects:
@@ -217,21 +227,22 @@ def _on_persisted(state: PairState, effects: Effects, number: int, now_ms: int) 
         primary.on_durable(state, effects, now_ms)
     elif state.desired.role is Role.REPLICA:
         replica.on_durable(state, effects, now_ms)
-    # Send the messages that waited for this operation. Each entry starts with an operation number,
-    # and a message of None stands for the handshake message.
-    ready = [entry for entry in state.after_persist if entry[0] <= number]
-    state.after_persist = [entry for entry in state.after_persist if entry[0] > number]
-    for _, link, message in ready:
-        if not _is_current_link(state, link):
-            continue
-        if message is not None:
-            send(state, effects, message, now_ms)
-        elif state.session is not None and state.session.dialed:
-            handshake.send_hello(state, effects, now_ms)
-        else:
-            replica.send_welcome(state, effects, now_ms)
+    _send_deferred(state, effects, number, now_ms)
     if state.durable is not previous:
         failover.contact_witness(state, effects, now_ms)
+
+
+def _send_deferred(state: PairState, effects: Effects, number: int, now_ms: int) -> None:
+    """Send the messages that waited for the persist operations up to `number`."""
+    ready = [entry for entry in state.after_persist if entry.op_number <= number]
+    state.after_persist = [entry for entry in state.after_persist if entry.op_number > number]
+    for _, message in ready:
+        if message is Greeting.HELLO:
+            handshake.send_hello(state, effects, now_ms)
+        elif message is Greeting.WELCOME:
+            replica.send_welcome(state, effects, now_ms)
+        else:
+            send(state, effects, message, now_ms)
 
 
 def _on_link_up(state: PairState, effects: Effects, link: int, dialed: bool, now_ms: int) -> None:
@@ -244,8 +255,7 @@ def _on_link_up(state: PairState, effects: Effects, link: int, dialed: bool, now
     state.session = Session(link, True, now_ms, now_ms)
     state.connect_deadline_ms = max(state.connect_deadline_ms, now_ms + REPLICA_WAIT_MS)
     if state.in_flight:
-        # Defer `Hello` until the pending disk writes are durable.
-        state.after_persist.append((state.last_op_number, link, None))
+        send_after(state, state.last_op_number, Greeting.HELLO)
     else:
         handshake.send_hello(state, effects, now_ms)
 
@@ -253,7 +263,7 @@ def _on_link_up(state: PairState, effects: Effects, link: int, dialed: bool, now
 def _on_link_down(state: PairState, effects: Effects, link: int, now_ms: int) -> None:
     if not _is_current_link(state, link):
         return
-    end_session(state, effects, None)
+    discard_session(state)
     if state.desired.role is Role.PRIMARY:
         handover.on_link_lost(state, effects)
     elif state.promoting is not None:

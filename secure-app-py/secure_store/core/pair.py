@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 from typing import NamedTuple
 
 import msgspec
@@ -44,7 +44,7 @@ from secure_store.core.effects import (
 )
 from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
-from secure_store.core.witness import Verdict
+from secure_store.core.witness import Verdict, WitnessRequest
 
 REPLICA_WAIT_MS = 1_000  # How long a write waits for the replica, counted from its arrival.
 HEARTBEAT_INTERVAL_MS = 250
@@ -78,28 +78,61 @@ class Phase(Enum):
 
 @dataclass(slots=True)
 class Session:
-    """The protocol state of one link to the peer."""
+    """The protocol state of one link to the peer. It is discarded when the link closes."""
 
+    # The number of the link. An event that carries another number is about an earlier link.
     link: int
-    dialed: bool  # Whether this node opened the link.
+    # Whether this node opened the link. Only a primary dials, so this is also the node's side of
+    # the session.
+    dialed: bool
+    # When the last message arrived. The link is closed `LINK_TIMEOUT_MS` later.
     received_ms: int
+    # When the last message was sent. A `Ping` follows `HEARTBEAT_INTERVAL_MS` later.
     sent_ms: int
+    # Invariant: the phase is `LIVE` only while `PairState.in_step` is true.
     phase: Phase = Phase.GREETING
+
+    # On both nodes
+
+    # The last record that is durable on the replica. The primary takes it from the handshake and
+    # from each `Ack`, and resets it to 0 after sending a snapshot. The replica stores the value of
+    # its latest `Ack`, or -1 to force a new `Ack` after a snapshot.
+    acked_seq: int = 0
+    # The last record that the replica knows to be on both disks, and therefore serves. It has the
+    # same special values. While the in-step flag is set, this position decides records.
+    acked_visible_seq: int = 0
+
+    # On the primary
+
+    # The end of the replica's log, as its `Welcome` reported it. It does not advance afterward.
     peer_last: Position = field(default_factory=Position)
-    next_seq: int = 0  # On the primary: the next record to send.
-    acked_seq: int = 0  # The last record that is durable on the replica.
-    acked_visible_seq: int = 0  # The last record that the replica knows to be on both disks.
-    # (last sequence number, size in bytes) of each unacknowledged batch.
+    # The next record to send, or 0 before the catch-up starts.
+    # Invariant: it exceeds `PairState.durable_seq + 1` only while the in-step flag is durable.
+    next_seq: int = 0
+    # The (last sequence number, payload bytes) of each unacknowledged batch, oldest first.
     unacked: deque[tuple[int, int]] = field(default_factory=deque)
+    # The sum of the sizes in `unacked`. Sending pauses while it exceeds `WINDOW_BYTES`.
     unacked_bytes: int = 0
-    progress_ms: int = 0  # When the replica last acknowledged something new.
-    fetching: bool = False  # Whether records for the replica are being read from disk.
+    # When the catch-up started or the replica last acknowledged something new. Pending writes time
+    # out no sooner than `REPLICA_WAIT_MS` later, so a slow replica is not taken for a dead one.
+    progress_ms: int = 0
+    # Whether a `Fetch` is reading records for the replica from disk. At most one is outstanding.
+    fetching: bool = False
+    # Whether `HandoverReady` has been sent. It is sent at most once on a link.
     handover_sent: bool = False
-    primary_durable_seq: int = 0  # On the replica: the last record that is durable on the primary.
-    # On a replica that has fallen behind: the end of the primary's log when the link opened.
+
+    # On the replica
+
+    # The last record that is durable on the primary, or 0 until the primary has verified that this
+    # log is a prefix of its own. The replica makes no later record visible.
+    primary_durable_seq: int = 0
+    # The end of the primary's log when the link opened, or 0 if the replica was still in step. The
+    # replica serves no reads until this record is visible.
     catch_up_seq: int = 0
+    # The snapshot that is being received. It is None unless the phase is `INSTALLING`.
+    staging: SnapshotBegin | None = None
+    # The number of rows received for `staging`. It must match the count in `SnapshotEnd`.
     rows_staged: int = 0
-    staging: SnapshotBegin | None = None  # On the replica: the snapshot being received.
 
 
 @dataclass(slots=True)
@@ -107,36 +140,88 @@ class PendingWrite:
     """A write that has been appended but is not decided yet."""
 
     request: int
-    seq: int
-    arrived_ms: int
+    seq: int  # The write's record.
+    arrived_ms: int  # The write's timeout counts from here, so it includes the time spent held.
 
 
 class PendingPromotion(NamedTuple):
-    """A promotion request that waits for the primary to hand over."""
+    """A promotion request that waits for the primary to hand over, or for the witness."""
 
     request: int
-    force: bool
-    deadline_ms: int
+    force: bool  # Whether to promote this node even if acknowledged writes may be lost.
+    deadline_ms: int  # When to stop waiting, and either force or reject the promotion.
+
+
+class PersistingPromotion(NamedTuple):
+    """A promotion whose new epoch is being written to disk."""
+
+    request: int | None  # The operator's request. An automatic failover has none.
+    forced: bool  # Whether the epoch started without the consent of the peer or the witness.
+
+
+class Greeting(Enum):
+    """A handshake message. It reports the durable state, so it is built only when it is sent."""
+
+    HELLO = auto()
+    WELCOME = auto()
+
+
+class DeferredMessage(NamedTuple):
+    """A message that must not be sent until a persist operation is durable."""
+
+    op_number: int
+    message: Message | Greeting
 
 
 @dataclass(slots=True)
 class FailoverState:
-    """The volatile state of leases and of the exchange with the witness. See `failover.py`."""
+    """The volatile state of leases and of the exchange with the witness.
 
-    has_witness: bool = False  # True with --witness.
-    verdict: Verdict | None = None  # The latest response from the witness.
+    `DurableState` has the stored part, and `failover.py` describes the protocol. All times are
+    readings of this node's own monotonic clock.
+    """
+
+    # Whether the node was started with --witness. A pair can still rely on a witness without that
+    # flag, until it has agreed to use none. See `PairState.uses_witness`.
+    has_witness: bool = False
+    # The latest response from the witness, or None before the first. It may be old, or come from a
+    # witness that the pair has not agreed on. `recent_verdict` checks its age.
+    verdict: Verdict | None = None
+    # When the latest request was sent to the witness.
     witness_requested_ms: int = 0
-    last_subject: object = None  # What the latest request to the witness was about.
-    # On the primary:
+    # The (type, epoch, revision) of that request, or None before the first. A request that differs
+    # in any of them is sent without waiting for the next interval.
+    last_subject: tuple[type[WitnessRequest], int, int] | None = None
+
+    # On the primary
+
+    # When the lease from the replica expires, or 0 before the first grant. It is counted from the
+    # time of the request, so it ends before the replica's `promised_until_ms`.
     replica_lease_until_ms: int = 0
+    # The same for the lease from the witness. It is reset to 0 when the primary proposes another
+    # witness. Either lease is enough to serve requests.
     witness_lease_until_ms: int = 0
+    # When the latest `LeaseRequest` was sent to the replica.
     lease_requested_ms: int = 0
-    replica_witness_id: str = ""  # The witness that the replica reaches.
-    claim_after_ms: int = 0  # When to stop waiting for the replica after a restart or a handover.
-    # On the replica:
-    promised_until_ms: int = 0  # When the lease that this node has granted expires.
-    followed_ms: int = 0  # When a primary last connected.
-    handed_over: bool = False  # The primary has stopped for a promotion request.
+    # The witness that the replica reached at its latest `LeaseGrant`, or "" if it reached none.
+    # The primary proposes a witness only if both nodes reach it.
+    replica_witness_id: str = ""
+    # When a primary that has restarted or begun a handover stops waiting for its replica, and
+    # claims the next epoch itself. It has no meaning in other states.
+    claim_after_ms: int = 0
+
+    # On the replica
+
+    # When the lease that this node has granted expires. The replica claims no epoch before then,
+    # unless the primary has handed over. A node starts with a full lease, because its previous run
+    # may have granted one.
+    promised_until_ms: int = 0
+    # When a primary last connected, or 0 if none has. An election that was requested before then
+    # is ignored, because that primary may have resumed.
+    followed_ms: int = 0
+    # Whether the primary has stopped at this node's last record for a promotion request. The next
+    # `Hello` clears it. `DurableState.handover_position` is the equivalent for a shutdown.
+    handed_over: bool = False
 
     def recent_verdict(self, now_ms: int) -> Verdict | None:
         """Return the latest verdict, or None if the witness has stopped responding."""
@@ -149,50 +234,118 @@ class FailoverState:
 class PairState:
     """The complete state of one node's replication state machine.
 
-    `visible_seq <= durable_seq <= last.seq` always holds. `pending` is ordered by sequence number
-    and contains only records after `visible_seq`.
+    Only `durable` and the log survive a restart. `machine.start` derives the other fields from
+    them and from the node's flags.
     """
 
+    # Configuration
+
     node_id: str
+    # The URL that this node advertises in the handshake.
     url: str
-    wants_replica: bool  # True with --replica, or if a peer is known from an earlier run.
-    may_bootstrap: bool  # Whether a new node may start a cluster alone. False with --primary.
-    requested_mode: Mode | None  # From --replication. None keeps the current mode.
-    fresh_cluster_id: str  # Used only if this node bootstraps a cluster.
-    genesis: bytes  # The payload of such a cluster's first record.
+    # Whether the node is part of a pair: it has --replica, or a peer was known at its start or at
+    # its promotion. If false, a primary decides records alone and is never degraded.
+    wants_replica: bool
+    # Whether a new node may start a cluster at its first write. It is false with --primary, and
+    # also with --replica or --witness, which bootstrap at the start or on the witness's verdict.
+    may_bootstrap: bool
+    # The value of --replication, or None to keep the stored mode. A promotion resets it to None,
+    # so that the new primary keeps the pair's mode.
+    requested_mode: Mode | None
+    # The ID and the first payload of the cluster that this node would bootstrap. Both are random,
+    # so the node draws them in advance.
+    fresh_cluster_id: str
+    genesis: bytes
+
+    # The stored state and the log
+
+    # The state that is known to be on disk.
     durable: DurableState
-    desired: DurableState  # The latest state submitted to the disk, which may not be durable yet.
-    last: Position  # The last appended record.
+    # The latest state submitted to the disk. It equals `durable` unless a change is in flight. A
+    # crash may leave either one, so a rule that needs a stored value checks both.
+    desired: DurableState
+    # The last appended record, which may not be durable yet.
+    # Invariant: `last.epoch <= desired.epoch`.
+    last: Position
+    # The last record on this node's disk. It is 0 while a snapshot is being installed.
+    # Invariant: `visible_seq <= durable_seq <= last.seq`.
     durable_seq: int
+    # The last record that reads may see. It falls only when a snapshot replaces the log, and is 0
+    # while that snapshot is being installed.
     visible_seq: int
-    # False from a restart with the in-step flag set until the replica is reached.
+
+    # Recovery after a restart
+
+    # False on a primary that has restarted with the in-step flag set, because the replica may have
+    # records that the primary has lost. Such a primary admits no write. The field becomes true
+    # when the replica follows again, or when the node starts a new epoch or is demoted.
     confirmed: bool = True
-    restart_seq: int = 0  # The end of the log at a restart, if it may not be decided.
-    connect_deadline_ms: int = 0  # Until this time, writes wait for a link to be established.
-    barrier_seq: int = 0  # The last record appended before the in-step flag was set.
-    handing_over: bool = False  # Whether the primary has stopped admitting writes for a handover.
+    # The end of the log at the start, if the node cannot know whether that record was decided, and
+    # 0 otherwise. It has no effect once `visible_seq` has reached it. See `has_unconfirmed_tail`.
+    restart_seq: int = 0
+
+    # On the primary
+
+    # While the in-step flag is clear, writes are held until this time, so that a replica that is
+    # about to connect receives them. A start, a new link and a requested promotion extend it.
+    connect_deadline_ms: int = 0
+    # The last record appended before this run set the in-step flag, or 0 if it has not. Records up
+    # to here need only the primary's disk, and the replica must have them before it is in step.
+    barrier_seq: int = 0
+    # Whether the primary has stopped admitting writes for a handover. Losing the link does not
+    # clear it, because the replica may have taken over. The events that set `confirmed` clear it.
+    handing_over: bool = False
+    # The shutdown request that waits for `HandoverAck`, or None.
     shutdown_request: int | None = None
-    # If set, the nodes are incompatible and writes fail with this reason.
+    # Why the two nodes are incompatible, or "" if they are not. Writes fail with this reason until
+    # a replica follows this primary, or the primary is demoted.
     conflict_reason: str = ""
-    # The last reason sent in a `Reject`, to avoid logging it repeatedly.
+
+    # The link
+
+    # The reason in the last `Reject` that this node sent, or "" once it follows a primary. It only
+    # keeps a repeated rejection out of the log.
     last_hello_rejection: str = ""
+    # The state of the current link, or None while the nodes are disconnected.
     session: Session | None = None
+    # When the peer's last message arrived on any link, or None if none has in this run. It is only
+    # reported, and no decision depends on it.
     last_contact_ms: int | None = None
-    last_op_number: int = 0  # The number of the latest persist operation.
+
+    # Disk operations
+
+    # The number of the latest persist operation. Each run counts from 1.
+    last_op_number: int = 0
+    # The operations that are submitted but not durable yet, in the order of their numbers.
     in_flight: deque[PersistOp] = field(default_factory=deque)
-    # Messages that wait for the disk, as (operation number, link, message). See `send_after`.
-    after_persist: list[tuple[int, int, Message | None]] = field(default_factory=list)
-    # Records that may not be on both disks yet.
+    # The messages that wait for one of those operations. They are discarded with the session.
+    after_persist: list[DeferredMessage] = field(default_factory=list)
+    # The records that may not be on both disks yet, by sequence number. The primary sends these
+    # from memory, and fetches older ones from disk.
     recent: dict[int, Record] = field(default_factory=dict)
-    recent_from: int = 1  # The lowest sequence number that `recent` may contain.
-    # Writes that wait for admission, as (request, arrived_ms).
+    # The lowest sequence number that `recent` may contain.
+    recent_from: int = 1
+
+    # Client writes. Each moves from `held` through `admitted` to `pending`, and the three together
+    # contain at most `MAX_WAITING_WRITES`.
+
+    # The (request, arrived_ms) of writes that wait for admission, oldest first. They have not
+    # started, so a client can safely retry one that is rejected.
     held: deque[tuple[int, int]] = field(default_factory=deque)
-    # Arrival times of writes that are admitted but not yet appended.
+    # The arrival times of writes that the node is planning, by request.
+    # Invariant: it is empty except between the `admit` effect and the `WritesPlanned` event.
     admitted: dict[int, int] = field(default_factory=dict)
+    # The writes that wait for their record to be decided. A write that times out is removed, but
+    # its record stays in the log. Invariant: the records are in order, and after `visible_seq`.
     pending: deque[PendingWrite] = field(default_factory=deque)
+
+    # Promotion
+
+    # The operator's request while it waits for consent, or None.
     promoting: PendingPromotion | None = None
-    # A promotion that waits for the disk, as (request, forced). A failover has no request.
-    persisting_promotion: tuple[int | None, bool] | None = None
+    # The promotion that waits for the disk, or None. A new request is rejected while either field
+    # is set.
+    persisting_promotion: PersistingPromotion | None = None
     failover: FailoverState = field(default_factory=FailoverState)
 
     @property
@@ -276,13 +429,10 @@ def send(state: PairState, effects: Effects, message: Message, now_ms: int) -> N
         effects.send.append((state.session.link, message))
 
 
-def send_after(state: PairState, number: int, message: Message | None) -> None:
-    """Send a message on the current link once operation `number` is durable.
-
-    None stands for the handshake message, which is built from the state at that time.
-    """
+def send_after(state: PairState, number: int, message: Message | Greeting) -> None:
+    """Send a message on the current link once operation `number` is durable."""
     if state.session is not None:
-        state.after_persist.append((number, state.session.link, message))
+        state.after_persist.append(DeferredMessage(number, message))
 
 
 def complete_ops(state: PairState, number: int) -> list[PersistOp]:
@@ -304,13 +454,16 @@ def complete_ops(state: PairState, number: int) -> list[PersistOp]:
     return completed
 
 
-def end_session(state: PairState, effects: Effects, reason: str | None) -> None:
-    """End the session. Close its link, unless `reason` is None because it is already closed."""
-    if state.session is None:
-        return
-    if reason is not None:
+def end_session(state: PairState, effects: Effects, reason: str) -> None:
+    """Close the current link, if there is one, and discard its session."""
+    if state.session is not None:
         effects.close.append((state.session.link, reason))
-    state.after_persist = [entry for entry in state.after_persist if entry[1] != state.session.link]
+        discard_session(state)
+
+
+def discard_session(state: PairState) -> None:
+    """Discard the session of a closed link, and the messages that were deferred for it."""
+    state.after_persist.clear()
     state.session = None
 
 

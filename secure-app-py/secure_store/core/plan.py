@@ -1,8 +1,8 @@
 """Write planning: turns a client's operations into the changes of one log record.
 
 A write is planned just before it is appended to the log. The plan sees all earlier records,
-including those that are not yet *decided* (durable on enough nodes to be acknowledged), so checks
-such as `expected_version` are exact. If any operation fails, the whole write fails.
+including those that are not decided yet, so checks such as `expected_version` are exact. If any
+operation fails, the whole write fails.
 """
 
 from __future__ import annotations

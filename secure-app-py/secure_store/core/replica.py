@@ -30,8 +30,10 @@ from secure_store.core.pair import (
     BATCH_RECORDS,
     HANDOVER_TIMEOUT_MS,
     REPLICA_WAIT_MS,
+    Greeting,
     PairState,
     PendingPromotion,
+    PersistingPromotion,
     Phase,
     Session,
     abandon_pending,
@@ -114,7 +116,7 @@ def follow(state: PairState, effects: Effects, link: int, hello: Hello, now_ms: 
     state.last_contact_ms = state.failover.followed_ms = now_ms
     state.failover.handed_over = False
     if state.in_flight:
-        send_after(state, state.last_op_number, None)  # None stands for `Welcome`.
+        send_after(state, state.last_op_number, Greeting.WELCOME)
     else:
         send_welcome(state, effects, now_ms)
 
@@ -341,7 +343,7 @@ def begin_promotion(state: PairState, effects: Effects, *, forced: bool, revisio
     """
     request = state.promoting.request if state.promoting is not None else None
     state.promoting = None
-    state.persisting_promotion = (request, forced)
+    state.persisting_promotion = PersistingPromotion(request, forced)
     if state.desired.role is Role.PRIMARY:
         end_session(state, effects, "this node starts a new epoch")
         abandon_pending(state, effects, "Replica did not confirm in time")

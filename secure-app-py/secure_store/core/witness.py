@@ -30,10 +30,14 @@ class WitnessRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         witness_id: A random name, chosen when the record is created. A witness that has lost its
             data gets a new one, so the nodes can detect that it has forgotten its earlier promises.
         cluster_id: The cluster that the witness serves, or "" until a primary has contacted it.
-        epoch: The newest epoch.
-        primary_id: The primary of that epoch.
-        revision: Orders the primary's reports within the epoch.
-        replica_id: The replica that has every acknowledged write, or "" if there is none.
+        epoch: The newest epoch that the witness has started or that a primary has reported, or 0
+            before the first. The pair `(epoch, revision)` never falls.
+        primary_id: The primary of that epoch, or "" while `epoch` is 0. It changes only together
+            with `epoch`.
+        revision: The revision of the primary's latest report. It is 0 when the witness starts an
+            epoch.
+        replica_id: The replica that has every acknowledged write and may claim the next epoch, or
+            "" if there is none. It is "" when the witness starts an epoch.
     """
 
     witness_id: Name
@@ -58,19 +62,19 @@ class Renew(msgspec.Struct, frozen=True, tag="renew"):
     cluster_id: Name
     epoch: Seq
     node_id: Name
-    revision: Seq
-    replica_id: Name
+    revision: Seq  # The witness stores the report only if it is newer than its record.
+    replica_id: Name  # The replica that is in step, or "" to withdraw it.
 
 
 class Claim(msgspec.Struct, frozen=True, tag="claim"):
     """Node to witness: requests to become the primary of the epoch after `epoch`."""
 
     sent_ms: int
-    witness_id: Name
+    witness_id: Name  # The witness that the pair has agreed on. Any other rejects the claim.
     cluster_id: Name
     epoch: Seq
     node_id: Name
-    revision: Seq
+    revision: Seq  # From a primary: its latest report, which reveals a delayed claim.
     is_primary: bool  # The sender is the primary of `epoch`, and cannot reach its replica.
     handed_over: bool  # The primary of `epoch` has stopped serving in favor of the sender.
 
@@ -81,10 +85,10 @@ WitnessRequest = Inquire | Renew | Claim
 class Outcome(Enum):
     """The result of a request to the witness."""
 
-    INFORMED = "informed"
-    LEASED = "leased"
-    ELECTED = "elected"
-    REJECTED = "rejected"
+    INFORMED = "informed"  # The response to every `Inquire`.
+    LEASED = "leased"  # A `Renew` has extended the lease.
+    ELECTED = "elected"  # A `Claim` has made the sender the primary of the next epoch.
+    REJECTED = "rejected"  # The record and the lease are unchanged.
 
 
 class Verdict(msgspec.Struct, frozen=True, tag="verdict"):
@@ -100,7 +104,11 @@ class Verdict(msgspec.Struct, frozen=True, tag="verdict"):
 class WitnessState:
     """The state of a running witness."""
 
+    # The latest record. No verdict that contains it is sent until it is durable.
     record: WitnessRecord
+    # When the primary's lease expires, on the witness's monotonic clock. Until then, a replica's
+    # claim is rejected unless the primary has handed over. It is not stored, so a witness starts
+    # with a full lease.
     lease_until_ms: int
 
 

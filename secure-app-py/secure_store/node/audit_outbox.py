@@ -1,4 +1,4 @@
-"""The transactional outbox that guarantees an audit entry for every decided (committed) write.
+"""The transactional outbox that guarantees an audit entry for every decided write.
 
 A write's record contains the data for its audit entry (`changes.AuditInfo`). The node that received
 the request writes the entry when the record is decided.

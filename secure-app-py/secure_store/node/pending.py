@@ -1,7 +1,4 @@
-"""Futures for the requests that wait for the replication state machine.
-
-A write is *decided* when it is durable on enough nodes to be acknowledged and read.
-"""
+"""Futures for the requests that wait for the replication state machine."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ import aiohttp
 from secure_store.transport.tls import Tls
 
 RESPONSE_TIMEOUT_S = 5.0
-STREAM_IDLE_TIMEOUT_S = 40.0  # The peer sends a keep-alive every 15 s.
+STREAM_IDLE_TIMEOUT_S = 40.0  # The peer sends a keep-alive every second.
 RECONNECT_DELAY_S = 2.0
 
 
