@@ -1,73 +1,65 @@
-"""The group of admin commands, which `main.py` and `secure-store` both offer."""
+"""The admin commands, which `main.py` and `secure-store` both offer."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from pkgutil import resolve_name
+from typing import Any
 
 import click
 
-from secure_store.cli import (
-    approles,
-    audit,
-    backup,
-    doctor,
-    init,
-    keys,
-    policies,
-    promote,
-    quarantine,
-    tokens,
-)
-from secure_store.cli.common import CommandError, warn
-from secure_store.cli.parsing import Group
-from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.system import process
 
 
-def build_group() -> Group:
-    """Return a group that contains all admin commands."""
-    serve = process.program if process.program.endswith(".py") else f"{process.program} serve"
-    return Group(
-        help=f"Administer a secure store. To start a node, see `{serve} --help`.",
-        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-        commands=[
-            approles.approle_group,
-            approles.login_command,
-            audit.audit_group,
-            backup.backup_command,
-            backup.restore_command,
-            doctor.doctor_command,
-            init.init_command,
-            keys.cert_command,
-            keys.key_group,
-            policies.policy_group,
-            promote.promote_command,
-            quarantine.quarantine_command,
-            tokens.token_group,
-        ],
-    )
+class LazyCommand(click.Command):
+    """An entry of a command group that imports the real command only when it is used.
 
+    Listing the group's commands imports none of them.
 
-def run(argv: Sequence[str]) -> int:
-    """Run one admin command and return its exit code.
-
-    Raises:
-        ConfigError: The arguments are invalid.
+    Args:
+        name: The name of the command.
+        target: The real command in this package, as `module:attribute`.
+        short_help: The summary in the group's help.
     """
-    args = list(argv)
-    if args[0] == "key" and len(args) == 2 and args[1] not in ("make", "rotate", "-h", "--help"):
-        args.insert(1, "make")  # `key FILE` is short for `key make FILE`.
-    group = build_group()
-    # Bypass `Group.main()`, which ignores the command's return value and prints usage errors on
-    # several lines.
-    try:
-        with group.make_context(process.program, args) as context:
-            code: int = group.invoke(context)
-    except click.exceptions.Exit as e:  # Raised by --help.
-        return e.exit_code
-    except click.UsageError as e:
-        raise ConfigError(" ".join(e.format_message().split())) from None
-    except CommandError as e:
-        warn(str(e))
-        return 1
-    return code
+
+    def __init__(self, name: str, target: str, short_help: str) -> None:
+        super().__init__(name, short_help=short_help)
+        self._target = target
+
+    def make_context(
+        self,
+        info_name: str | None,
+        args: list[str],
+        parent: click.Context | None = None,
+        **extra: Any,
+    ) -> click.Context:
+        """Return the real command's context, through which the group then invokes that command."""
+        if parent is not None:
+            process.program = parent.find_root().command_path  # For messages and examples.
+        command: click.Command = resolve_name(f"secure_store.cli.{self._target}")
+        # An admin command normalizes its own flags, so it must not inherit the group's function.
+        return command.make_context(info_name, args, parent, token_normalize_func=str, **extra)
+
+
+COMMANDS = (
+    LazyCommand(
+        "approle", "approles:approle_group", "Manage AppRoles, with which machines log in."
+    ),
+    LazyCommand("audit", "audit:audit_group", "Verify or archive an audit log."),
+    LazyCommand("backup", "backup:backup_command", "Create or verify a backup."),
+    LazyCommand("cert", "keys:cert_command", "Generate a self-signed certificate and its key."),
+    LazyCommand("doctor", "doctor:doctor_command", "Check a node's stored data and configuration."),
+    LazyCommand("init", "init:init_command", "Prepare the files for a new pair."),
+    LazyCommand("key", "keys:key_group", "Generate a master key, or rotate keys."),
+    LazyCommand(
+        "login", "approles:login_command", "Log in with an AppRole, and print the new token."
+    ),
+    LazyCommand("policy", "policies:policy_group", "Show, change and test policies."),
+    LazyCommand("promote", "promote:promote_command", "Make a replica the primary."),
+    LazyCommand(
+        "quarantine",
+        "quarantine:quarantine_command",
+        "Show the writes that were lost in a forced promotion.",
+    ),
+    LazyCommand("restore", "backup:restore_command", "Restore a data directory from a backup."),
+    LazyCommand("token", "tokens:token_group", "Create, list, renew and revoke tokens."),
+)

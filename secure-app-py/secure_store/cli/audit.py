@@ -16,12 +16,12 @@ import msgspec
 
 from secure_store.cli.common import (
     TOKEN_VARIABLE,
-    CommandError,
     NodeOptions,
     echo,
     expand_path,
     node_options,
 )
+from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Group
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.core.audit import Checkpoint, VerifyCode, verify

@@ -11,13 +11,13 @@ from pathlib import Path
 import click
 
 from secure_store.cli.common import (
-    CommandError,
     NodeOptions,
     echo,
     expand_path,
     node_options,
     retry_on_key_rotation,
 )
+from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError, command_line, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify

@@ -1,4 +1,4 @@
-"""Output, errors and access to a node's files, shared by the admin commands."""
+"""Output and access to a node's files, shared by the admin commands."""
 
 from __future__ import annotations
 
@@ -15,19 +15,11 @@ import click
 from secure_store.cli.parsing import option_group
 from secure_store.config import ConfigError, valid_name
 from secure_store.storage.keyring import Keyring, open_keyring
-from secure_store.vendor.nodekit.system import process
 
 T = TypeVar("T")
 
 TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable, not a token
 SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the variable
-
-
-class CommandError(Exception):
-    """A valid command could not be completed. The message goes to stderr and the exit code is 1."""
-
-    def __init__(self, reason: object, outcome: str = "failed") -> None:
-        super().__init__(f"{process.program}: {outcome}: {reason}")
 
 
 def expand_path(path: str | Path) -> Path:

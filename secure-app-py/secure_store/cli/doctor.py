@@ -21,7 +21,6 @@ import click
 
 from secure_store.cli.common import (
     TOKEN_VARIABLE,
-    CommandError,
     NodeOptions,
     echo,
     expand_path,
@@ -29,6 +28,7 @@ from secure_store.cli.common import (
     retry_on_key_rotation,
     warn,
 )
+from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Callback, Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import SecureClient, SecureError

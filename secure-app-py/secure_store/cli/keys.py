@@ -10,7 +10,8 @@ from typing import Any
 
 import click
 
-from secure_store.cli.common import CommandError, NodeOptions, echo, expand_path, node_options
+from secure_store.cli.common import NodeOptions, echo, expand_path, node_options
+from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command, Group
 from secure_store.cli.remote import (
     ConnectionOptions,
@@ -61,7 +62,18 @@ def cert_command(cert: str, key: str, hosts: tuple[str, ...], days: int) -> int:
     return 0
 
 
-key_group = Group(
+class _KeyGroup(Group):
+    """The `key` group, in which `key FILE` is short for `key make FILE`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Insert `make` before a single argument that is not a subcommand or a help flag."""
+        is_file = len(args) == 1 and args[0] not in (*self.commands, *ctx.help_option_names)
+        if is_file and not ctx.resilient_parsing:
+            args = ["make", *args]
+        return super().parse_args(ctx, args)
+
+
+key_group = _KeyGroup(
     "key",
     help="Generate a master key, or rotate keys.",
     examples=[

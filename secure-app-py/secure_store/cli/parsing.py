@@ -8,15 +8,18 @@ import functools
 import itertools
 import re
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 
+from secure_store.cli.failures import exit_on_failure
 from secure_store.vendor.nodekit.config.settings import canonical_flag
 from secure_store.vendor.nodekit.system import process
 
 Callback = Callable[..., int]
 """The function behind a command. It returns the exit code."""
+
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 # A long flag with an optional `=value`. Word processors replace `--` with typographic dashes, so
 # those are accepted too.
@@ -28,14 +31,26 @@ class Command(click.Command):
     """A command that accepts the same flag spellings as a node and shows examples in its help.
 
     Case, hyphens and underscores are ignored, so `--dataDir` and `--data-dir` mean `--data_dir`.
+    The command exits with the code that its callback returns, or as `failures.py` describes.
     """
 
     def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.examples = examples
 
+    def invoke(self, ctx: click.Context) -> NoReturn:
+        """Run the command and exit."""
+        with exit_on_failure():
+            ctx.exit(super().invoke(ctx))
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Normalize the spelling of flags, then parse the arguments."""
+        """Parse the arguments, or exit after a usage error or `--help`."""
+        if ctx.resilient_parsing:  # Tab completion passes an incomplete command line.
+            return super().parse_args(ctx, args)
+        with exit_on_failure():
+            return self._normalize_and_parse(ctx, args)
+
+    def _normalize_and_parse(self, ctx: click.Context, args: list[str]) -> list[str]:
         options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
         flags = {canonical_flag(flag): flag for option in options for flag in option.opts}
         end = args.index("--") if "--" in args else len(args)
@@ -71,9 +86,7 @@ class Group(Command, click.Group):
         super().__init__(*args, no_args_is_help=False, **kwargs)
 
 
-def option_group(
-    name: str, options_class: type[Any], *options: Callable[[Callback], Callback]
-) -> Callable[[Callback], Callback]:
+def option_group(name: str, options_class: type[Any], *options: Decorator) -> Decorator:
     """Return a decorator that adds several options and passes them as one argument.
 
     Args:
@@ -82,13 +95,13 @@ def option_group(
         *options: The `click.option` decorators.
     """
 
-    def decorate(callback: Callback) -> Callback:
+    def decorate(callback: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(callback)
-        def wrapper(**kwargs: Any) -> int:
+        def wrapper(**kwargs: Any) -> Any:
             values = {f.name: kwargs.pop(f.name) for f in dataclasses.fields(options_class)}
             return callback(**{name: options_class(**values)}, **kwargs)
 
-        decorated: Callback = wrapper
+        decorated: Callable[..., Any] = wrapper
         for option in reversed(options):
             decorated = option(decorated)
         return decorated

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
-
-import click
+from typing import TypeVar
 
 from secure_store.cli import remote
 from secure_store.cli.common import TOKEN_VARIABLE
@@ -16,7 +14,6 @@ from secure_store.config import DEFAULT_CERT, ConfigError
 from secure_store.vendor.nodekit.cli import commands, dev_cluster, terminal
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public, and accepted only on loopback
 
@@ -53,43 +50,16 @@ main = commands.create_program(
 )
 
 
-def connection_options(function: F) -> F:
-    """Add the connection options, which the command receives as keyword arguments."""
-    options = (
-        commands.url_option(main),
-        click.option(
-            "--cert",
-            multiple=True,
-            type=click.Path(),
-            help="Trust this PEM certificate. Can be repeated.  "
-            f"[default: ${remote.CERT_VARIABLE}, or {DEFAULT_CERT}]",
-        ),
-        click.option(
-            "--ca",
-            help=f"Trust certificates issued by this CA (PEM).  [default: ${remote.CA_VARIABLE}]",
-        ),
-        click.option("--pin", multiple=True, help="Trust the certificate with this SHA-256."),
-        click.option(
-            "--token_file",
-            help=f"File that contains the token, or - for stdin.  [default: ${TOKEN_VARIABLE}]",
-        ),
-        click.option(
-            "--timeout",
-            type=float,
-            default=10.0,
-            show_default=True,
-            help="How long to retry, in seconds.",
-        ),
-    )
-    for option in reversed(options):
-        function = option(function)
-    return function
+# The client commands have the same `--url` as those of the other services.
+client_options = remote.connection_options(url_option=commands.url_option(main))
 
 
-def run_or_exit(connection: dict[str, Any], operation: Callable[[SecureClient], Awaitable[T]]) -> T:
+def run_or_exit(
+    connection: remote.ConnectionOptions, operation: Callable[[SecureClient], Awaitable[T]]
+) -> T:
     """Run `operation` with a client and return its result, or exit with an error message."""
     with exit_on_error():
-        return remote.run_with_client(remote.ConnectionOptions(**connection), operation)
+        return remote.run_with_client(connection, operation)
 
 
 @contextmanager

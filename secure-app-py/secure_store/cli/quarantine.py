@@ -10,7 +10,8 @@ import click
 import msgspec
 
 from secure_store.api import large_values
-from secure_store.cli.common import CommandError, NodeOptions, echo, expand_path, node_options, warn
+from secure_store.cli.common import NodeOptions, echo, expand_path, node_options, warn
+from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError
 from secure_store.core.changes import (

@@ -16,8 +16,9 @@ from typing import TypeVar
 import click
 import msgspec
 
-from secure_store.cli.common import TOKEN_VARIABLE, CommandError, expand_path
-from secure_store.cli.parsing import Callback, option_group
+from secure_store.cli.common import TOKEN_VARIABLE, expand_path
+from secure_store.cli.failures import CommandError
+from secure_store.cli.parsing import Decorator, option_group
 from secure_store.client import NewToken, SecureClient, SecureError
 from secure_store.client.secure_client import parse_node_urls
 from secure_store.client.trust import Trust, TrustError, trust_from_environment
@@ -46,21 +47,31 @@ class ConnectionOptions:
     timeout: float = DEFAULT_TIMEOUT_S
 
 
-def connection_options(*, single_node: bool = False) -> Callable[[Callback], Callback]:
-    """Return a decorator that adds the connection options and passes them as `connection`."""
+def connection_options(
+    *, single_node: bool = False, url_option: Decorator | None = None
+) -> Decorator:
+    """Return a decorator that adds the connection options and passes them as `connection`.
+
+    Args:
+        single_node: Whether the help of `--url` describes a command that acts on one node.
+        url_option: A replacement for `--url`. The standard option leaves the default and the
+            validation to `resolve_urls`, because some admin commands also work without a node.
+    """
     url_help = "URL of the node." if single_node else "URL of a node. Repeat it for both nodes."
+    standard_url_option = click.option(
+        "--url",
+        multiple=True,
+        metavar="URL",
+        help=f"{url_help} Default: ${URL_VARIABLE}, or {DEFAULT_URL}.",
+    )
     return option_group(
         "connection",
         ConnectionOptions,
-        click.option(
-            "--url",
-            multiple=True,
-            metavar="URL",
-            help=f"{url_help} Default: ${URL_VARIABLE}, or {DEFAULT_URL}.",
-        ),
+        url_option or standard_url_option,
         click.option(
             "--cert",
             multiple=True,
+            type=click.Path(readable=False),  # For tab completion. `resolve_trust` checks the file.
             metavar="FILE",
             help="Trust this PEM certificate. Can be repeated. Without --ca and --pin, the "
             f"default is ${CERT_VARIABLE}, ${CA_VARIABLE} or {DEFAULT_CERT}.",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from typing import Any
 
 import click
 
@@ -11,7 +10,8 @@ from secure_store.cli import folders, values
 from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE
 from secure_store.cli.environment import to_variable_value, to_variables
 from secure_store.cli.folders import Secret
-from secure_store.cli.program import connection_options, naming, run_or_exit, warn
+from secure_store.cli.program import client_options, naming, run_or_exit, warn
+from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, SecureError
 from secure_store.vendor.nodekit.cli import commands, subprocesses
 
@@ -51,7 +51,7 @@ from secure_store.vendor.nodekit.cli import commands, subprocesses
 @click.argument(
     "command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
 )
-@connection_options
+@client_options
 def run(
     assignments: tuple[str, ...],
     field_assignments: tuple[str, ...],
@@ -59,7 +59,7 @@ def run(
     prefixes: tuple[str, ...],
     allow_empty: bool,
     command: tuple[str, ...],
-    **connection: Any,
+    connection: ConnectionOptions,
 ) -> None:
     """Run COMMAND with secrets in its environment.
 

@@ -14,12 +14,13 @@ import msgspec
 from secure_store.cli import values
 from secure_store.cli.common import format_time
 from secure_store.cli.program import (
-    connection_options,
+    client_options,
     exit_on_error,
     naming,
     run_or_exit,
     warn_if_degraded,
 )
+from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, Written
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.config import ConfigError
@@ -34,7 +35,7 @@ _version_option = click.option("--version", type=click.IntRange(1), help="Number
 
 
 def _run_on_key(
-    connection: dict[str, Any], key: str, operation: Callable[[SecureClient], Awaitable[T]]
+    connection: ConnectionOptions, key: str, operation: Callable[[SecureClient], Awaitable[T]]
 ) -> T:
     async def run(store: SecureClient) -> T:
         with naming(key):
@@ -51,14 +52,14 @@ def _run_on_key(
     "--out", metavar="FILE", help="Write the exact value to this file (mode 0600), not to stdout."
 )
 @click.argument("key")
-@connection_options
+@client_options
 def get(
     as_json: bool,
     field: str | None,
     version: int | None,
     out: str | None,
     key: str,
-    **connection: Any,
+    connection: ConnectionOptions,
 ) -> None:
     """Print the value of KEY. Exit with code 1 if it does not exist or access is denied."""
     if as_json and out is not None:
@@ -98,7 +99,7 @@ def _output_value(key: str, value: msgspec.Raw, out: str | None) -> None:
 @click.option("--force", is_flag=True, help="Accept a KEY that looks like a mistake.")
 @click.argument("key")
 @click.argument("value", required=False)
-@connection_options
+@client_options
 def set_(
     as_json: bool,
     ttl_s: float | None,
@@ -107,7 +108,7 @@ def set_(
     force: bool,
     key: str,
     value: str | None,
-    **connection: Any,
+    connection: ConnectionOptions,
 ) -> None:
     """Write VALUE to KEY.
 
@@ -134,7 +135,7 @@ def set_(
     _report_change(key, written, as_json)
 
 
-def _reject_mistaken_key(connection: dict[str, Any], key: str, value: str | None) -> None:
+def _reject_mistaken_key(connection: ConnectionOptions, key: str, value: str | None) -> None:
     """Exit if a key looks like a mistake, unless the store already has keys that start like it.
 
     The exception keeps existing scripts working. Only the start of the key is sent to the store,
@@ -178,8 +179,8 @@ def _read_value(value: str | None, file: str | None, *, binary: bool, as_json: b
 @click.command("list", short_help="List the names of secrets.")
 @commands.as_json
 @click.argument("prefix", default="")
-@connection_options
-def list_(as_json: bool, prefix: str, **connection: Any) -> None:
+@client_options
+def list_(as_json: bool, prefix: str, connection: ConnectionOptions) -> None:
     """Print the keys that start with PREFIX and that the token may list, one per line."""
 
     async def print_keys(store: SecureClient) -> None:
@@ -192,8 +193,8 @@ def list_(as_json: bool, prefix: str, **connection: Any) -> None:
 @click.command(short_help="List the versions of a secret.")
 @commands.as_json
 @click.argument("key")
-@connection_options
-def history(as_json: bool, key: str, **connection: Any) -> None:
+@client_options
+def history(as_json: bool, key: str, connection: ConnectionOptions) -> None:
     """List the retained versions of KEY, oldest first. `get --version` prints one of them."""
     versions = _run_on_key(connection, key, lambda store: store.history(key))
     rows = versions if as_json else [_describe_version(version) for version in versions]
@@ -224,8 +225,8 @@ def _report_change(key: str, written: Written, as_json: bool) -> None:
 @click.command(short_help="Delete a secret, so that it can still be restored.")
 @commands.as_json
 @click.argument("key")
-@connection_options
-def delete(as_json: bool, key: str, **connection: Any) -> None:
+@client_options
+def delete(as_json: bool, key: str, connection: ConnectionOptions) -> None:
     """Delete the current version of KEY. `undelete` restores it, and `destroy` removes it."""
     _report_change(key, _run_on_key(connection, key, lambda store: store.delete(key)), as_json)
 
@@ -234,8 +235,8 @@ def delete(as_json: bool, key: str, **connection: Any) -> None:
 @commands.as_json
 @_version_option
 @click.argument("key")
-@connection_options
-def undelete(as_json: bool, version: int | None, key: str, **connection: Any) -> None:
+@client_options
+def undelete(as_json: bool, version: int | None, key: str, connection: ConnectionOptions) -> None:
     """Restore a deleted version of KEY, by default the newest."""
     written = _run_on_key(connection, key, lambda store: store.undelete(key, version=version))
     _report_change(key, written, as_json)
@@ -245,8 +246,8 @@ def undelete(as_json: bool, version: int | None, key: str, **connection: Any) ->
 @commands.as_json
 @_version_option
 @click.argument("key")
-@connection_options
-def destroy(as_json: bool, version: int | None, key: str, **connection: Any) -> None:
+@client_options
+def destroy(as_json: bool, version: int | None, key: str, connection: ConnectionOptions) -> None:
     """Permanently remove KEY with its whole history, or only the version given by --version."""
     written = _run_on_key(connection, key, lambda store: store.destroy(key, version=version))
     _report_change(key, written, as_json)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
-from typing import Any
 
 import click
 
 from secure_store.cli import folders, secret_files, values
 from secure_store.cli.environment import to_variables
 from secure_store.cli.folders import Secret
-from secure_store.cli.program import connection_options, exit_on_error, run_or_exit, warn
+from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
+from secure_store.cli.remote import ConnectionOptions
 from secure_store.cli.secret_files import FileEntry, FileError
 from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
 from secure_store.client.binary import decode_binary
@@ -31,8 +31,10 @@ _OP_INDEX = re.compile(r"ops\[(\d+)\]")
     "--dry_run", is_flag=True, help="Check the file and print its keys, but write nothing."
 )
 @click.argument("file")
-@connection_options
-def import_(prefix: str, no_overwrite: bool, dry_run: bool, file: str, **connection: Any) -> None:
+@client_options
+def import_(
+    prefix: str, no_overwrite: bool, dry_run: bool, file: str, connection: ConnectionOptions
+) -> None:
     """Write all secrets of FILE in one transaction. Use - to read standard input.
 
     FILE contains NAME=VALUE lines or a JSON object. Each name becomes a key in the folder --prefix.
@@ -133,8 +135,10 @@ async def _find_unwritable(store: SecureClient, keys: Sequence[str]) -> int | No
     "[default: json if --out ends with .json, otherwise env]",
 )
 @click.option("--out", metavar="FILE", help="Write to this file (mode 0600), not to stdout.")
-@connection_options
-def export(prefix: str, file_format: str | None, out: str | None, **connection: Any) -> None:
+@client_options
+def export(
+    prefix: str, file_format: str | None, out: str | None, connection: ConnectionOptions
+) -> None:
     """Print the secrets in a folder, in a form that `import` reads.
 
     \b

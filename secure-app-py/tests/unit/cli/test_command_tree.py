@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from click.shell_completion import ShellComplete
 
 from secure_store.cli import script
 from secure_store.cli.main import main
@@ -151,6 +152,18 @@ def test_script_has_no_client_commands(run: Run) -> None:
         exit_code, _, stderr = run("main.py", f"{name} --help")
         assert exit_code == 2
         assert stderr.startswith(f"main.py: error: No such command '{name}'.")
+
+
+@pytest.mark.parametrize(
+    ("words", "incomplete", "expected"),
+    [("", "to", ["token"]), ("key", "ro", ["rotate"]), ("token list --url", "", [])],
+)
+def test_completion_reaches_admin_commands(
+    monkeypatch: pytest.MonkeyPatch, words: str, incomplete: str, expected: list[str]
+) -> None:
+    monkeypatch.setattr(process, "program", "main.py")
+    completer = ShellComplete(main, {}, "secure-store", "_SECURE_STORE_COMPLETE")
+    assert [item.value for item in completer.get_completions(words.split(), incomplete)] == expected
 
 
 @pytest.mark.cluster
