@@ -47,6 +47,8 @@ class Network:
         self._loop = loop
         self._rng = rng
         self.delay_ms: tuple[float, float] = (0.05, 1.0)
+        self.delay_ms_by_port: dict[int, tuple[float, float]] = {}
+        """Delays that replace `delay_ms` for the connections to these ports."""
         self.reset_probability = 0.0
         """Probability that a write is only partly delivered before the connection is reset."""
         self.idle_limit_s: float | None = None
@@ -120,9 +122,9 @@ class Network:
         self._next_port += 1
         return self._next_port
 
-    def random_delay_s(self) -> float:
-        """Return a random network delay."""
-        return self._rng.uniform(*self.delay_ms) / 1000
+    def random_delay_s(self, address: Address) -> float:
+        """Return a random delay for a connection to `address`."""
+        return self._rng.uniform(*self.delay_ms_by_port.get(address[1], self.delay_ms)) / 1000
 
     def bytes_before_reset(self, size: int) -> int | None:
         """Return how many bytes of a write arrive before a reset, or None for no reset."""
@@ -136,7 +138,7 @@ class Network:
         Like a real connect(), this blocks while the address is blackholed, and raises
         ConnectionRefusedError if nothing listens there.
         """
-        await asyncio.sleep(self.random_delay_s())
+        await asyncio.sleep(self.random_delay_s(address))
         while self._is_unreachable(address):
             await self._blackhole_ended.wait()
         server = self._find_server(address)
@@ -272,6 +274,7 @@ class Endpoint(asyncio.Transport):
         delivered_bytes = self._loop.net.bytes_before_reset(len(payload))
         peer.enqueue_inbound(payload if delivered_bytes is None else payload[:delivered_bytes])
         if delivered_bytes is not None:
+            self._eof_sent = True  # TCP never delivers later writes after a gap.
             self._loop.call_later(self._loop.net.delay_ms[1] / 1000, self._connection.reset)
         elif peer.pending_bytes > self._high_water_bytes and not self._writing_paused:
             self._writing_paused = True
@@ -332,7 +335,7 @@ class Endpoint(asyncio.Transport):
         """Schedule the delivery of the next queued chunk after a random delay."""
         if self._inbound and not self._delivery_scheduled and not self._is_disconnected:
             self._delivery_scheduled = True
-            delay_s = self._loop.net.random_delay_s()
+            delay_s = self._loop.net.random_delay_s(self._connection.address)
             self._loop.call_later(delay_s, self._deliver_next, context=self._context)
 
     def _deliver_next(self) -> None:
