@@ -81,6 +81,7 @@ from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManag
 from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
+from lock_manager.vendor.nodekit.invariants import InvariantViolation
 from lock_manager.vendor.nodekit.observability.logs import LECTURE, RateLimitedLogger
 from lock_manager.vendor.nodekit.system.batching import BatchScheduler
 
@@ -342,6 +343,8 @@ class LockNode:
             if is_scheduled and core.is_leader and not self._proposals.is_busy:
                 self._store.commit_now()  # No other request could share the fsync.
             self._set_timer()
+        except InvariantViolation as violation:
+            self.halt(str(violation))
         except Exception as error:
             # After failing to apply an entry, this node's state would diverge from the others.
             log.exception("unexpected error: this is a bug, or this version cannot read the log")
@@ -444,6 +447,10 @@ class LockNode:
     # Applying
 
     def _apply(self, entry: LogEntry) -> None:
+        if entry.index != self._applied_index + 1:
+            raise InvariantViolation(
+                f"entry {entry.index} was about to be applied after entry {self._applied_index}"
+            )
         self._applied_index = entry.index
         proposed = self._proposals.take_proposed(entry.index, entry.term)
         self.admin.on_applied(entry)

@@ -36,6 +36,7 @@ from lock_manager.core.raft.messages import (
     VoteReply,
 )
 from lock_manager.core.raft.roles import RoleEvent
+from lock_manager.core.raft.safety import SafetyCheck
 from lock_manager.core.raft.settings import RaftConfig, RestoredState
 from lock_manager.core.raft.state import LeaderState, RaftState
 from lock_manager.core.raft.tracker import PeerProgress, PeerState
@@ -56,6 +57,7 @@ class RaftCore:
     ) -> None:
         self.state = RaftState(config, restored, randrange, now_ms)
         self.has_effects = self.state.snapshot_to_restore is not None
+        self._safety = SafetyCheck(self.state)
 
     # Inputs
 
@@ -290,11 +292,16 @@ class RaftCore:
     # Outputs
 
     def drain(self) -> Effects:
-        """Return the effects of all inputs since the last drain."""
+        """Return the effects of all inputs since the last drain.
+
+        Raises:
+            InvariantViolation: A safety rule is broken. The caller must stop the node.
+        """
         state = self.state
         if state.leader_state is not None:
             replication.flush(state, state.leader_state)
         persist = state.log.take_write(state.take_hard_state())
+        self._safety.check(state, persist)
         committed = []
         if state.delivered_index < state.commit_index:
             last_index = min(
