@@ -202,8 +202,9 @@ async def _acquire(client: LockClient, options: LockOptions) -> AsyncIterator[Lo
             return await stack.enter_async_context(lock)
 
         wait_s = math.inf if options.wait_s is None else options.wait_s
+        probes_first = wait_s == math.inf or bool(_ancestor_ids())
         try:
-            handle = await attempt(0 if wait_s == math.inf or _ancestor_ids() else wait_s)
+            handle = await attempt(0 if probes_first else wait_s)
         except LockHeld as error:
             if _is_blocked_by_ancestors(options, error.holders):
                 raise _HeldByAncestor from None

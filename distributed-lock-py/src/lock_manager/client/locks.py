@@ -49,16 +49,9 @@ class _TaskHold(Hold[Claim, LockHandle]):
 class _Release:
     """A release that has started. Awaiting it is optional."""
 
-    def __init__(self, hold: _TaskHold) -> None:
+    def __init__(self, hold: _TaskHold, *, needs_wait: bool) -> None:
         self._hold = hold
-        claim = hold.claim
-        claim.holds.discard(hold)
-        self._needs_wait = not claim.holds and not hold.handle.lost
-        if not claim.holds:
-            claim.session.movable_claims.pop(claim, None)
-            if claim.lease is not None:
-                claim.lease.block_ended = True
-            claim.session.end(claim)
+        self._needs_wait = needs_wait
 
     async def wait(self) -> None:
         """Wait for the cluster, unless the lock was lost or an enclosing hold keeps it."""
@@ -69,6 +62,19 @@ class _Release:
         yield from self.wait().__await__()
         if self._hold.handle.lost:
             raise lease_lost(self._hold.handle.names)
+
+
+def _start_release(hold: _TaskHold) -> _Release:
+    """End a hold, and release its claim unless an enclosing hold still uses it."""
+    claim = hold.claim
+    claim.holds.discard(hold)
+    release = _Release(hold, needs_wait=not claim.holds and not hold.handle.lost)
+    if not claim.holds:
+        claim.session.movable_claims.pop(claim, None)
+        if claim.lease is not None:
+            claim.lease.block_ended = True
+        claim.session.end(claim)
+    return release
 
 
 class Lock:
@@ -204,16 +210,20 @@ class Lock:
                     # While the generator is being canceled, this frame may not be on the stack.
                     if frame := getattr(generator, "ag_frame", None):
                         hold.caller.add_block(frame)
-                    step = functools.partial(generator.asend, None)
+                    # Async generators have no `yield from`, so pass on each value or exception
+                    # that the consumer sends.
+                    resume = functools.partial(generator.asend, None)
                     while not hold.handle.lost:
                         try:
-                            item = await step()
+                            item = await resume()
                         except StopAsyncIteration:
                             break
                         try:
-                            step = functools.partial(generator.asend, (yield item))
+                            sent_value = yield item
                         except Exception as error:  # noqa: BLE001 - thrown into the generator
-                            step = functools.partial(generator.athrow, error)
+                            resume = functools.partial(generator.athrow, error)
+                        else:
+                            resume = functools.partial(generator.asend, sent_value)
             finally:
                 self._call_holds.remove(hold)
                 await lock._end(hold)[0].wait()
@@ -272,7 +282,7 @@ class Lock:
         """Start releasing a hold. Also return whether its loss alone has canceled the task."""
         self._holds.remove(hold)
         was_canceled_by_loss = hold.canceler is not None and hold.canceler.stop()
-        return _Release(hold), was_canceled_by_loss
+        return _start_release(hold), was_canceled_by_loss
 
 
 def _stack_of(frame: FrameType | None) -> CallStack:

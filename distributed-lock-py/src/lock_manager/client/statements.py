@@ -25,7 +25,7 @@ class Statement:
 
     Attributes:
         is_direct: Whether it is a `with` statement. An exit stack looks the method up on the class.
-        origin: Identifies the call that looked up the exit method.
+        call_site: Identifies the call that looked up the exit method.
         exit_method: The statement's own exit method.
         hold: What the statement has acquired.
         was_dropped: Whether the callback of `call_when_dropped` has run.
@@ -37,7 +37,7 @@ class Statement:
 
     def __init__(self, frame: FrameType | None, *, is_direct: bool) -> None:
         self.is_direct = is_direct
-        self.origin = _identify(frame)
+        self.call_site = _identify(frame)
 
     def call_when_dropped(self, callback: Callable[[], None]) -> object:
         """Call `callback` when the statement ends, for as long as the result is referenced.
@@ -82,7 +82,7 @@ class PairedExit(Generic[R]):
 def take_statement(frame: FrameType | None) -> Statement | None:
     """Return the statement that `frame` is entering, or None if it calls the method by hand."""
     statement, _entering.statement = _entering.statement, None
-    if statement is None or statement.origin != _identify(frame) or not statement.exit_method():
+    if statement is None or statement.call_site != _identify(frame) or not statement.exit_method():
         return None
     return statement
 

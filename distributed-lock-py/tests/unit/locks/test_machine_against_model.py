@@ -97,7 +97,10 @@ def to_model_reply(reply: Any) -> tuple[Any, ...]:
     """Convert a reply to the model's format. Tokens are checked separately."""
     match reply:
         case Acquired():
-            return ("acquired", tuple((grant.lock_name, grant.origin) for grant in reply.locks))
+            return (
+                "acquired",
+                tuple((grant.lock_name, grant.first_token) for grant in reply.locks),
+            )
         case LockBusy():
             return ("held",)
         case TimedOut():
@@ -138,9 +141,9 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.tokens: set[int] = set()  # All tokens granted so far.
         self.writer: snapshot.SnapshotWriter | None = None
         self.sent: list[Any] = []  # Recent acquires that have a request ID.
-        # Maps each of the model's grant IDs to the hold's `origin`, which is its first fencing
+        # Maps each of the model's grant IDs to the hold's `first_token`, which is its first fencing
         # token.
-        self.origins: dict[int, int] = {}
+        self.first_tokens: dict[int, int] = {}
         self.changed_locks: set[str] = set()  # As reported to watches.
         self.versions = {name: views.holders_view(self.machine, name, 0).version for name in LOCKS}
 
@@ -189,8 +192,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
         actual = to_model_reply(reply)
         if actual[0] == expected[0] == "acquired":
             assert [lock for lock, _ in actual[1]] == [lock for lock, _ in expected[1]]
-            for (_, origin), (_, grant_id) in zip(actual[1], expected[1], strict=True):
-                assert self.origins.setdefault(grant_id, origin) == origin
+            for (_, first_token), (_, grant_id) in zip(actual[1], expected[1], strict=True):
+                assert self.first_tokens.setdefault(grant_id, first_token) == first_token
         else:
             assert actual == expected
 
@@ -309,7 +312,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for lock, token_kind in token_choice.items():
             hold = self.machine.table.hold_of(lock, client)
             tokens_by_kind = (
-                {"first": hold.origin, "current": hold.token, "stale": hold.origin - 1}
+                {"first": hold.first_token, "current": hold.token, "stale": hold.first_token - 1}
                 if hold
                 else {}
             )
@@ -402,7 +405,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         last_token, groups = snapshot.export_holds(snapshot.encode(self.machine))
         holds = tuple(hold for group in groups for hold in group)
         self.machine, self.model = LockMachine(), self.model.restored_copy()
-        self.writer, self.origins = None, {}
+        self.writer, self.first_tokens = None, {}
         replies = self.apply(
             Restore("backup", last_token, holds[:1], is_last=False),
             Restore("backup", last_token, holds[1:]),

@@ -84,17 +84,22 @@ def _check_holds(machine: LockMachine, *, allow_overdue: bool) -> None:
             assert table.waiters[waiter.waiter_id] is waiter
             assert any(request.lock_name == name for request in waiter.lock_requests)
     for hold in by_lock.values():
-        assert 0 < hold.origin <= hold.token <= table.last_token
+        assert 0 < hold.first_token <= hold.token <= table.last_token, (
+            f"{hold.lock_name}: a hold has a token that was never issued"
+        )
+        has_lease, awaits_reaping = hold.expires_ms > 0, hold.reap_ms > 0
         deadlines = [deadline_ms for deadline_ms in (hold.expires_ms, hold.reap_ms) if deadline_ms]
-        assert hold.due_ms == (min(deadlines) if deadlines else 0)
+        assert hold.due_ms == min(deadlines, default=0), (
+            f"{hold.lock_name}: a hold's timer is not set to its first deadline"
+        )
         assert allow_overdue or not table.is_overdue(hold), (
             f"{hold.lock_name}: a hold outlived its lease"
         )
-        assert bool(hold.ttl_ms) == bool(hold.expires_ms)
+        assert has_lease == (hold.ttl_ms > 0), f"{hold.lock_name}: a TTL and its expiry disagree"
         if hold.is_reservation:
-            assert hold.expires_ms, f"{hold.lock_name}: a reservation never ends"
+            assert has_lease, f"{hold.lock_name}: a reservation never ends"
             assert not table.clients[hold.client_id].waits, "a placeholder client is waiting"
-        assert bool(hold.reap_ms) == (hold.deliveries == 0), (
+        assert awaits_reaping == (hold.deliveries == 0), (
             "exactly the undelivered grants must be scheduled for reaping"
         )
 

@@ -87,14 +87,14 @@ class LockMachine:
     """The state of all locks, waiting requests and cached replies."""
 
     def __init__(self) -> None:
-        self.applied_index = 0
+        self.applied_index = 0  # The last log entry that the state includes.
         self.table = LockTable()
         self.reply_cache = ReplyCache()
-        self.next_ticket = 1
+        self.next_ticket = 1  # The ID of the next waiting request. IDs are never reused.
         self.epoch = 0  # The number of leaders so far.
         # All waiting requests, ordered by the epoch in which their client was last connected.
         self.tickets: OrderedDict[int, Ticket] = OrderedDict()
-        self.deadlines: TimerHeap[Ticket] = TimerHeap()
+        self.deadlines: TimerHeap[Ticket] = TimerHeap()  # The same tickets, by their timeout.
         # (time, epoch): at that time, tickets from earlier epochs are canceled.
         self.sweeps: deque[tuple[int, int]] = deque()
         # (expiry time, client, lock) for each lost hold that keepalives report, oldest first.
@@ -453,7 +453,7 @@ class LockMachine:
         lost_names = tuple(
             granted.lock_name
             for granted, hold in zip(reply.locks, holds, strict=True)
-            if hold is None or hold.origin != granted.origin
+            if hold is None or hold.first_token != granted.first_token
         )
         if lost_names:
             return LeaseLost(lost_names)
@@ -592,7 +592,7 @@ class LockMachine:
         lost_names: list[str] = []
         for lock_name, token in command.fencing_tokens.items():
             hold = self.table.hold_of(lock_name, command.client_id)
-            if hold is None or not hold.origin <= token <= hold.token:
+            if hold is None or not hold.first_token <= token <= hold.token:
                 lost_names.append(lock_name)
                 continue
             holds.append(hold)

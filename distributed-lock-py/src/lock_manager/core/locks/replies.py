@@ -40,14 +40,14 @@ class HolderView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 class Granted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One lock in an `Acquired` reply.
 
-    `origin` is the token with which the hold began. Conversions do not change it, so a retry can
-    use it to check that the same hold still exists.
+    `first_token` is the token with which the hold began. Conversions do not change it, so a retry
+    can use it to check that the same hold still exists.
     """
 
     lock_name: str
     lock_type: LockType
     fencing_token: int
-    origin: int
+    first_token: int
     permits: int = 0
     limit: int = 0
 

@@ -52,7 +52,7 @@ class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defa
     client_id: str
     weight: int
     token: int
-    origin: int
+    first_token: int
     ttl_ms: int
     expires_ms: int
     deliveries: int
@@ -403,7 +403,7 @@ def _build_lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _Lock
             hold.client_id,
             hold.weight,
             hold.token,
-            hold.origin,
+            hold.first_token,
             *(leases.get(hold) or (hold.ttl_ms, hold.expires_ms)),
             hold.deliveries,
             hold.reap_ms,
@@ -435,7 +435,7 @@ def _rebuild_lock(machine: LockMachine, row: _LockRow) -> Lock:
             client.client_id,
             hold_row.weight,
             hold_row.token,
-            hold_row.origin,
+            hold_row.first_token,
             hold_row.ttl_ms,
             hold_row.expires_ms,
             hold_row.deliveries,

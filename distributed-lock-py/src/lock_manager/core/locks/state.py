@@ -49,26 +49,23 @@ def original_id(placeholder: str) -> str:
 
 
 class Hold(msgspec.Struct, gc=False, eq=False):
-    """One client's ownership of one lock.
-
-    `due_ms` is the earlier of `expires_ms` and `reap_ms`. In all three, 0 means no deadline.
-    """
+    """One client's ownership of one lock. All times are in cluster time."""
 
     lock_name: str
     client_id: str
-    weight: int
-    token: int
-    origin: int  # The token with which the hold began. Conversions do not change it.
-    ttl_ms: int = 0  # 0 if there is no lease.
-    expires_ms: int = 0  # In cluster time. 0 if there is no lease.
+    weight: int  # Its part of the lock's load. It is always positive.
+    token: int  # The current fencing token. It never exceeds the table's `last_token`.
+    first_token: int  # The token with which the hold began. Conversions do not change it.
+    ttl_ms: int = 0  # The duration by which a keepalive renews the lease, or 0 without a lease.
+    expires_ms: int = 0  # When the lease ends. It is 0 if and only if `ttl_ms` is 0.
     # The number of responses that may have delivered this grant to the client. If it drops to 0,
     # the hold is removed ("reaped") at `reap_ms`, unless a retry claims it first.
     deliveries: int = 1
-    reap_ms: int = 0
-    value: str = ""
+    reap_ms: int = 0  # It is 0 if and only if `deliveries` is positive.
+    value: str = ""  # The text that the client has attached, such as a leader's address.
     keep_until_ms: int = 0  # When the minimum hold time ends, or 0 if there is none.
-    is_reservation: bool = False
-    due_ms: int = 0
+    is_reservation: bool = False  # If true, `client_id` is a placeholder and there is a lease.
+    due_ms: int = 0  # The earlier of `expires_ms` and `reap_ms`, or 0 if neither is set.
     timer_ms: int = 0  # Maintained by TimerHeap.
 
     @property
@@ -90,22 +87,23 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
 
     waiter_id: int  # The ID of its first ticket.
     client_id: str
-    lock_requests: tuple[LockRequest, ...]
-    since_ms: int
-    ttl_ms: int
+    lock_requests: tuple[LockRequest, ...]  # They are granted together or not at all.
+    since_ms: int  # The cluster time at which it joined the queues.
+    ttl_ms: int  # The lease that the grant will have, or 0 for none.
     tickets: dict[int, None]  # The IDs of its tickets, as an ordered set.
-    options: HoldOptions | None = None
+    options: HoldOptions | None = None  # None if it has neither a value nor a minimum hold time.
 
 
 class Ticket(msgspec.Struct, gc=False, eq=False):
     """One waiting request. It ends when it is granted, times out or is canceled."""
 
     ticket_id: int
-    waiter_id: int
-    request_key: str  # Empty if the request has no ID.
-    due_ms: int
-    epoch: int  # The last epoch (period under one leader) in which its client was connected.
-    timer_ms: int = 0
+    waiter_id: int  # The waiter whose `tickets` contain this one.
+    request_key: str  # Its key in the reply cache. Empty if the request has no ID.
+    due_ms: int  # The cluster time at which the wait times out.
+    # The last epoch in which its client was connected. It never exceeds the machine's epoch.
+    epoch: int
+    timer_ms: int = 0  # Maintained by TimerHeap.
 
     @property
     def order(self) -> tuple[int, str]:

@@ -35,21 +35,22 @@ class LockTable:
     """All locks, clients and waiters, with the timers for leases and lock delays."""
 
     def __init__(self) -> None:
-        self.now_ms = 0  # Cluster time.
-        self.last_token = 0  # The last fencing token that was issued.
+        self.now_ms = 0  # The cluster time of the last applied batch. It never decreases.
+        self.last_token = 0  # The last fencing token that was issued. It never decreases.
         # The tokens up to this number date from before the last restore or recovery.
         self.token_floor = 0
-        self.locks: dict[str, Lock] = {}
-        self.clients: dict[str, Client] = {}
-        self.waiters: dict[int, Waiter] = {}
+        self.locks: dict[str, Lock] = {}  # By name. Idle locks are deleted.
+        self.clients: dict[str, Client] = {}  # The same holds and waiters, by client ID.
+        self.waiters: dict[int, Waiter] = {}  # By waiter ID.
         self.expirations: TimerHeap[Hold] = TimerHeap()  # For leases and undelivered grants.
-        self.delays: TimerHeap[Lock] = TimerHeap()
+        self.delays: TimerHeap[Lock] = TimerHeap()  # The locks that are in a lock delay.
         # Called before a lock or one of its holds changes. SnapshotWriter uses this hook.
         self.before_change: Callable[[Lock], None] | None = None
         # Called instead of before_change if the only change is a lease renewal.
         self.before_renewal: Callable[[Hold], None] | None = None
         # Called with the name of a lock whose holders may have changed. Watches use this hook.
         self.on_holders_change: Callable[[str], None] | None = None
+        # The names of the locks whose waiters may have become grantable.
         self._dirty: deque[str] = deque()
 
     # Lookups
@@ -279,7 +280,12 @@ class LockTable:
         if self.on_holders_change is not None:
             self.on_holders_change(lock.name)
         return Granted(
-            lock.name, request.lock_type, hold.token, hold.origin, request.permits, request.limit
+            lock.name,
+            request.lock_type,
+            hold.token,
+            hold.first_token,
+            request.permits,
+            request.limit,
         )
 
     def insert(self, hold: Hold, limit: int) -> None:
@@ -299,7 +305,7 @@ class LockTable:
             placeholder_id(hold.client_id, hold.token),
             hold.weight,
             hold.token,
-            hold.origin,
+            hold.first_token,
             ttl_ms=hold.keep_until_ms - self.now_ms,
             expires_ms=hold.keep_until_ms,
             value=hold.value,

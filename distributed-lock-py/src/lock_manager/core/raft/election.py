@@ -36,16 +36,7 @@ def _start_pre_vote(state: RaftState) -> None:
     its term and depose the leader when it reconnects.
     """
     roles.transition(state, RoleEvent.START_PRE_VOTE)
-    leader_id, silent_ms = _forget_leader(state)
-    state.notifications.append(
-        ElectionStarted(
-            state.term + 1,
-            True,
-            leader_id,
-            silent_ms,
-            waits_for_timeout=state.config.reset_campaign_ms is None,
-        )
-    )
+    _leave_leader(state, state.term + 1, pre_vote=True, transfer=False)
     state.votes = {state.me: True}
     if quorum.has_majority(state.votes, state.members.voters):
         start_election(state, transfer=False)
@@ -60,33 +51,28 @@ def start_election(state: RaftState, *, transfer: bool) -> None:
     could crash, forget its vote, and vote for another candidate in the same term.
     """
     roles.transition(state, RoleEvent.START_ELECTION)
-    leader_id, silent_ms = _forget_leader(state)
+    _leave_leader(state, state.term + 1, pre_vote=False, transfer=transfer)
     state.set_hard_state(state.term + 1, state.me)
     state.reset_election_timer()
     state.votes = {}
-    state.notifications.append(
-        ElectionStarted(
-            state.term,
-            False,
-            leader_id,
-            silent_ms,
-            transfer,
-            waits_for_timeout=state.config.reset_campaign_ms is None,
-        )
-    )
     state.send_when_durable(VoteReply(sender=state.me, to=state.me, term=state.term, granted=True))
     _request_votes(state, state.term, pre_vote=False, transfer=transfer)
 
 
-def _forget_leader(state: RaftState) -> tuple[int | None, int | None]:
-    """Clear the current leader, and return its ID and the milliseconds since its last message.
-
-    The ID is `None` if there was no leader. The time is also `None` if the connection broke.
-    """
-    leader_id, last_contact_ms = state.leader_id, state.follower_state.last_contact_ms
+def _leave_leader(state: RaftState, term: int, *, pre_vote: bool, transfer: bool) -> None:
+    """Stop following the current leader, if any, and report the campaign for `term`."""
+    last_contact_ms = state.follower_state.last_contact_ms
+    campaign_started = ElectionStarted(
+        term=term,
+        pre_vote=pre_vote,
+        leader_id=state.leader_id,
+        silent_ms=None if last_contact_ms is None else state.now_ms - last_contact_ms,
+        transfer=transfer,
+        waits_for_timeout=not state.config.campaigns_early,
+    )
     state.follower_state = FollowerState(state.commit_index)
     roles.set_leader(state, None)
-    return leader_id, None if last_contact_ms is None else state.now_ms - last_contact_ms
+    state.notifications.append(campaign_started)
 
 
 def _request_votes(state: RaftState, term: int, *, pre_vote: bool, transfer: bool) -> None:
@@ -160,10 +146,7 @@ def _campaign_instead(state: RaftState) -> None:
     After the leader's connection breaks, followers campaign in order of node ID. A paced follower
     usually lacks the last entries, so waiting for its turn to pass would only prolong the outage.
     """
-    is_leader_suspected = (
-        state.leader_id is not None and state.follower_state.last_contact_ms is None
-    )
-    if is_leader_suspected and state.config.reset_campaign_ms is not None:
+    if state.is_leader_suspected and state.config.campaigns_early:
         state.election_deadline = min(state.election_deadline, state.now_ms + 1)
 
 
@@ -178,11 +161,7 @@ def _yield_to_lower_id(state: RaftState, request: RequestVote) -> None:
     send messages but not receive them.
     """
     follower_state = state.follower_state
-    if (
-        state.config.reset_campaign_ms is None
-        or request.sender > state.me
-        or follower_state.has_yielded
-    ):
+    if not state.config.campaigns_early or request.sender > state.me or follower_state.has_yielded:
         return
     if state.role in (Role.FOLLOWER, Role.PRE_CANDIDATE):
         follower_state.has_yielded = True

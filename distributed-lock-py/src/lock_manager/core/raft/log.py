@@ -46,10 +46,12 @@ class RaftLog:
     )
 
     def __init__(self, snapshot: Snapshot, entries: tuple[LogEntry, ...]) -> None:
-        self.snapshot = snapshot
+        self.snapshot = snapshot  # The latest snapshot. Its index is 0 if there is none.
+        # The index and the term of the last discarded entry, or 0 and 0. Entries between it and the
+        # snapshot's index are kept for followers that lag slightly.
         self.base_index = snapshot.index
         self.base_term = snapshot.term
-        self.entries: list[LogEntry] = []
+        self.entries: list[LogEntry] = []  # Contiguous, starting at `base_index + 1`.
         self.last_index = snapshot.index  # Equals `base_index` if there are no entries.
         # Parallel lists of the terms in the log and the first index of each term.
         self._terms: list[int] = []
@@ -64,6 +66,7 @@ class RaftLog:
         self._compact_to: int | None = None
         self._snapshot_unsaved = False
         self.append([entry for entry in entries if entry.index > self.base_index])
+        # The last entry that survives a crash. A truncation or a conflicting snapshot lowers it.
         self.durable_index = self.last_index
         self._unsaved_from = self.last_index + 1
 

@@ -55,6 +55,11 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     # round.
     max_read_rounds: int = 2
 
+    @property
+    def campaigns_early(self) -> bool:
+        """Whether a follower starts an election as soon as the connection to its leader breaks."""
+        return self.reset_campaign_ms is not None
+
     def __post_init__(self) -> None:
         if self.node_id < 1:
             raise ValueError("node_id must be positive")

@@ -32,9 +32,10 @@ class ReadRound:
     __slots__ = ("index", "number", "read_ids")
 
     def __init__(self, number: int, index: int, read_ids: list[int]) -> None:
+        # The round is confirmed once a majority has echoed this number or a higher one.
         self.number = number
-        self.index = index
-        self.read_ids = read_ids
+        self.index = index  # The commit index when the round started.
+        self.read_ids = read_ids  # All these reads arrived before the round started.
 
 
 class LeaderState:
@@ -58,18 +59,24 @@ class LeaderState:
     )
 
     def __init__(self, noop_index: int, heartbeat_deadline: int) -> None:
+        # The first entry of this term. Reads and membership changes wait until it is committed.
         self.noop_index = noop_index
+        # By node ID: all other members, including learners, and the peers in `leaving`.
         self.peers: dict[int, Progress] = {}
-        self.heartbeat_deadline = heartbeat_deadline
-        self.pacing_deadline: int | None = None  # When delayed entries must be sent.
+        self.heartbeat_deadline = heartbeat_deadline  # When the next heartbeat is due.
+        # When the entries that pacing has delayed must be sent, or None if none are delayed.
+        self.pacing_deadline: int | None = None
         # When the commit index last advanced, or fell behind the end of the log.
         self.commit_wait_start_ms = 0
         self.ack_count = 0  # The number of replies that have advanced a peer's match index.
         self.read_round = 0  # The number of the latest round. It restarts with each leadership.
-        self.reads_waiting: list[int] = []
+        self.reads_waiting: list[int] = []  # The IDs of the reads that have no round yet.
+        # The unconfirmed rounds, oldest first. There are at most `max_read_rounds`.
         self.rounds: deque[ReadRound] = deque()
+        # The voter that is to become the leader, or None. While it is set, proposals are rejected.
         self.transfer_target: int | None = None
-        self.transfer_deadline = 0
+        self.transfer_deadline = 0  # When the transfer is aborted. Unused without a target.
+        # The payload size of this term's uncommitted commands. Above a limit, proposals fail.
         self.uncommitted_bytes = 0
         # Removed peers that do not know yet that their removal is committed, each with the time at
         # which the leader stops trying to notify that peer.
@@ -83,9 +90,9 @@ class IncomingSnapshot:
     __slots__ = ("chunks", "first_chunk", "received_bytes")
 
     def __init__(self, first_chunk: InstallSnapshot) -> None:
-        self.first_chunk = first_chunk
-        self.chunks: list[bytes] = []
-        self.received_bytes = 0
+        self.first_chunk = first_chunk  # Identifies the snapshot that later chunks must belong to.
+        self.chunks: list[bytes] = []  # In order and without gaps.
+        self.received_bytes = 0  # The total size of `chunks`, which is the next expected offset.
 
 
 class FollowerState:
@@ -108,7 +115,7 @@ class FollowerState:
         self.matched_index = matched_index
         self.ack_due = False  # Whether an acknowledgment is waiting for the disk.
         self.latest_read_round = 0  # The leader's latest ReadIndex round, echoed in replies.
-        self.incoming: IncomingSnapshot | None = None
+        self.incoming: IncomingSnapshot | None = None  # None unless a snapshot is arriving.
         self.has_yielded = False  # Whether this node has postponed its election for another node.
 
 
@@ -120,10 +127,10 @@ class BootstrapState:
     def __init__(self, me: Member, configuration: Configuration, term: int, now_ms: int) -> None:
         self.me = me
         self.term = term  # Any higher term shows that an election has started.
-        self.voters = configuration.voters
+        self.voters = configuration.voters  # The nodes that the flags list.
         self.others = self.voters - {me.node_id}
-        self.coordinator = min(self.voters)
-        self.deadline = now_ms
+        self.coordinator = min(self.voters)  # The only node that may create the first entry.
+        self.deadline = now_ms  # When the bootstrap messages are repeated.
         # On the coordinator: the latest status from each node, with its arrival time.
         self.statuses: dict[int, tuple[int, BootstrapStatus]] = {}
 
@@ -140,14 +147,7 @@ def _is_bootstrapping(config: RaftConfig, restored: RestoredState) -> bool:
 
 
 class RaftState:
-    """The complete Raft state of one node.
-
-    Invariants:
-
-    * `delivered_index <= commit_index <= log.last_index`.
-    * `commit_index` and `term` never decrease.
-    * Within a term, `voted_for` changes only from `None`.
-    """
+    """The complete Raft state of one node. `safety.py` checks its main invariants."""
 
     __slots__ = (
         "bootstrap_state",
@@ -190,7 +190,9 @@ class RaftState:
         self.config = config
         self.me = config.node_id  # This node's ID.
         self.randrange = randrange
-        self.now_ms = now_ms
+        self.now_ms = (
+            now_ms  # The monotonic time of the latest input. All deadlines use this clock.
+        )
         self.log = RaftLog(restored.snapshot, restored.entries)
         # Cleared on the first contact with a leader or a candidate.
         self.bootstrap_state: BootstrapState | None = None
@@ -205,21 +207,30 @@ class RaftState:
         # Whether this node belongs to the last committed configuration.
         self.was_member = self.is_member(self.members.configuration)
 
+        # The highest term that this node has seen (`currentTerm`). It never decreases.
         self.term = restored.hard_state.term
+        # The candidate that has this node's vote in `term`, or None. Within a term, it changes only
+        # from None. Together with `term`, it forms the hard state.
         self.voted_for = restored.hard_state.voted_for
-        self.hard_state_unsaved = False
+        self.hard_state_unsaved = False  # Whether the next write must contain the hard state.
         self.hard_state_seq = 0  # The `seq` of the write that contains the current term and vote.
 
-        self.role = Role.FOLLOWER
+        self.role = Role.FOLLOWER  # Only `roles.transition` changes it.
+        # The leader of `term`, which may be this node. None if it is unknown or during a campaign.
         self.leader_id: int | None = None
+        # The last entry that is known to be on the disks of a majority. It never decreases and
+        # never exceeds `log.last_index`. It is not stored, so a restart begins at the snapshot.
         self.commit_index = restored.snapshot.index
+        # The last entry that was handed to the state machine. It never exceeds `commit_index`.
         self.delivered_index = restored.snapshot.index
         self.stamp_ms = 0  # The latest cluster time (the lease clock) that a leader has reported.
         self.stamp_term = 0  # The term of the leader that reported stamp_ms.
+        # By node ID, whether the vote was granted in the current election or pre-vote. In an
+        # election, this node's own vote is added only once it is durable.
         self.votes: dict[int, bool] = {}
-        self.leader_state: LeaderState | None = None
-        self.follower_state = FollowerState(self.commit_index)
-        self.election_deadline = 0
+        self.leader_state: LeaderState | None = None  # Set if and only if `role` is LEADER.
+        self.follower_state = FollowerState(self.commit_index)  # Unused on a leader.
+        self.election_deadline = 0  # When the next campaign starts. Unused on a leader.
         self.reset_election_timer()
 
         # Effects collected for the next drain.
@@ -301,6 +312,11 @@ class RaftState:
         configuration (Ongaro 2015).
         """
         return self.leader_state is not None and self.commit_index >= self.leader_state.noop_index
+
+    @property
+    def is_leader_suspected(self) -> bool:
+        """Whether this follower's leader has disconnected or has been removed from the cluster."""
+        return self.leader_id is not None and self.follower_state.last_contact_ms is None
 
     @property
     def has_active_leader(self) -> bool:

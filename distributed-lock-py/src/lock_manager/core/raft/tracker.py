@@ -40,10 +40,7 @@ class PeerProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Progress:
-    """The leader's replication state for one peer.
-
-    `match_index` is always below `next_index`, and never decreases during a leadership.
-    """
+    """The leader's replication state for one peer."""
 
     __slots__ = (
         "acked_round",
@@ -67,19 +64,25 @@ class Progress:
 
     def __init__(self, next_index: int, now_ms: int) -> None:
         self.state = PeerState.PROBE
+        # The last entry that the peer has on disk and that matches the leader's log, or 0 until the
+        # peer confirms one. It never decreases during a leadership.
         self.match_index = 0
         # Among peers with the same match index, the one that reached it first has the lowest value.
         self.match_order = 0
         self.last_entries_ms = now_ms  # When entries were last sent.
+        # The next entry to send, which is always above `match_index`. In PROBE it is a guess. In
+        # REPLICATE, the entries between the two indexes are in flight.
         self.next_index = next_index
-        self.last_contact_ms = now_ms  # A new leader gives each peer a full timeout.
+        # When the last reply arrived. A new leader starts at the current time, which gives each
+        # peer a full timeout.
+        self.last_contact_ms = now_ms
         self.disconnected = False  # Whether the connection broke after the last reply.
         self.probe_sent = False  # In PROBE, whether a message with entries is awaiting a reply.
         # The leader's last index and commit index at the time of the last message to this peer.
         self.indexes_at_last_send = (0, 0)
         # The last index and the size of each unacknowledged message.
         self.inflight: deque[tuple[int, int]] = deque()
-        self.inflight_bytes = 0
+        self.inflight_bytes = 0  # The sum of those sizes.
         # The latest ReadIndex round that the peer has echoed, and the latest one sent to it.
         self.acked_round = 0
         self.sent_round = 0
