@@ -1,4 +1,4 @@
-"""Tests that kill, pause and partition real nodes while clients are active."""
+"""Tests that kill real node processes, or exhaust their file descriptors."""
 
 from __future__ import annotations
 
@@ -128,49 +128,6 @@ async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path)
             assert await until(lambda index=index: _local_holder_token(cluster, index)) == token
 
 
-async def test_resumed_leader_serves_no_stale_read(tmp_path: Path) -> None:
-    async with make_cluster(tmp_path) as cluster:
-        old_leader = await cluster.leader()
-        old_grant = await cluster.request(old_leader, "/acquire", _body("a", "ann", ttl_ms=30_000))
-        async with cluster.client(old_leader) as client:
-            await client.get("/healthz")
-            cluster.pause(old_leader)
-            read = asyncio.create_task(client.get("/locks/a", timeout_s=30))
-            others = tuple(i for i in range(3) if i != old_leader)
-            new_leader = await cluster.leader(others)
-            await cluster.request(new_leader, "/release", {"lock_name": "a", "client_id": "ann"})
-            new_grant = await cluster.request(new_leader, "/acquire", _body("a", "bob"))
-            assert new_grant.json["fencing_token"] > old_grant.json["fencing_token"]
-            cluster.resume(old_leader)
-            outcome = await read
-            assert isinstance(outcome, Reply)
-            assert outcome.status in (307, 503), outcome.text
-        await until(lambda: _follows(cluster, old_leader, new_leader))
-
-
-async def test_partitioned_leader_serves_no_writes_or_reads(tmp_path: Path) -> None:
-    async with make_cluster(tmp_path, proxied=True) as cluster:
-        old_leader = await cluster.leader()
-        others = tuple(i for i in range(3) if i != old_leader)
-        cluster.partition({old_leader}, set(others))
-        async with cluster.client(old_leader) as client:
-            minority_reply = await client.post("/acquire", _body("a", "ann"), timeout_s=20)
-            assert isinstance(minority_reply, Reply)
-            assert minority_reply.status == 503, minority_reply.text
-        new_leader = await cluster.leader(others)
-        token = (await cluster.request(new_leader, "/acquire", _body("a", "bob"))).json[
-            "fencing_token"
-        ]
-        await until(lambda: _state_is(cluster, old_leader, {"FOLLOWER", "CANDIDATE"}))
-        reply = await cluster.request(old_leader, "/locks/a")
-        assert (reply.status, reply.json["error"]) == (503, "No leader")
-        assert "retry-after" in reply.headers
-        cluster.heal()
-        await until(lambda: _follows(cluster, old_leader, None))
-        local_token = await until(lambda: _local_holder_token(cluster, old_leader))
-        assert local_token == token
-
-
 def _body(lock: str, client: str, **fields: object) -> dict[str, object]:
     return {"lock_name": lock, "client_id": client, **fields}
 
@@ -189,17 +146,6 @@ async def _has_waiters(cluster: LockCluster, index: int, count: int) -> bool:
 
 async def _has_committed(cluster: LockCluster, index: int, log_index: int) -> bool:
     return (await cluster.status(index)).get("commit_index", 0) >= log_index
-
-
-async def _state_is(cluster: LockCluster, index: int, states: set[str]) -> bool:
-    return (await cluster.status(index)).get("state") in states
-
-
-async def _follows(cluster: LockCluster, index: int, leader: int | None) -> bool:
-    """Return whether a node follows `leader`, or any leader if that is `None`."""
-    status = await cluster.status(index)
-    leader_id = status.get("leader_id")
-    return leader_id is not None and (leader is None or leader_id == f"node{leader + 1}")
 
 
 async def _local_holder_token(cluster: LockCluster, index: int) -> int | None:

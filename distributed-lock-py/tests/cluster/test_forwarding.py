@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,15 +93,3 @@ async def test_wait_outlasts_probes_and_disconnect_reaches_leader(cluster: LockC
     await until(lambda: has_waiters(cluster, leader, 1))
     waiter.cancel()
     await until(lambda: has_waiters(cluster, leader, 0))
-
-
-async def test_waiter_gets_503_while_leader_is_silent(tmp_path: Path) -> None:
-    async with make_cluster(tmp_path) as cluster:
-        leader = await cluster.leader()
-        await cluster.request(leader, "/acquire", {"lock_name": "a", "client_id": "ann"})
-        request = {"lock_name": "a", "client_id": "bob", "wait_ms": 600_000}
-        waiter = asyncio.create_task(forward(cluster, leader, "/acquire", request))
-        await until(lambda: has_waiters(cluster, leader, 1))
-        cluster.pause(leader)
-        reply = await waiter
-        assert (reply.status, reply.json["definite"]) == (503, False)

@@ -1,4 +1,4 @@
-"""A simulation of applications that use `LockClient` against a failing service.
+"""A simulation of applications that use `LockClient` against real nodes that fail.
 
 Each application is a simulated process with several tasks. Blocking the event loop is modeled by
 pausing that process. The client's background thread is a second process, which keeps running.
@@ -15,13 +15,10 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from contextvars import Context
+from pathlib import Path
 from random import Random
 from typing import Any
-from unittest import mock
 
 from lock_manager.client import (
     LeaseLost,
@@ -30,18 +27,14 @@ from lock_manager.client import (
     LockHeld,
     LockTimeout,
     Unavailable,
-    leases,
-    lock_client,
-    protocol,
     session,
 )
-from lock_manager.client.background import CallbackQueue
-from lock_support.client_service import SimulatedService
+from lock_support.client_threads import THREADS
+from lock_support.simulated_service import SimulatedService, simulate_service
 from testkit.checkers import locks as lock_checker
 from testkit.history import History, Operation
 from testkit.sim.coverage import Coverage
-from testkit.sim.streams import StreamLoop, run_streaming
-from testkit.sim.virtual_loop import Process, current_process
+from testkit.sim.virtual_loop import current_process
 
 LOCKS = ("a", "b", "c")
 LOCK_TYPES: dict[str, list[dict[str, Any]]] = {
@@ -51,69 +44,14 @@ LOCK_TYPES: dict[str, list[dict[str, Any]]] = {
 }
 
 
-THREADS: dict[Process, list[Process]] = {}
-
-
-class SimulatedThread:
-    """A replacement for the client's background thread.
-
-    It runs as a separate simulated process, so it continues while the application is blocked.
-    `THREADS` maps each application to its threads.
-    """
-
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        application = current_process()
-        assert isinstance(self._loop, StreamLoop)
-        self._process = self._loop.process(
-            f"{application.name if application else 'test'}'s thread"
-        )
-        self._calls = CallbackQueue(self._loop, self._process.context)
-        if application is not None:
-            THREADS.setdefault(application, []).append(self._process)
-
-    @staticmethod
-    def now() -> float:
-        return asyncio.get_running_loop().time()
-
-    def call_soon(self, function: Callable[..., object], *args: Any) -> None:
-        self._calls.call_soon(function, *args)
-
-    def stop(self) -> None:
-        self._loop.call_soon(self._process.kill)
-
-    def join(self) -> None:
-        pass
-
-
-class RecordingLease(leases.Lease):
-    """A lease that records when it was marked as lost."""
-
-    lost_s = float("inf")
-
-    def mark_lost(self) -> None:
-        self.lost_s = min(self.lost_s, asyncio.get_running_loop().time())
-        super().mark_lost()
-
-
-@contextmanager
-def simulated_threads() -> Iterator[None]:
-    """Make every `LockClient` opened in this context use a `SimulatedThread`."""
-    with (
-        mock.patch.object(lock_client, "ClientThread", SimulatedThread),
-        mock.patch.object(protocol, "Lease", RecordingLease),
-    ):
-        yield
-
-
 class ClientSimulation:
     """One run of the client simulation."""
 
-    def __init__(self, loop: StreamLoop, rng: Random) -> None:
-        self.loop = loop
+    def __init__(self, service: SimulatedService, rng: Random) -> None:
+        self.loop = loop = service.loop
         self.rng = rng
-        self.service = SimulatedService(loop, rng)
-        self.coverage: Coverage = self.service.coverage
+        self.service = service
+        self.coverage = Coverage()
         self.history = History(clock=lambda: int(loop.time() * 1e6))
         self.stopped = False
         self.attempts = 0
@@ -252,25 +190,26 @@ class ClientSimulation:
         net, rng = self.loop.net, self.rng
         while not self.stopped:
             await asyncio.sleep(rng.uniform(0.1, 1.5))
-            node = self.service.nodes[rng.choice((1, 2, 3))]
+            machine = rng.choice(self.service.machines)
             match rng.randrange(7):
-                case 0:
-                    node.process.pause()
-                    self.loop.call_later(rng.uniform(0.1, 3), node.process.resume)
+                case 0 if machine.process is not None:
+                    machine.process.pause()
+                    self.loop.call_later(rng.uniform(0.1, 3), machine.process.resume)
                 case 1:
-                    node.process.kill()
+                    machine.kill()
                     await asyncio.sleep(rng.uniform(0.1, 2))
-                    self.service.restart(node.number)
+                    machine.start()
                 case 2:
                     net.reset()
                 case 3:
-                    net.blackholed.add(node.address)
-                    self.loop.call_later(rng.uniform(0.1, 3), net.end_blackhole, node.address)
+                    for address in self.service.addresses(machine):
+                        net.blackholed.add(address)
+                        self.loop.call_later(rng.uniform(0.1, 3), net.end_blackhole, address)
                 case 4:
                     net.reset_probability = rng.choice((0, 0, 0.05))
                 case 5:
                     net.idle_limit_s = rng.choice((None, 1.5, 2.5))
-                case 6:
+                case 6 if self.service.leader is not None:
                     name = rng.choice(LOCKS)
                     self.history.invoke("operator", "force_release", name)
                     self.service.force_release(name)
@@ -297,8 +236,9 @@ class ClientSimulation:
         async with asyncio.timeout(60):
             await asyncio.gather(*applications, crashing_task)
         await asyncio.sleep(15)
+        self.coverage.hit("elections", self.service.term - 1)
         lock_checker.check(self.history).require()
-        remaining = {name: self.service.holders(name) for name in self.service.machine.table.locks}
+        remaining = {name: self.service.holders(name) for name in self.service.state.table.locks}
         # A client that is closed while no node responds abandons its locks. Abandoned locks without
         # a lease may stay held.
         abandoned = {
@@ -315,23 +255,16 @@ class ClientSimulation:
         assert not remaining, f"locks are still held or awaited: {remaining}"
 
 
-def run_client_simulation(seed: int) -> Coverage:
+def run_client_simulation(seed: int, root: Path) -> Coverage:
     """Run the simulation and return its coverage. A failure's message includes the seed."""
     rng = Random(seed)
-    simulations: list[ClientSimulation] = []
 
-    async def main(loop: StreamLoop) -> None:
-        simulations.append(ClientSimulation(loop, rng))
-        await simulations[0].run()
+    async def script(service: SimulatedService) -> Coverage:
+        simulation = ClientSimulation(service, rng)
+        await simulation.run()
+        return simulation.coverage
 
-    THREADS.clear()
     try:
-        with simulated_threads():
-            run_streaming(main, rng)
+        return simulate_service(root, rng, script)
     except Exception as error:
         raise AssertionError(f"client simulation, seed {seed}: {error!r}") from error
-    return simulations[0].coverage
-
-
-if __name__ == "__main__":  # The only argument is the seed.
-    print(run_client_simulation(int(sys.argv[1])).table())

@@ -5,25 +5,27 @@ procedures in docs/operating.md. The simulation checks that:
 
 * Conflicting holds never overlap, and fencing tokens increase, also across a restore.
 * A lease lasts for its whole duration, and then expires.
+* No grant cuts a minimum hold time short, and no watch returns stale holders.
 * A read shows every grant and every release that was confirmed before it.
 * Observers end with the final state, and the nodes end with equal states.
-* No node halts or logs an error, and a revoked token is rejected.
-
-Replay a seed with `python -m lock_support.node_simulation SEED`, in the tests directory.
+* The state machine's invariants hold, no node halts or logs an error, and a revoked token is
+  rejected.
 """
 
 from __future__ import annotations
 
 import asyncio
-import sys
-import tempfile
 from contextlib import aclosing
 from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 from lock_manager.client import Holder, LockClient, LockHeld, LockTimeout
+from lock_manager.core.locks import invariants
+from lock_manager.core.locks import machine as lock_machine
+from lock_support.http_clients import HttpClients
 from lock_support.simulated_cluster import (
     HTTP_PORT,
     RAFT_PORT,
@@ -31,13 +33,13 @@ from lock_support.simulated_cluster import (
     SimulatedCluster,
     simulate,
 )
-from testkit.checkers import locks
+from testkit.checkers import elections, locks
 from testkit.history import History
 from testkit.sim.coverage import Coverage
 from testkit.sim.machines import Machine
 
 LOCKS = ("a", "b", "c")
-APPLICATIONS = 4
+APPLICATIONS = 3
 FAULTS = (
     "kill",
     "crash in a commit",
@@ -297,11 +299,15 @@ class NodeSimulation:
             for name in (f"application{number}" for number in range(APPLICATIONS))
         ]
         applications.append(self.loop.create_task(self.abandon_leases()))
+        clients = HttpClients(cluster, rng, self.history, self.coverage, lambda: self.is_ending)
+        applications.append(self.loop.process("HTTP clients").spawn(clients.run()))
         steps = [partial(self.inject_fault, fault) for fault in FAULTS]
         steps += [self.replace_disk, self.resize, self.resize, self.transfer, self.revoke_token]
         for step in rng.sample(steps, len(steps)):
             await asyncio.sleep(rng.uniform(0, 0.5))
             await step()
+            for node in cluster.nodes.values():
+                invariants.check(node.state_and_time()[0], allow_overdue=True)
         self.is_ending = True
         async with asyncio.timeout(2 * WAIT_LIMIT_S):
             await asyncio.gather(*applications)
@@ -313,6 +319,7 @@ class NodeSimulation:
         machines = cluster.machines
         await self.back_up_and_restore()
         locks.check(self.history).require()
+        self.coverage.update(elections.check(self.history).require().counts)
         for machine in machines:
             machine.terminate()
             await self.until_stopped(machine)
@@ -347,11 +354,8 @@ def run_node_simulation(seed: int, root: Path) -> NodeSimulation:
         return simulation
 
     try:
-        return simulate(root, rng, script)
+        # With a limit of one, several leases that end together behave like a mass expiry.
+        with mock.patch.object(lock_machine, "MAX_EXPIRATIONS_PER_BATCH", rng.choice((1, 1_000))):
+            return simulate(root, rng, script)
     except Exception as error:
         raise AssertionError(f"node simulation, seed {seed}: {error!r}") from error
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as directory:
-        print(run_node_simulation(int(sys.argv[1]), Path(directory)).coverage.table())

@@ -1,4 +1,4 @@
-"""A Raft node for the simulator, which drives the core in the same way as `node/node.py`.
+"""A minimal driver for the Raft core, for fast simulations that check the core alone.
 
 The replicated state machine is a parameter. The simulated disk holds the same data as the real
 store, and its transactions are atomic.
@@ -192,15 +192,10 @@ class RaftNode:
                 self._reads.pop(read_id)[1](NOT_LEADER)
             for notification in effects.notifications:
                 self._on_notification(notification)
-            if effects.committed:
-                self._after_commit()
             self._compact()
         if self.host.alive and core.next_deadline_ms != self._deadline:
             self._deadline = core.next_deadline_ms
             self.host.set_timer("raft", max(0, self._deadline - self.host.now_ms()))
-
-    def _after_commit(self) -> None:
-        """Let a subclass act after new entries were applied."""
 
     def _write_queued(self) -> None:
         """Commit all queued writes as one transaction, once the previous one is synced.

@@ -1,7 +1,7 @@
 """A simulation of Raft alone, replicating registers with read, write and compare-and-swap.
 
 A register is the simplest state machine that exposes lost, duplicated or reordered entries and
-stale reads. The lock state machine is simulated in `lock_harness`.
+stale reads. `node_simulation` runs the lock state machine, in real nodes.
 """
 
 from __future__ import annotations

@@ -20,10 +20,11 @@ from unittest import mock
 import aiohttp
 
 from lock_manager import server
-from lock_manager.config import parse
+from lock_manager.config import Config, parse
+from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, disk_reserve
 from lock_manager.vendor.nodekit.http.auth import Tokens
-from lock_support.client_simulation import THREADS, simulated_threads
+from lock_support.client_threads import THREADS, simulated_threads
 from testkit.sim.machines import Machine, simulated_system
 from testkit.sim.streams import StreamLoop, run_streaming
 
@@ -49,6 +50,9 @@ class SimulatedCluster:
     Attributes:
         flags: Additional flags for every node that starts.
         joiners: The names of the nodes that start with `--join`.
+        advertised: Maps a node's number to its `--advertise_http_addr`, if the nodes have one.
+        expected_error: A text that errors in the log may contain. Any other error ends the run.
+        nodes: The node that each machine runs, or ran last.
     """
 
     def __init__(self, loop: StreamLoop, root: Path, size: int = 3) -> None:
@@ -57,7 +61,9 @@ class SimulatedCluster:
         self.flags: list[str] = []
         self.joiners: set[str] = set()
         self.machines: list[Machine] = []
-        self.write_tokens({})
+        self.advertised: Callable[[int], str] | None = None
+        self.expected_error: str | None = None
+        self.nodes: dict[Machine, LockNode] = {}
         for _ in range(size):
             self.add_machine()
 
@@ -73,7 +79,7 @@ class SimulatedCluster:
         return f"http://{self.host(machine)}:{HTTP_PORT}"
 
     def write_tokens(self, rights: dict[str, str]) -> None:
-        """Replace the tokens file with one for the admin token and the given tokens."""
+        """Replace the tokens file. Nodes that start before the first call require no token."""
         entries = [
             {"name": token, "right": right, "sha256": hashlib.sha256(token.encode()).hexdigest()}
             for token, right in {ADMIN_TOKEN: "admin", **rights}.items()
@@ -83,13 +89,18 @@ class SimulatedCluster:
 
     async def _serve(self, machine: Machine) -> int:
         host, hosts = self.host(machine), list(map(self.host, self.machines))
+        http_addrs = [
+            self.advertised(number) if self.advertised else f"{peer}:{HTTP_PORT}"
+            for number, peer in enumerate(hosts, 1)
+        ]
         config = parse(
             [
                 f"--id={machine.name}",
                 f"--raft_addr={host}:{RAFT_PORT}",
                 f"--http_addr={host}:{HTTP_PORT}",
                 f"--peers={','.join(f'{peer}:{RAFT_PORT}' for peer in hosts)}",
-                f"--peer_http_addrs={','.join(f'{peer}:{HTTP_PORT}' for peer in hosts)}",
+                f"--peer_http_addrs={','.join(http_addrs)}",
+                f"--advertise_http_addr={http_addrs[hosts.index(host)]}",
                 f"--data_dir={machine.directory}",
                 "--insecure",
                 *self.flags,
@@ -97,24 +108,41 @@ class SimulatedCluster:
             ],
             {},
         )
-        owner = Owner(config.node_id, config.position, str(config.raft_addr), str(config.http_addr))
+        owner = Owner(
+            config.node_id, config.position, str(config.raft_addr), str(config.public_http_addr)
+        )
         sockets = [cast(socket.socket, BoundSocket(host, port)) for port in (RAFT_PORT, HTTP_PORT)]
-        tokens = Tokens.load(self.root / "tokens.json", server.NAME)
+        tokens_file = self.root / "tokens.json"
+        tokens = Tokens.load(tokens_file, server.NAME) if tokens_file.exists() else None
         store = Store.open(config.data_dir, owner)
         return await server.serve(config, store, (sockets[0], sockets[1]), None, tokens)
 
+    def create_node(self, config: Config, *arguments: Any) -> LockNode:
+        """Create the server's `LockNode`, and record it in `nodes`."""
+        machine = next(each for each in self.machines if each.name == config.node_id)
+        node = self.nodes[machine] = LockNode(config, *arguments)
+        return node
+
     async def request(
-        self, machine: Machine, path: str, body: object = None, token: str = ADMIN_TOKEN
+        self,
+        machine: Machine,
+        path: str,
+        body: object = None,
+        token: str = ADMIN_TOKEN,
+        *,
+        timeout_s: float = 5,
+        forward: bool = False,
     ) -> tuple[int, Any]:
         """Send one request, and return its status and body. The status is 0 without a response."""
         try:
             async with (
-                asyncio.timeout(5),
+                asyncio.timeout(timeout_s),
                 aiohttp.request(
                     "GET" if body is None else "POST",
                     self.url(machine) + path,
                     json=body,
-                    headers={"Authorization": f"Bearer {token}"},
+                    headers={"Authorization": f"Bearer {token}"}
+                    | ({"X-Forward": "true"} if forward else {}),
                     allow_redirects=False,
                 ) as response,
             ):
@@ -138,22 +166,25 @@ class SimulatedCluster:
 class _FailOnError(logging.Handler):
     """A log handler that ends the run when a node logs an error."""
 
-    def __init__(self, loop: StreamLoop) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         super().__init__(logging.ERROR)
-        self._loop = loop
+        self._cluster = cluster
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._loop.failures.append({"exception": AssertionError(self.format(record))})
+        message, expected = self.format(record), self._cluster.expected_error
+        if expected is None or expected not in message:
+            self._cluster.loop.failures.append({"exception": AssertionError(message)})
 
 
 @contextmanager
-def _environment(loop: StreamLoop, rng: Random) -> Iterator[None]:
-    logger, handler = logging.getLogger("lock_manager"), _FailOnError(loop)
+def _environment(cluster: SimulatedCluster, rng: Random) -> Iterator[None]:
+    logger, handler = logging.getLogger("lock_manager"), _FailOnError(cluster)
     logger.addHandler(handler)
     try:
         with (
-            simulated_system(loop, rng, "lock_manager", ["storage.store"]),
+            simulated_system(cluster.loop, rng, "lock_manager", ["storage.store"]),
             simulated_threads(),
+            mock.patch.object(server, "LockNode", cluster.create_node),
             mock.patch.object(disk_reserve, "LOW_SPACE_BYTES", 4096),  # Crashes copy the reserve.
         ):
             yield
@@ -168,7 +199,8 @@ def simulate(
     """Run `script` in virtual time, with a cluster of three machines that are not started yet."""
 
     async def main(loop: StreamLoop) -> T:
-        with _environment(loop, rng):
-            return await script(SimulatedCluster(loop, root))
+        cluster = SimulatedCluster(loop, root)
+        with _environment(cluster, rng):
+            return await script(cluster)
 
     return run_streaming(main, rng)

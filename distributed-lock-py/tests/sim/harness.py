@@ -10,20 +10,8 @@ for path in (HERE.parent, HERE.parent.parent / "src"):
     if str(path) not in sys.path:
         sys.path.insert(0, str(path))
 
-from lock_support.election_harness import ELECTION  # noqa: E402
-from lock_support.lock_harness import LOCK, VANISHING  # noqa: E402
 from lock_support.moving_harness import MOVING  # noqa: E402
 from lock_support.register_harness import FIVE, MEMBERSHIP, RAFT  # noqa: E402
 from lock_support.wipe_harness import EMPTIED, WIPE  # noqa: E402
 
-__all__ = [
-    "ELECTION",
-    "EMPTIED",
-    "FIVE",
-    "LOCK",
-    "MEMBERSHIP",
-    "MOVING",
-    "RAFT",
-    "VANISHING",
-    "WIPE",
-]
+__all__ = ["EMPTIED", "FIVE", "MEMBERSHIP", "MOVING", "RAFT", "WIPE"]

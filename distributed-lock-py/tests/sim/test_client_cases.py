@@ -1,4 +1,4 @@
-"""Tests of `LockClient` against a simulated service, on virtual time."""
+"""Tests of `LockClient` against real nodes, in virtual time."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from contextvars import Context
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import Any
 from uuid import UUID
 
 import pytest
 from aiohttp import web
 
+from lock_manager.api.errors import ApiError
 from lock_manager.client import (
     DeadlockDetected,
     LeaseLost,
@@ -22,10 +25,10 @@ from lock_manager.client import (
     Refused,
     Unavailable,
 )
-from lock_manager.core.locks.commands import Release
-from lock_support.client_service import COMMAND_PARSERS, Balancer, SimulatedService
-from lock_support.client_simulation import simulated_threads
-from testkit.sim.streams import StreamLoop, run_streaming
+from lock_manager.core.locks.commands import Acquire, Release
+from lock_manager.node.node import LockNode
+from lock_support.simulated_cluster import HTTP_PORT
+from lock_support.simulated_service import Balancer, SimulatedService, simulate_service
 from testkit.sim.virtual_loop import current_process
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -33,19 +36,10 @@ pytestmark = [pytest.mark.sim, pytest.mark.full]
 TestBody = Callable[[SimulatedService], Coroutine[Any, Any, None]]
 
 
-def simulate(main: TestBody, advertised: Callable[[int], str] | None = None) -> None:
-    """Run `main` as a simulated application against a new service.
-
-    `advertised` maps a node's number to the address that the cluster reports for that node.
-    """
-
-    async def begin(loop: StreamLoop) -> None:
-        service = SimulatedService(loop, Random(7), advertised)
-        await asyncio.sleep(0.1)
-        await loop.process("program").spawn(main(service))
-
-    with simulated_threads():
-        run_streaming(begin, Random(7))
+def simulate(main: TestBody, **options: Any) -> None:
+    """Run `main` as a simulated application against a new cluster."""
+    with TemporaryDirectory() as root:
+        simulate_service(Path(root), Random(7), main, **options)
 
 
 async def use_lock(client: LockClient, name: str, hold_s: float = 0.0, **options: Any) -> int:
@@ -144,10 +138,10 @@ def test_reopened_client_is_unaffected_by_delayed_release() -> None:
 
         first_task = asyncio.create_task(request())
         await asyncio.sleep(0.4)
-        net.delay_ms = (600, 600)  # Delay the release.
+        net.delay_ms_by_port[HTTP_PORT] = (600, 600)  # Delay the release.
         await asyncio.sleep(0.2)
         first_task.cancel()
-        net.delay_ms = (0.05, 1)
+        net.delay_ms_by_port[HTTP_PORT] = (0.05, 1)
         await asyncio.sleep(0.01)
         async with client, client.lock("a", ttl_ms=None):
             await asyncio.sleep(2)
@@ -173,24 +167,33 @@ def test_canceled_task_passes_lock_to_next_task() -> None:
     simulate(main)
 
 
-def test_delayed_release_does_not_affect_newer_hold() -> None:
+def test_delayed_release_does_not_affect_newer_hold(monkeypatch) -> None:
+    received = []
+    submit = LockNode.submit
+
+    def record(node, command, listener):
+        received.append(command)
+        return submit(node, command, listener)
+
+    monkeypatch.setattr(LockNode, "submit", record)
+
     async def main(service: SimulatedService) -> None:
         loop = service.loop
         async with LockClient(service.urls) as client, LockClient(service.urls) as other_client:
             first_task = asyncio.create_task(use_lock(client, "a", 0.5))
             await asyncio.sleep(0.4)
             assert service.leader is not None
-            loop.net.delay_ms = (300, 900)  # Delay the release.
+            loop.net.delay_ms_by_port[HTTP_PORT] = (300, 900)  # Delay the release.
             await asyncio.sleep(0.3)
             first_task.cancel()
             await asyncio.sleep(0.01)
-            loop.net.delay_ms = (0.05, 1)
+            loop.net.delay_ms_by_port[HTTP_PORT] = (0.05, 1)
             async with client.lock("a", ttl_ms=None) as held:
                 with pytest.raises(LockTimeout):
                     await use_lock(other_client, "a", wait_ms=5_000)
                 assert service.holders("a") == [client.client_id]
                 assert not held.lost
-        releases = [command for command in service.received if isinstance(command, Release)]
+        releases = [command for command in received if isinstance(command, Release)]
         assert len(releases) >= 2
         assert all(release.fencing_token for release in releases)
 
@@ -213,20 +216,23 @@ def test_canceled_acquire_leaves_no_waiter() -> None:
 
 def test_delayed_acquire_has_no_effect_after_abort(monkeypatch) -> None:
     delayed = []
-    parse = COMMAND_PARSERS["/acquire"]
+    submit = LockNode.submit
 
-    def delay_request(body: bytes):
-        delayed.append(parse(body))
-        raise web.HTTPGatewayTimeout
-
-    monkeypatch.setitem(COMMAND_PARSERS, "/acquire", delay_request)
+    def delay_acquire(node, command, listener):
+        if isinstance(command, Acquire):
+            delayed.append(command)
+            raise ApiError(504, "Gateway timeout", definite=False)
+        return submit(node, command, listener)
 
     async def main(service: SimulatedService) -> None:
+        monkeypatch.setattr(LockNode, "submit", delay_acquire)
         async with LockClient(service.urls) as client:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.5):
                     await use_lock(client, "a", ttl_ms=None)
-            service.apply(service.machine.now_ms, [delayed[0]])
+            monkeypatch.undo()
+            service.submit(delayed[0])
+            await asyncio.sleep(0.1)
             assert service.holders("a") == []
 
     simulate(main)
@@ -237,13 +243,13 @@ def test_rest_of_partially_lost_grant_is_released() -> None:
         net = service.loop.net
         async with LockClient(service.urls) as client:
             await use_lock(client, "a")
-            net.delay_ms = (100, 100)
+            net.delay_ms_by_port[HTTP_PORT] = (100, 100)
             task = asyncio.create_task(use_both_locks(client))
             await asyncio.sleep(0.15)
             assert service.holders("a") == [client.client_id]
             service.force_release("a")
-            net.reset()  # Drop the response while it is in flight.
-            net.delay_ms = (0.05, 1)
+            net.reset(lambda each: each.address[1] == HTTP_PORT)  # Drop the response.
+            net.delay_ms_by_port[HTTP_PORT] = (0.05, 1)
             with pytest.raises(LeaseLost):
                 await task
             assert service.holders("b") == []
@@ -314,7 +320,7 @@ def test_expiry_after_block_ends_is_not_a_loss() -> None:
     async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
             async with client.lock("a", ttl_ms=300) as held:
-                service.loop.net.delay_ms = (450, 450)
+                service.loop.net.delay_ms_by_port[HTTP_PORT] = (450, 450)
             assert not held.lost
 
     simulate(main)
@@ -353,18 +359,17 @@ def test_partitioned_client_detects_expiry_by_its_own_clock() -> None:
             await use_lock(client, "a")
             # The slow network shows that the client measures the lease from when it sent the
             # request, not from when it received the response.
-            service.loop.net.delay_ms = (100, 150)
+            service.loop.net.delay_ms_by_port[HTTP_PORT] = (100, 150)
             started_s = service.loop.time()
             with pytest.raises(LeaseLost):
                 await hold(service, client)
             assert 1.9 < service.loop.time() - started_s < 2.01
-            for node in service.nodes.values():
-                service.loop.net.end_blackhole(node.address)
+            service.loop.net.heal()
 
     async def hold(service: SimulatedService, client: LockClient) -> None:
         async with client.lock("a", ttl_ms=2_000) as held:
-            for node in service.nodes.values():
-                service.loop.net.blackholed.add(node.address)
+            for machine in service.machines:
+                service.loop.net.blackholed.add(service.addresses(machine)[0])
             await held.wait_lost()
 
     simulate(main)
@@ -408,7 +413,7 @@ def test_configured_urls_are_used_when_advertised_urls_are_unreachable() -> None
                     assert not held.lost
                 assert service.loop.time() - started_s < 20.1
 
-    simulate(main, lambda number: f"172.17.0.{number}:8000")
+    simulate(main, advertised=lambda number: f"172.17.0.{number}:8000")
 
 
 def test_redirect_from_remote_node_to_loopback_is_not_followed() -> None:
@@ -420,11 +425,14 @@ def test_redirect_from_remote_node_to_loopback_is_not_followed() -> None:
 
         runner = web.ServerRunner(web.Server(grant), handle_signals=False)
         await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 8000).start()
+        for number in (1, 2, 3):
+            await web.TCPSite(runner, "127.0.0.1", 8000 + number).start()
+            # On a node's own machine, these ports belong to that node's cluster.
+            service.loop.net.blackhole_between(f"node{number}", "program")
         async with LockClient(service.urls) as client, client.lock("a"):
             assert service.holders("a") == [client.client_id]
 
-    simulate(main, lambda _: "127.0.0.1:8000")
+    simulate(main, advertised=lambda number: f"127.0.0.1:{8000 + number}")
 
 
 def test_wait_behind_balancer_keeps_position_and_timeout() -> None:
@@ -450,7 +458,7 @@ def test_wait_behind_balancer_keeps_position_and_timeout() -> None:
                 assert service.waiters("a") == [bob.client_id, cyd.client_id]
             assert await bob_task < await cyd_task
 
-    simulate(main, lambda number: f"172.17.0.{number}:8000")
+    simulate(main, advertised=lambda number: f"172.17.0.{number}:8000")
 
 
 def test_wait_keeps_position_when_leader_hangs() -> None:
@@ -470,14 +478,13 @@ def test_wait_keeps_position_when_leader_hangs() -> None:
 
 def test_token_is_sent() -> None:
     async def main(service: SimulatedService) -> None:
-        service.token = "Bearer secret"
         async with LockClient(service.urls, token="secret") as client:
             await use_lock(client, "a")
         async with LockClient(service.urls) as anonymous:
             with pytest.raises(Refused, match="401"):
                 await use_lock(anonymous, "a")
 
-    simulate(main)
+    simulate(main, tokens={"secret": "write"})
 
 
 def test_unreachable_cluster_raises_unavailable_with_cause() -> None:
@@ -499,11 +506,10 @@ def test_wait_times_out_on_time_despite_failovers() -> None:
         async def replace_leaders() -> None:
             for _ in range(3):
                 await asyncio.sleep(18)
-                assert service.leader is not None
-                number = service.leader.number
-                service.leader.process.kill()
+                leader = await service.wait_for_leader()
+                leader.kill()
                 await asyncio.sleep(1)
-                service.loop.call_soon(service.restart, number, context=Context())
+                leader.start()
 
         async with (
             LockClient(service.urls) as holder,
@@ -526,8 +532,8 @@ def test_first_wait_of_a_client_with_one_url_survives_a_failover() -> None:
         async with LockClient(service.urls) as holder, holder.lock("a"):
             leader = service.leader
             assert leader is not None
-            async with LockClient("{}:{}".format(*leader.address)) as client:
-                service.loop.call_later(0.3, leader.process.kill)
+            async with LockClient(service.cluster.url(leader)) as client:
+                service.loop.call_later(0.3, leader.kill)
                 with pytest.raises(LockTimeout):
                     await use_lock(client, "a", wait=5)
 

@@ -19,8 +19,11 @@ def test_guarantees_hold_through_faults_and_procedures(tmp_path: Path) -> None:
     for seed in seed_values:
         (root := tmp_path / str(seed)).mkdir()
         coverage.update(run_node_simulation(seed, root).coverage)
-    for event in ("grants", "LockHeld", "abandoned leases", "observations", "restores"):
-        coverage.require(event, len(seed_values))
+    for event in (
+        *("grants", "LockHeld", "abandoned leases", "observations", "restores", "retries"),
+        *("timeout", "deadlock", "renewed", "released too late", "minimum holds", "watches"),
+    ):
+        coverage.require(event, len(seed_values) // 2)
 
 
 def test_seed_determines_the_run(tmp_path: Path) -> None:

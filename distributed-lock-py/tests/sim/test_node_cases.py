@@ -1,0 +1,261 @@
+"""Scenarios with real nodes and their default timeouts, with exact bounds on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import inspect
+from functools import wraps
+from random import Random
+from typing import Any
+
+import aiohttp
+import pytest
+
+from lock_manager.core.raft import AppendReply, RaftCore
+from lock_manager.vendor.nodekit.invariants import InvariantViolation
+from lock_support.simulated_cluster import HTTP_PORT
+from lock_support.simulated_service import SimulatedService, simulate_service
+from lock_support.single_core import make_core
+from testkit.sim.machines import Machine
+
+pytestmark = pytest.mark.sim
+
+ELECTION_TIMEOUT_S = 0.3
+LONG_MS = 600_000
+
+
+def simulated(test):
+    """Run an async test in virtual time, and pass it a running cluster as `service`."""
+
+    @wraps(test)
+    def run(tmp_path, **arguments):
+        simulate_service(tmp_path, Random(1), lambda service: test(service, **arguments))
+
+    first, *others = inspect.signature(test).parameters.values()
+    run.__signature__ = inspect.Signature([first.replace(name="tmp_path"), *others])
+    del run.__wrapped__
+    return run
+
+
+def lock(client_id: str, **fields: Any) -> dict[str, Any]:
+    return {"lock_name": "a", "client_id": client_id, **fields}
+
+
+def start_request(
+    service: SimulatedService, machine: Machine, path: str, body: Any = None, **options: Any
+) -> asyncio.Task[tuple[int, Any]]:
+    request = service.cluster.request(machine, path, body, timeout_s=600, **options)
+    return asyncio.create_task(request)
+
+
+def followers(service: SimulatedService) -> list[Machine]:
+    return [machine for machine in service.machines if machine is not service.leader]
+
+
+def isolate(service: SimulatedService, machine: Machine) -> None:
+    for other in service.machines:
+        service.loop.net.blackhole_between(machine.name, other.name)
+
+
+async def time_until(service: SimulatedService, condition) -> float:
+    start_s = service.loop.time()
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.005)
+    return service.loop.time() - start_s
+
+
+# Failover
+
+
+@pytest.mark.parametrize(
+    ("fault", "limit_s"),
+    [("terminate", 0.05), ("kill", 0.1), ("pause", 2 * ELECTION_TIMEOUT_S + 0.05)],
+)
+@simulated
+async def test_leader_is_replaced_in_time(service, fault, limit_s):
+    old_leader = service.leader
+    getattr(old_leader.process if fault == "pause" else old_leader, fault)()
+    assert await time_until(service, lambda: service.leader not in (None, old_leader)) < limit_s
+
+
+@simulated
+async def test_resumed_leader_serves_no_stale_read(service):
+    old_leader, (other, _) = service.leader, followers(service)
+    await service.cluster.call("/acquire", lock("ann"))
+    old_leader.process.pause()
+    read = start_request(service, old_leader, "/locks/a")
+    await asyncio.sleep(1)
+    status, _ = await service.cluster.request(other, "/release", lock("ann"), forward=True)
+    assert status == 200
+    isolate(service, old_leader)
+    old_leader.process.resume()
+    assert (await read)[0] == 503
+
+
+@simulated
+async def test_isolated_leader_fails_all_requests_within_two_election_timeouts(service):
+    cluster, old_leader = service.cluster, service.leader
+    await cluster.call("/acquire", lock("ann", value="x", min_hold_ms=LONG_MS))
+    version = (await cluster.call("/watch?lock_name=a"))["version"]
+    watch = f"/watch?lock_name=a&version={version}&wait_ms={LONG_MS}"
+    requests = [
+        start_request(service, old_leader, watch),
+        start_request(service, old_leader, "/acquire", lock("bob", wait_ms=LONG_MS)),
+    ]
+    await asyncio.sleep(0.1)
+    isolate(service, old_leader)
+    requests.append(start_request(service, old_leader, "/acquire", lock("cyd", lock_name="b")))
+    requests.append(start_request(service, old_leader, "/locks/a"))
+    async with asyncio.timeout(2 * ELECTION_TIMEOUT_S + 0.05):
+        assert [status for status, _ in await asyncio.gather(*requests)] == [503] * 4
+    assert (await cluster.request(old_leader, "/locks/a"))[1]["error"] == "No leader"
+
+    # The next leader knows the same version, and a release within the minimum hold time ends it.
+    assert (await cluster.call("/watch?lock_name=a"))["version"] == version
+    change = start_request(service, service.leader, watch)
+    await asyncio.sleep(0.1)
+    await cluster.call("/release", lock("ann"))
+    async with asyncio.timeout(0.01):
+        assert (await change)[1]["holders"] == []
+    busy = await cluster.call("/acquire", lock("ann", wait_ms=0), also="Lock is held")
+    assert [holder["released"] for holder in busy["holders"]] == [True]
+    assert {edge["blocker"] for edge in (await cluster.call("/wait-graph"))["edges"]} == {"ann"}
+
+    service.loop.net.heal()
+    await asyncio.sleep(1)
+    _, view = await cluster.request(old_leader, "/locks/b?consistency=stale")
+    assert view["holders"] == []
+
+
+@simulated
+async def test_forwarded_waiter_gets_503_while_leader_is_silent(service):
+    await service.cluster.call("/acquire", lock("ann"))
+    request = lock("bob", wait_ms=LONG_MS)
+    waiter = start_request(service, followers(service)[0], "/acquire", request, forward=True)
+    await asyncio.sleep(10)
+    assert service.waiters("a") == ["bob"]
+    service.leader.process.pause()
+    async with asyncio.timeout(3):
+        status, result = await waiter
+    assert (status, result["definite"]) == (503, False)
+
+
+# Leases and waiters
+
+
+@pytest.mark.parametrize("clock_step_s", [0, 3_600, -3_600])
+@simulated
+async def test_lease_ends_on_time(service, clock_step_s):
+    await service.cluster.call("/acquire", lock("ann", ttl_ms=2_000))
+    service.leader.clock_error_s = clock_step_s
+    assert 1.99 < await time_until(service, lambda: not service.holders("a")) < 2.02
+
+
+@simulated
+async def test_power_failure_extends_a_lease_by_at_most_a_second(service):
+    await service.cluster.call("/acquire", lock("ann", ttl_ms=60_000))
+    await asyncio.sleep(4.9)
+    for machine in service.machines:
+        machine.kill(loses_power=True)
+    await asyncio.sleep(20)
+    for machine in service.machines:
+        machine.start()
+    (holder,) = (await service.cluster.call("/locks/a"))["holders"]
+    assert 55_000 <= holder["expires_in_ms"] <= 56_100
+
+
+@simulated
+async def test_waiter_that_does_not_retry_leaves_ten_seconds_after_a_failover(service):
+    await service.cluster.call("/acquire", lock("ann"))
+    waiter = start_request(service, service.leader, "/acquire", lock("bob", wait_ms=LONG_MS))
+    await asyncio.sleep(0.2)
+    service.leader.kill()
+    assert (await waiter)[0] == 0
+    assert 10 < await time_until(service, lambda: not service.waiters("a")) < 10.1
+
+
+@pytest.mark.parametrize(("error", "is_reclaimed"), [("ETIMEDOUT", True), ("ECONNRESET", False)])
+@simulated
+async def test_grant_is_reclaimed_only_if_it_cannot_have_arrived(service, error, is_reclaimed):
+    net = service.loop.net
+    await service.cluster.call("/acquire", lock("ann"))
+    session = aiohttp.ClientSession(service.cluster.url(service.leader))
+    waiter = asyncio.ensure_future(session.post("/acquire", json=lock("bob", wait_ms=LONG_MS)))
+    await asyncio.sleep(0.1)
+    (connection,) = (each for each in net.connections if each.address[1] == HTTP_PORT)
+    connection.client.pause_reading()
+    await service.cluster.call("/release", lock("ann"))
+    await asyncio.sleep(4)
+    connection.server.mark_lost(OSError(getattr(errno, error), error))
+    await asyncio.sleep(9.99)
+    assert service.holders("a") == ["bob"]
+    await asyncio.sleep(0.03)
+    assert service.holders("a") == ([] if is_reclaimed else ["bob"])
+    waiter.cancel()
+    await session.close()
+
+
+# Invariants
+
+
+def lower_term(core: RaftCore) -> None:
+    core.state.term -= 1
+
+
+def change_vote(core: RaftCore) -> None:
+    core.state.voted_for = None
+
+
+def lower_commit_index(core: RaftCore) -> None:
+    core.state.commit_index = core.state.delivered_index = 0
+
+
+def commit_missing_entry(core: RaftCore) -> None:
+    core.state.commit_index += 100
+
+
+def replace_committed_entry(core: RaftCore) -> None:
+    entries = core.state.log.slice(core.commit_index, core.last_index)
+    core.state.log.truncate_from(core.commit_index)
+    core.state.log.append(entries)
+
+
+def apply_entry_again(core: RaftCore) -> None:
+    core.state.delivered_index -= 1
+
+
+@pytest.mark.parametrize(
+    ("corrupt", "rule"),
+    [
+        (lower_term, "the term fell"),
+        (change_vote, "the vote in term"),
+        (lower_commit_index, "the commit index moved"),
+        (commit_missing_entry, "the commit index moved"),
+        (replace_committed_entry, "was replaced"),
+        (apply_entry_again, "about to be applied"),
+    ],
+)
+@simulated
+async def test_broken_invariant_stops_only_that_node(service, caplog, corrupt, rule):
+    cluster, machine = service.cluster, service.leader
+    cluster.expected_error = rule
+    await cluster.call("/acquire", lock("ann"))
+    await asyncio.sleep(0.2)
+    node = cluster.nodes[machine]
+    corrupt(node._core)
+    node._core.has_effects = True
+    machine.process.context.copy().run(node._flush)
+    await asyncio.sleep(5)
+    assert [each.exit_codes for each in service.machines if each.exit_codes] == [[1]]
+    assert "halting: Invariant violated" in caplog.text
+    machine.start()
+    await cluster.call("/release", lock("ann"))
+
+
+def test_acknowledgment_before_the_sync_is_a_violation():
+    core = make_core(2)
+    core.state.send(AppendReply(sender=2, to=1, term=1, success=True, match_index=1))
+    with pytest.raises(InvariantViolation, match="durable only up to entry 0"):
+        core.drain()
