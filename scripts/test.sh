@@ -25,7 +25,8 @@ prepare "$VENV" "${requirements[@]}"
 cd "$ROOT"
 # The tests start hundreds of nodes. Without cached bytecode, each would compile its service again.
 unset PYTHONDONTWRITEBYTECODE
-exec "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
-  -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder \
-  -p testkit.ordering -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection \
+exec "$VENV/bin/python" -m testkit.supervisor \
+  "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
+  -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder --max-worker-restart=0 \
+  -p testkit.ordering -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection -p testkit.hangs \
   "--suite=$suite" "$@"
