@@ -197,6 +197,33 @@ async def test_grant_is_reclaimed_only_if_it_cannot_have_arrived(service, error,
     await session.close()
 
 
+@simulated
+async def test_watch_reports_each_change_at_once(service):
+    cluster = service.cluster
+    free = view = await cluster.call("/watch?lock_name=a")
+    assert await cluster.call(f"/watch?lock_name=a&version={free['version']}&wait_ms=20") == free
+    for path, body, delay_s, values in (
+        ("/acquire", lock("ann", value="x"), 0, ["x"]),
+        ("/acquire", lock("ann", value="y"), 0, ["y"]),
+        ("/release", lock("ann"), 0, []),
+        ("/acquire", lock("ann", value="z"), 0, ["z"]),
+        ("/acquire", lock("ann", value="z", ttl_ms=200), 0.2, []),
+    ):
+        watch = f"/watch?lock_name=a&version={view['version']}&wait_ms={LONG_MS}"
+        change = start_request(service, service.leader, watch)
+        await asyncio.sleep(0.1)
+        await cluster.call(path, body)
+        async with asyncio.timeout(delay_s + 0.01):
+            _, view = await change
+        assert [holder["value"] for holder in view["holders"]] == values
+    assert view == free
+    for field, value in (("value", "é" * 600), ("value", ""), ("min_hold_ms", 0)):
+        status, result = await cluster.request(
+            service.leader, "/acquire", lock("ann", **{field: value})
+        )
+        assert (status, result["field"]) == (400, field)
+
+
 # Invariants
 
 
