@@ -332,8 +332,9 @@ class Connection(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self._remote = ""
         self._buffer = bytearray()  # Input that is incomplete or waits behind the current request.
-        # Parsing resumes when the buffer has reached this size. It is 0 between requests and 1
-        # while a head is incomplete.
+        # Parsing resumes when the buffer has reached this size. It is 0 between requests, and the
+        # size of the whole request while its body is incomplete. The size of an incomplete head is
+        # unknown, so it is then 1, which resumes parsing with any new input.
         self._needed_bytes = 0
         self._request: Request | None = None  # The request in flight.
         self._is_write_paused = False  # The client is not reading its responses.
@@ -434,7 +435,7 @@ class Connection(asyncio.Protocol):
                 self._buffer += data
                 return
             head_end = data.find(b"\r\n\r\n") + 4
-            # `end` is less than 4 if the empty line that ends the head has not arrived yet.
+            # `head_end` is less than 4 if the empty line that ends the head has not arrived yet.
             if head_end < 4 or (head_end > MAX_TARGET_BYTES and _is_too_long(data, head_end)):
                 self._wait_for_head(data)
                 return
@@ -461,7 +462,7 @@ class Connection(asyncio.Protocol):
             self._needed_bytes = 1
 
     def _start_request(self, data: bytes, head_end: int) -> bytes:
-        """Start the request whose head ends at offset `end`, and return the remaining input."""
+        """Start the request whose head ends at `head_end`, and return the remaining input."""
         server = self._server
         api = server.api
         head = parse_head(data, head_end)

@@ -17,11 +17,8 @@ from collections.abc import Callable
 MAX_ITERATIONS = 6
 
 
-class BatchScheduler:
-    """A scheduler that decides when to release the next batch.
-
-    `pending_count()` returns the number of waiting requests. `release()` is called to submit them.
-    """
+class _Collector:
+    """A wait that ends with the first event loop iteration that brings no new request."""
 
     def __init__(
         self,
@@ -32,49 +29,79 @@ class BatchScheduler:
         self._loop = loop
         self._pending_count = pending_count
         self._release = release
+
+    def start(self, known_count: int, max_iterations: int) -> None:
+        """Call `release` once the count stops growing, or after `max_iterations` further polls."""
+        self._loop.call_soon(self._poll, known_count, max_iterations)
+
+    def _poll(self, known_count: int, iterations_left: int) -> None:
+        pending_count = self._pending_count()
+        if pending_count > known_count and iterations_left:
+            self.start(pending_count, iterations_left - 1)
+        else:
+            self._release()
+
+
+class BatchScheduler:
+    """A scheduler for a caller that submits a batch only when `release()` is called.
+
+    `pending_count()` returns the number of waiting requests.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        pending_count: Callable[[], int],
+        release: Callable[[], None],
+    ) -> None:
+        self._collector = _Collector(loop, pending_count, release)
         self._last_batch_size = 0
-        self._last_pending_count = 0
-        # The number of loop iterations for which the batch has been delayed, or 0 while none is
-        # being collected.
-        self._iterations = 0
-        self._is_released = False
 
     def record_batch(self, size: int) -> None:
         """Record that a batch of `size` requests was submitted."""
         self._last_batch_size = size
-        self._is_released = False
-
-    def is_ready(self) -> bool:
-        """Return whether the next batch may be submitted now.
-
-        If not, `release` is called within `MAX_ITERATIONS` loop iterations.
-        """
-        if self._is_released or self._last_batch_size <= 1:
-            return True
-        if not self._iterations:
-            self._iterations, self._last_pending_count = 1, self._pending_count()
-            self._loop.call_soon(self._poll)
-        return False
 
     def begin(self) -> None:
         """Start collecting a batch when its first request arrives.
 
-        Use either this method or `is_ready`. `release` is called after this loop iteration, or at
-        most `MAX_ITERATIONS` iterations later.
+        `release` is called after this loop iteration, or at most `MAX_ITERATIONS` iterations later.
         """
-        # If the previous batch had at most one request, start at the limit, so that the first poll
-        # releases this batch.
-        self._iterations = 0 if self._last_batch_size > 1 else MAX_ITERATIONS
-        self._last_pending_count = 0
-        self._loop.call_soon(self._poll)
+        self._collector.start(0, MAX_ITERATIONS if self._last_batch_size > 1 else 0)
 
-    def _poll(self) -> None:
-        pending = self._pending_count()
-        if pending > self._last_pending_count and self._iterations < MAX_ITERATIONS:
-            self._last_pending_count = pending
-            self._iterations += 1
-            self._loop.call_soon(self._poll)
-            return
-        self._iterations = 0
-        self._is_released = True
-        self._release()
+
+class BatchGate:
+    """A gate for a caller that may submit a batch on any event, and checks `is_ready` first.
+
+    `pending_count()` returns the number of waiting requests. `wake()` is called when a batch that
+    had to wait may be submitted.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        pending_count: Callable[[], int],
+        wake: Callable[[], None],
+    ) -> None:
+        self._collector = _Collector(loop, pending_count, self._open)
+        self._pending_count = pending_count
+        self._wake = wake
+        self._is_open = True
+        self._is_collecting = False
+
+    def record_batch(self, size: int) -> None:
+        """Record that a batch of `size` requests was submitted."""
+        self._is_open = size <= 1
+
+    def is_ready(self) -> bool:
+        """Return whether the next batch may be submitted now.
+
+        If not, `wake` is called within `MAX_ITERATIONS` loop iterations.
+        """
+        if not self._is_open and not self._is_collecting:
+            self._is_collecting = True
+            self._collector.start(self._pending_count(), MAX_ITERATIONS - 1)
+        return self._is_open
+
+    def _open(self) -> None:
+        self._is_open, self._is_collecting = True, False
+        self._wake()

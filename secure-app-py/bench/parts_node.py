@@ -75,7 +75,7 @@ def disable(part: str) -> None:
         case "fast_path":
             _replace(http_server, parse_head=_do_nothing)  # aiohttp then parses every request.
         case "batching":
-            _replace(BatchScheduler, begin=lambda self: self._loop.call_soon(self._release))
+            _replace(BatchScheduler, record_batch=lambda self, size: None)
         case "inline_commit":
             _replace(Writer, _can_commit_inline=lambda *_: False)
         case "replication":

@@ -83,7 +83,7 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.invariants import InvariantViolation
 from lock_manager.vendor.nodekit.observability.logs import LECTURE, RateLimitedLogger
-from lock_manager.vendor.nodekit.system.batching import BatchScheduler
+from lock_manager.vendor.nodekit.system.batching import BatchGate
 
 log = logging.getLogger(__name__)
 
@@ -141,9 +141,7 @@ class LockNode:
         self._unapplied: deque[LogEntry] = deque()  # Committed entries, in log order.
         self._clock = ClusterClock()
         self._proposals = Proposals()
-        self._batching = BatchScheduler(
-            self._loop, lambda: self._proposals.unproposed_count, self._wake
-        )
+        self._batching = BatchGate(self._loop, lambda: self._proposals.unproposed_count, self._wake)
         self._reads = PendingReads()
         self._watches = Watches()
         self._started_term = 0  # The last term in which this node was the leader.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchScheduler
+from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchGate
 
 
 class FakeInbox:
@@ -17,7 +17,7 @@ class FakeInbox:
     def __init__(self, arrivals: int) -> None:
         self.request_count, self.arrivals_left, self.flush_count = 1, arrivals, 0
         self.loop = asyncio.get_running_loop()
-        self.batching = BatchScheduler(self.loop, lambda: self.request_count, self.flush)
+        self.batching = BatchGate(self.loop, lambda: self.request_count, self.flush)
 
     def flush(self) -> None:
         self.flush_count += 1
