@@ -4,12 +4,14 @@
 random numbers, threads, signals and SQLite's syncs. A `Machine` adds a disk and a process.
 
 The files are real. A crash copies the data directory as it is at that moment, without closing
-anything, and the next process starts on that copy.
+anything, and the next process starts on that copy. A power failure also removes from the copy what
+was not synced (see `page_cache.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import secrets
 import shutil
@@ -17,15 +19,18 @@ import sqlite3
 import sys
 import threading
 import time
+from base64 import urlsafe_b64encode
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import ModuleType
 from typing import Any
 from unittest import mock
 
+from testkit.sim.page_cache import PageCache
 from testkit.sim.streams import StreamLoop
 from testkit.sim.threads import Threads
 from testkit.sim.virtual_loop import Process
@@ -50,6 +55,11 @@ class Machine:
         exit_codes: The exit code of each process that has ended by itself.
         clock_error_s: How far the wall clock is ahead. Change it to step the clock.
         sync_s: How long a sync takes.
+        append_only_files: The files in the data directory whose unsynced end a power failure cuts
+            off. This requires `simulated_system(syncs_files=True)`.
+        sync_error: If not None, syncing an append-only file raises this error.
+        power_failures: How often the machine has lost power.
+        damaged_files: How often a power failure has removed data from a file.
         statements_until_crash: If not None, the process is killed after this many more SQLite
             statements, which may be in the middle of a transaction.
     """
@@ -67,6 +77,11 @@ class Machine:
         self.exit_codes: list[int] = []
         self.clock_error_s = 0.0
         self.sync_s = 0.0002
+        self.append_only_files: Collection[str] = ()
+        self.sync_error: OSError | None = None
+        self.power_failures = 0
+        self.damaged_files = 0
+        self.page_cache = PageCache(Random(name))
         self.statements_until_crash: int | None = None
         self.blocked_s = 0.0
         """The time that the event loop has spent in syncs. Only `perf_counter` includes it."""
@@ -107,6 +122,10 @@ class Machine:
         if previous.exists():
             lost = self.unsynced_files if loses_power else ()
             shutil.copytree(previous, self.directory, ignore=lambda *_: lost)
+        if loses_power:
+            self.power_failures += 1
+            self.damaged_files += self.page_cache.discard(previous, self.directory)
+        self.page_cache = PageCache(Random(f"{self.name} {self._loop.time()}"))
 
     def erase(self) -> None:
         """Kill the process and replace the disk with an empty one."""
@@ -122,7 +141,12 @@ class Machine:
 
 @contextmanager
 def simulated_system(
-    loop: StreamLoop, rng: Random, package: str, threaded_modules: Collection[str]
+    loop: StreamLoop,
+    rng: Random,
+    package: str,
+    threaded_modules: Collection[str],
+    *,
+    syncs_files: bool = False,
 ) -> Iterator[None]:
     """Make the imported modules of a service use the simulation.
 
@@ -131,10 +155,11 @@ def simulated_system(
         rng: The source of all random numbers.
         package: The service's package, which contains its copy of nodekit.
         threaded_modules: The modules whose threads are simulated, relative to `package`.
+        syncs_files: Whether to simulate `os.fsync` too, for `Machine.append_only_files`.
     """
     threads = Threads(loop, rng)
     with ExitStack() as stack:
-        replacements = _replacements(loop, rng, _sqlite(threads, stack))
+        replacements = _replacements(loop, rng, threads, _sqlite(threads, stack))
         stack.callback(threads.close)
         for name, module in list(sys.modules.items()):
             if name.startswith(f"{package}."):
@@ -153,7 +178,18 @@ def simulated_system(
                 tune_garbage_collector=lambda: None,
             )
         )
+        if syncs_files:
+            sync = partial(_sync_file, threads)
+            stack.enter_context(mock.patch.multiple(os, fsync=sync, fdatasync=sync, create=True))
+            # On macOS, nodekit would otherwise bypass `os.fsync`.
+            files = f"{package}.vendor.nodekit.system.files"
+            stack.enter_context(mock.patch(f"{files}._FULL_SYNC", None))
         yield
+
+
+def current_machine() -> Machine | None:
+    """Return the machine whose code is running, if any."""
+    return _current_machine.get()
 
 
 def _require_machine() -> Machine:
@@ -162,7 +198,29 @@ def _require_machine() -> Machine:
     return machine
 
 
-def _replacements(loop: StreamLoop, rng: Random, sqlite: ModuleType) -> dict[int, object]:
+def _wait_for_sync(threads: Threads, machine: Machine) -> None:
+    if threads.running is None:
+        machine.blocked_s += machine.sync_s
+    threads.pause(machine.sync_s)
+
+
+def _sync_file(threads: Threads, descriptor: int) -> None:
+    """Replace `os.fsync`. Data that is appended during the sync does not become durable."""
+    machine, status = _current_machine.get(), os.fstat(descriptor)
+    if machine is None:
+        return
+    paths = [machine.directory / name for name in machine.append_only_files]
+    _wait_for_sync(threads, machine)
+    for path in paths:
+        if path.exists() and os.path.samestat(path.stat(), status):
+            if machine.sync_error is not None:
+                raise machine.sync_error
+            machine.page_cache.on_file_synced(path, status.st_size)
+
+
+def _replacements(
+    loop: StreamLoop, rng: Random, threads: Threads, sqlite: ModuleType
+) -> dict[int, object]:
     """Return the simulated modules and functions, by the ID of the real ones."""
 
     def wall_s() -> float:
@@ -173,14 +231,25 @@ def _replacements(loop: StreamLoop, rng: Random, sqlite: ModuleType) -> dict[int
         machine = _current_machine.get()
         return loop.time() + (machine.blocked_s if machine else 0.0)
 
+    def sleep(duration_s: float) -> None:
+        (time.sleep if threads.running is None else threads.pause)(duration_s)
+
     clocks: dict[str, object] = {
         "time": wall_s,
         "time_ns": lambda: int(wall_s() * 1e9),
         "monotonic": loop.time,
+        "monotonic_ns": lambda: int(loop.time() * 1e9),
         "clock_gettime": lambda _: loop.time(),
         "perf_counter": stopwatch_s,
+        "perf_counter_ns": lambda: int(stopwatch_s() * 1e9),
+        "sleep": sleep,
     }
-    draws = {"token_hex": lambda size: rng.randbytes(size).hex(), "randbelow": rng.randrange}
+    draws = {
+        "token_bytes": rng.randbytes,
+        "token_hex": lambda size: rng.randbytes(size).hex(),
+        "token_urlsafe": lambda size: urlsafe_b64encode(rng.randbytes(size)).decode().rstrip("="),
+        "randbelow": rng.randrange,
+    }
     return {
         id(time): _imitate(time, clocks),
         id(secrets): _imitate(secrets, draws),
@@ -206,28 +275,32 @@ def _sqlite(threads: Threads, stack: ExitStack) -> ModuleType:
             super().execute("PRAGMA synchronous = OFF")
             self._machine = _require_machine()
             self._process = self._machine.process
-            self._wal_name = f"{Path(file).name}-wal"
+            self._path = Path(file)
+            self._syncs_commits = True
 
         def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
             machine = self._machine
             if sql.startswith("PRAGMA synchronous"):
-                if not sql.endswith(("FULL", "EXTRA")):
-                    machine.unsynced_files.add(self._wal_name)
+                self._syncs_commits = sql.endswith(("FULL", "EXTRA"))
                 return self.cursor()
             if machine.statements_until_crash is not None and machine.process is self._process:
                 machine.statements_until_crash -= 1
                 if machine.statements_until_crash < 0:
                     # The current callback continues, but on the old files and without a network.
                     machine.kill()
+            if sql == "COMMIT" or not self._syncs_commits:
+                machine.page_cache.before_commit(self._path)
             changes = self.total_changes
             cursor = super().execute(sql, parameters)
             if not self.in_transaction and (sql == "COMMIT" or self.total_changes != changes):
-                if threads.running is None:
-                    machine.blocked_s += machine.sync_s
-                threads.pause(machine.sync_s)
+                _wait_for_sync(threads, machine)
+                if self._syncs_commits:
+                    machine.page_cache.on_database_synced(self._path)
             return cursor
 
     def connect(file: Path, **options: Any) -> sqlite3.Connection:
-        return sqlite3.connect(file, factory=Connection, **options)
+        # Outside a machine, the caller is a tool that inspects a data directory.
+        factory = sqlite3.Connection if _current_machine.get() is None else Connection
+        return sqlite3.connect(file, factory=factory, **options)
 
     return _imitate(sqlite3, {"connect": connect})

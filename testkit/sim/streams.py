@@ -16,8 +16,9 @@ Example:
 
 A server can listen on any address. When a process is killed, its connections are reset and its
 ports are closed. A paused process still accepts connections, as its kernel would. Data arrives
-intact and in order, one chunk per write, after a random delay. TLS is not performed, but both sides
-see a connection that appears to use it.
+intact and in order, one chunk per write, after a random delay. Data is never encrypted, but both
+sides see a connection that appears to use TLS. Set `Server.handshake_context` to have them verify
+each other's certificates in a real handshake.
 """
 
 from __future__ import annotations
@@ -28,9 +29,11 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context, copy_context
+from functools import cache
 from random import Random
 from typing import Any, TypeVar, cast
 
+from testkit.sim.tls import shake_hands
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process, run_virtually
 
 T = TypeVar("T")
@@ -59,6 +62,8 @@ class Network:
         """Addresses that refuse connections, even if a server is listening."""
         self.certificates: dict[Address, bytes] = {}
         """The DER-encoded certificate that the server at each address presents to TLS clients."""
+        self.hosts: dict[str, str] = {}
+        """The address from which each process connects, by its name. The default is loopback."""
         self.listening: dict[Address, Server] = {}
         self.connections: list[Connection] = []
         self._silent_routes: set[tuple[str, str]] = set()  # Pairs of process names.
@@ -165,8 +170,9 @@ class Connection:
         self, loop: StreamLoop, address: Address, server: Server, context: Context
     ) -> None:
         self.address = address
-        self.client_address: Address = ("127.0.0.1", loop.net.free_port())
         self.client = Endpoint(loop, self, context)
+        host = loop.net.hosts.get(self.client.process.name if self.client.process else "")
+        self.client_address: Address = (host or "127.0.0.1", loop.net.free_port())
         self.server = Endpoint(loop, self, server.context.copy())
         self._loop = loop
         self.last_activity_s = loop.time()
@@ -407,6 +413,8 @@ class Server(asyncio.AbstractServer):
         self.address = address
         self.factory = factory
         self.tls = tls
+        self.handshake_context: Callable[[], ssl.SSLContext] | None = None
+        """Returns the context for a real TLS handshake. None skips the handshake."""
         self.context = copy_context()
         self.process = current_process()
         loop.net.listening[address] = self
@@ -461,6 +469,8 @@ class StreamLoop(VirtualLoop):
         super().__init__(rng, executor_ms)
         self.net = Network(self, rng)
         self._address_by_fd: dict[int, Address] = {}
+        # A handshake costs as much as fifty requests, and the same contexts give the same result.
+        self._shake_hands = cache(shake_hands)
 
     def on_process_killed(self, process: Process) -> None:
         """Close the ports and reset the connections of a killed process."""
@@ -479,6 +489,7 @@ class StreamLoop(VirtualLoop):
         *,
         ssl: Any = None,
         sock: socket.socket | None = None,
+        server_hostname: str | None = None,
         **_: Any,
     ) -> tuple[asyncio.Transport, asyncio.BaseProtocol]:
         """Open an in-memory connection and return its transport and protocol."""
@@ -490,18 +501,24 @@ class StreamLoop(VirtualLoop):
         server = await self.net.reach_server(address)
         if (server.tls is None) != (not ssl):  # Only one of the two sides uses TLS.
             raise _tls_error()
+        client_tls: object = _FakeSslObject(self.net.certificates.get(address, b""))
+        server_tls = None
+        if ssl and server.handshake_context is not None:
+            hostname = server_hostname or address[0]
+            client_tls, server_tls = self._shake_hands(ssl, server.handshake_context(), hostname)
         connection = Connection(self, address, server, copy_context())
         client_info = {
             "socket": _Socket(address),
             "peername": address,
             "sockname": connection.client_address,
             "sslcontext": ssl or None,
-            "ssl_object": _FakeSslObject(self.net.certificates.get(address, b"")) if ssl else None,
+            "ssl_object": client_tls if ssl else None,
         }
         server_info = {
             "peername": connection.client_address,
             "sockname": address,
             "sslcontext": server.tls,
+            "ssl_object": server_tls,
         }
         # Accept in the server's context. If its process is paused, the connection is established
         # now, as the kernel would do, but is handled only after the process resumes.

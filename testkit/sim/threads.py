@@ -42,6 +42,10 @@ class Threads:
         """Create a condition variable."""
         return Condition(self)
 
+    def Lock(self) -> Lock:
+        """Create a lock."""
+        return Lock(self)
+
     def switch_delay_s(self) -> float:
         """Return a random time for a switch between threads."""
         return self._rng.uniform(*SWITCH_RANGE_S)
@@ -78,10 +82,14 @@ class Thread:
         self._thread.start()
         self.wake_after(self._threads.switch_delay_s())
 
-    def join(self) -> None:
-        """Run the thread to its end, without letting virtual time pass."""
-        while not self._is_finished:
-            assert self._timer is not None, "join() would wait forever"
+    def join(self, timeout: float | None = None) -> None:
+        """Run the thread to its end, without letting virtual time pass, so no timeout expires."""
+        self.run_until(lambda: self._is_finished)
+
+    def run_until(self, condition: Callable[[], bool]) -> None:
+        """Block the event loop, and run the thread until `condition` holds."""
+        while not condition():
+            assert self._timer is not None, "the event loop would wait for a thread forever"
             self._resume()
 
     def wake_after(self, delay_s: float) -> None:
@@ -127,6 +135,38 @@ class Thread:
             self._failure = error
         self._is_finished = True
         self._has_stopped.release()
+
+
+class Lock:
+    """A replacement for `threading.Lock`, which a thread may hold while it is preempted."""
+
+    def __init__(self, threads: Threads) -> None:
+        self._threads = threads
+        self._is_locked = False
+        self._owner: Thread | None = None  # None if the lock is free, or the event loop holds it.
+
+    def acquire(self, blocking: bool = True) -> bool:
+        """Take the lock, and return whether that succeeded."""
+        while self._is_locked:
+            if not blocking:
+                return False
+            if self._threads.running is not None:
+                self._threads.pause()
+            else:
+                assert self._owner is not None, "the event loop already holds this lock"
+                self._owner.run_until(lambda: not self._is_locked)
+        self._is_locked, self._owner = True, self._threads.running
+        return True
+
+    def release(self) -> None:
+        """Release the lock."""
+        self._is_locked, self._owner = False, None
+
+    def __enter__(self) -> None:
+        self.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
 
 
 class Condition:
