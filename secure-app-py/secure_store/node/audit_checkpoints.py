@@ -74,7 +74,12 @@ class CheckpointExchange:
             await asyncio.sleep(0.1)
 
     def _store(self, message: AuditCheckpoint) -> None:
-        if self._anchors is None or self._anchors.peer_id != message.head.node:
+        if (
+            self._anchors is None
+            or self._anchors.peer_id != message.head.node
+            # The operator moves the file away after replacing the peer, to pin the new key.
+            or not self._anchors.path.exists()
+        ):
             self._anchors = AnchorFile(
                 self._config.data_dir / "audit",
                 message.head.node,
