@@ -1,10 +1,10 @@
 """Detection of a database that was replaced with an older copy.
 
 A database cannot reveal this by itself, but the audit log can. The entry of each write names its
-record's epoch and sequence number, and is written only after the record is durable on this node. A
-node's log position never decreases, because the log grows within an epoch and is only replaced by a
-log of a higher epoch. An audit entry that refers to a record beyond the end of the database
-therefore proves a rollback.
+record's epoch and sequence number, and is written only after the record is durable on this node.
+The log only grows until the node has stored a higher epoch, whose primary may replace it with a
+shorter one. An audit entry that refers to a record beyond the end of the database therefore proves
+a rollback, unless the database knows a higher epoch than that record's.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes)
         except OSError as e:
             raise ConfigError(f"audit file {e.filename}: {e.strerror or e}") from None
         last = database.last()
-        if (epoch, record_seq) > (last.epoch, last.seq):
+        if (epoch, record_seq) > (last.epoch, last.seq) and database.load_state().epoch <= epoch:
             return (
                 f"the database ends at record {last.seq} of epoch {last.epoch}, but audit entry "
                 f"{entry_seq} refers to record {record_seq} of epoch {epoch}: the database "
