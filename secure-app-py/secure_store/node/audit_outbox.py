@@ -5,7 +5,8 @@ the request writes the entry when the record is decided.
 
 The *watermark* marks the record up to which all entries are durable, and the audit line after which
 the entries of later records appear. At startup, the node checks the records after the saved
-watermark and writes any entries that a crash has lost.
+watermark and writes any entries that a crash has lost. If a snapshot replaces such a record before
+the node has learned whether it was decided, the record's entry has the outcome `unknown`.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ from collections.abc import Iterable
 
 from secure_store.core.audit import AuditWatermark
 from secure_store.core.changes import AuditInfo, Change, decode_changes
-from secure_store.core.records import Record
+from secure_store.core.records import Position, Record
 from secure_store.storage.audit_log import AuditLog
 
 # Limits how many entries the node must scan at startup, even after many reads.
 MAX_LINES_AFTER_WATERMARK = 10_000
+REPLACED_DETAIL = "a snapshot replaced the record before this node learned its outcome"
 
 
 class AuditOutbox:
@@ -35,6 +37,11 @@ class AuditOutbox:
         self._pending_watermarks: deque[tuple[AuditWatermark, int]] = deque()
         self._watermark = AuditWatermark()
         self._visible_seq = 0
+        # The end of the previous run's log, or 0 once a snapshot has replaced that log.
+        self._previous_run_seq = 0
+        # The (epoch, sequence number) up to which a replaced log was audited. A snapshot may end
+        # before it, and the records in between are then decided a second time.
+        self._replaced_end = (0, 0)
         self.snapshot_count = 0
 
     def recover(
@@ -52,6 +59,7 @@ class AuditOutbox:
                 self._existing.setdefault(seq, set()).add((request_id, timestamp))
         seq_before = self._audit.last_seq
         for record in records:
+            self._previous_run_seq = record.seq
             if record.seq <= visible_seq:
                 changes = decode_changes(record.payload)
                 # The released `detail` marks an entry that was recovered at startup.
@@ -72,8 +80,9 @@ class AuditOutbox:
         self._visible_seq = seq
         existing = self._existing.pop(seq, set())
         entry_seq = 0
-        if changes and isinstance(info := changes[-1], AuditInfo):
-            entry_seq = self._write(info, seq, epoch, detail, existing)
+        info = self._own_info(changes)
+        if info and (epoch, seq) > self._replaced_end and not self._has_entry(info, existing):
+            entry_seq = self._write(info, "allowed", detail, seq, epoch)
         last_entry_seq = self._audit.last_seq
         # Recovery scans only the lines after the watermark. While entries from the previous run
         # still wait for their record, the watermark's line must therefore stay where it is.
@@ -87,23 +96,22 @@ class AuditOutbox:
         self._pending_watermarks.append((watermark, last_entry_seq))
         return entry_seq
 
-    def _write(
-        self, info: AuditInfo, seq: int, epoch: int, detail: str, existing: set[tuple[str, str]]
-    ) -> int:
-        """Append a record's entry and return its sequence number.
+    def _own_info(self, changes: tuple[Change, ...]) -> AuditInfo | None:
+        """Return a record's audit data if this node received the request."""
+        info = changes[-1] if changes else None
+        return info if isinstance(info, AuditInfo) and info.node == self._node_id else None
 
-        Return 0 if the entry already exists or another node received the request.
-        """
-        if info.node != self._node_id:
-            return 0
-        if (info.request_id, self._audit.format_timestamp(info.at_ms)) in existing:
-            return 0
+    def _has_entry(self, info: AuditInfo, existing: set[tuple[str, str]]) -> bool:
+        return (info.request_id, self._audit.format_timestamp(info.at_ms)) in existing
+
+    def _write(self, info: AuditInfo, outcome: str, detail: str, seq: int, epoch: int) -> int:
+        """Append a record's entry and return its sequence number."""
         self._audit.append(
             info.action,
             addr=info.addr,
-            outcome="allowed",
+            outcome=outcome,
             request_id=info.request_id,
-            status=200,
+            status=200 if outcome == "allowed" else 503,
             who=info.who,
             key=info.key,
             name=info.name,
@@ -125,6 +133,26 @@ class AuditOutbox:
         ):
             self._watermark = AuditWatermark(self._watermark.record, self._audit.seq)
         return self._watermark
+
+    def before_snapshot(
+        self, decided: Position, undecided: Iterable[tuple[Record, tuple[Change, ...]]]
+    ) -> None:
+        """Account for the records of a log that a snapshot is about to replace.
+
+        An undecided record of the previous run may have been acknowledged, and a power failure may
+        have lost its entry. Those of this run were audited together with their 503 response.
+        """
+        self._replaced_end = max(self._replaced_end, (decided.epoch, decided.seq))
+        for record, changes in undecided:
+            info = self._own_info(changes)
+            if info is None or record.seq > self._previous_run_seq:
+                continue
+            if self._has_entry(info, self._existing.get(record.seq, set())):
+                self._replaced_end = max(self._replaced_end, (record.epoch, record.seq))
+            else:
+                self._write(info, "unknown", REPLACED_DETAIL, 0, 0)
+                self._audit.check_files()  # Sync the entry now, because its record is about to go.
+        self._previous_run_seq = 0
 
     def on_snapshot(self, seq: int) -> None:
         """Reset the outbox, because a snapshot up to record `seq` has replaced the log."""

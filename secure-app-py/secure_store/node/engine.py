@@ -54,6 +54,7 @@ from secure_store.core.messages import (
 )
 from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
+from secure_store.core.safety import SafetyMonitor
 from secure_store.core.witness import Verdict
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
@@ -66,6 +67,7 @@ from secure_store.storage.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, ReplicationLinks
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.witness_link import WitnessLink
+from secure_store.vendor.nodekit.invariants import InvariantViolation
 from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
@@ -74,6 +76,7 @@ log = logging.getLogger(__name__)
 
 TICK_INTERVAL_S = 0.05
 CLASSROOM_DELAY_S = 0.3  # Per message. A round trip stays below REPLICA_WAIT_MS.
+HALTED = "This node has halted"
 
 
 def monotonic_ms() -> int:
@@ -123,6 +126,7 @@ class Engine:
 
     writer: Writer
     links: ReplicationLinks
+    _safety_monitor: SafetyMonitor
     witness_link: WitnessLink | None = None  # Set it before `start` if the node has a witness.
 
     def __init__(
@@ -146,11 +150,14 @@ class Engine:
         self._events: deque[Event] = deque()
         self._new_requests: list[int] = []
         self._is_stepping = False
+        # True after a violated invariant. The state machine then receives no further event.
+        self._is_halted = False
         self.pending = PendingRequests()
         self._undecided: deque[tuple[Record, tuple[Change, ...]]] = deque()
         # The (sequence number, changes) of writes that are planned but not appended yet.
         self._planned: deque[tuple[int, tuple[Change, ...]]] = deque()
         self._head_seq = 0  # The last record in the head view.
+        self._decided = self._reader.applied()  # The last record that reads have seen.
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
         self._batching = BatchScheduler(
@@ -164,8 +171,8 @@ class Engine:
         """Start the engine. `recovered` contains the log records that are not applied yet."""
         self.writer = writer
         self.links = links
-        applied = self._reader.applied().seq
-        self._head_seq = applied
+        self._safety_monitor = SafetyMonitor(self.state)
+        self._head_seq = self._decided.seq
         self._track_undecided(tuple(recovered))
         writer.start()
         if self.witness_link is not None:
@@ -191,6 +198,8 @@ class Engine:
             OutcomeUnknownError: The write started but was not decided in time.
             Exception: Any error of `plan.plan`.
         """
+        if self._is_halted:
+            raise plan.WriteRejectedError(HALTED, not_primary=False)
         request, future = self.pending.add_write(write)
         if not self._new_requests:  # Writes that arrive together are planned as one batch.
             self._batching.begin()
@@ -212,7 +221,8 @@ class Engine:
         """Hand over to the replica before a shutdown, if the replica has caught up."""
         request, future = self.pending.add_shutdown()
         self.feed(Shutdown(request, monotonic_ms()))
-        await future
+        if not self._is_halted:
+            await future
 
     async def stop(self) -> None:
         """Cancel background tasks, and stop the writer after it has written everything."""
@@ -294,8 +304,15 @@ class Engine:
             return  # An effect has queued an event. The running loop below will handle it.
         self._is_stepping = True
         try:
-            while self._events:
-                self._run_effects(machine.step(self.state, self._events.popleft()))
+            while self._events and not self._is_halted:
+                effects = machine.step(self.state, self._events.popleft())
+                self._safety_monitor.check(self.state, effects)
+                self._run_effects(effects)
+        except InvariantViolation as e:
+            # The caller may be a peer connection, which would only close and reconnect.
+            self._is_halted = True
+            self.pending.abandon_writes(HALTED)
+            self._node.on_fatal(str(e))
         finally:
             self._is_stepping = False
         self.links.flush()
@@ -336,6 +353,7 @@ class Engine:
             if isinstance(op, AppendLog):
                 self._track_undecided(op.records)
             elif isinstance(op, InstallSnapshot):
+                self._node.outbox.before_snapshot(self._decided, self._undecided)
                 self._undecided.clear()
                 self._head_seq = op.begin.position.seq
         self.writer.persist(effects.persist, is_primary=self.state.is_primary)
@@ -397,6 +415,7 @@ class Engine:
             has_audit_entries = has_audit_entries or audit_seq > 0
         if decided:
             self.writer.apply(decided)
+            self._decided = decided[-1].position
         if has_audit_entries:
             self._node.audit.flush()
         self.pending.on_visible(seq)

@@ -43,6 +43,7 @@ from secure_store.storage.backlog import Backlog
 from secure_store.storage.database import Database
 from secure_store.storage.disk_reserve import is_disk_full_error
 from secure_store.storage.state_tables import DecidedRecord
+from secure_store.vendor.nodekit.invariants import InvariantViolation
 
 log = logging.getLogger(__name__)
 
@@ -101,6 +102,9 @@ class Writer:
         self._loop: asyncio.AbstractEventLoop
         self._failed = False
         self.is_full = False  # Whether the thread is waiting for disk space.
+        # The last records that were passed to `persist` and to `apply`. A snapshot resets both.
+        self._appended_seq = database.last().seq
+        self._decided_seq = database.applied().seq
         # The next inline commit and its size.
         self._inline_ops: list[PersistOp] = []
         self._inline_bytes = 0
@@ -138,11 +142,21 @@ class Writer:
     # Public interface
 
     def persist(self, ops: Sequence[PersistOp], *, is_primary: bool = True) -> None:
-        """Queue persist operations. They are committed in order."""
+        """Queue persist operations. They are committed in order.
+
+        Raises:
+            InvariantViolation: The records do not continue the log. Nothing has been queued.
+        """
         if self._failed:
             return
         self._slow_commit_s = SLOW_COMMIT_PRIMARY_S if is_primary else SLOW_COMMIT_REPLICA_S
         for op in ops:
+            if isinstance(op, AppendLog):
+                seqs = op.records[0].seq, op.records[-1].seq
+                _check_contiguous("appended", self._appended_seq, *seqs, len(op.records))
+                self._appended_seq = seqs[1]
+            elif isinstance(op, InstallSnapshot):
+                self._appended_seq = self._decided_seq = op.begin.position.seq
             self._inline_bytes += _payload_size(op)
         is_first = not self._inline_ops
         self._inline_ops.extend(ops)
@@ -152,7 +166,14 @@ class Writer:
             self._loop.call_soon(self._commit_inline)
 
     def apply(self, decided: Sequence[DecidedRecord]) -> None:
-        """Queue decided (committed) records to be applied to the state tables later."""
+        """Queue decided (committed) records to be applied to the state tables later.
+
+        Raises:
+            InvariantViolation: The records do not follow those of the previous call.
+        """
+        seqs = decided[0].position.seq, decided[-1].position.seq
+        _check_contiguous("applied", self._decided_seq, *seqs, len(decided))
+        self._decided_seq = seqs[1]
         self._backlog.put(decided)
         self._schedule_apply()
 
@@ -486,6 +507,14 @@ class Writer:
         path = self._quarantine_dir / f"quarantine-epoch{last.epoch}-seq{last.seq}.db"
         self._database.copy_to(path)
         self._call_on_loop(self._on_quarantine, path)
+
+
+def _check_contiguous(verb: str, end_seq: int, first_seq: int, last_seq: int, count: int) -> None:
+    """Check that `count` records continue a sequence that ends at `end_seq`, without a gap."""
+    if (first_seq, last_seq) != (end_seq + 1, end_seq + count):
+        raise InvariantViolation(
+            f"{count} records from {first_seq} to {last_seq} are {verb} after record {end_seq}"
+        )
 
 
 def _payload_size(op: PersistOp) -> int:

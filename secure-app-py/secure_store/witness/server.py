@@ -18,6 +18,7 @@ from aiohttp import web
 
 from secure_store.background import start_restarting
 from secure_store.core import witness
+from secure_store.core.safety import check_witness_record
 from secure_store.core.witness import Verdict, WitnessRecord
 from secure_store.metrics import Metrics
 from secure_store.node.engine import monotonic_ms
@@ -38,6 +39,7 @@ from secure_store.vendor.nodekit.http.health import respond_with_readiness
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
+from secure_store.vendor.nodekit.invariants import InvariantViolation
 from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.system import process
 from secure_store.witness.config import WitnessConfig, parse
@@ -92,23 +94,27 @@ class WitnessServer:
                 return
             previous = self._state.record
             verdict = witness.respond(self._state, request, monotonic_ms())
-            if verdict.record == previous or self._save(verdict.record):
+            if verdict.record == previous or self._save(previous, verdict.record):
                 link.send(verdict)
 
-    def _save(self, record: WitnessRecord) -> bool:
+    def _save(self, previous: WitnessRecord, record: WitnessRecord) -> bool:
         """Store the record, and return whether that succeeded.
 
         This blocks the event loop on purpose: no verdict may be sent until the record is durable.
         """
         try:
+            check_witness_record(previous, record)
             save_record(self._data_dir, record)
+        except InvariantViolation as e:
+            log.critical("halted: %s", e)
         except OSError as e:
             log.critical("halted: cannot write to %s: %s", self._data_dir, e)
-            self.has_failed = True
-            self._on_fatal()
-            return False
-        self._announce(record)
-        return True
+        else:
+            self._announce(record)
+            return True
+        self.has_failed = True
+        self._on_fatal()
+        return False
 
     def _announce(self, record: WitnessRecord) -> None:
         log.info("%s", _describe(record))

@@ -152,6 +152,23 @@ async def test_records_after_snapshot_get_new_entries(audit_dir: AuditDirectory)
     assert audit_dir.audited_records() == [1, 2, 3, 4, 3]
 
 
+@pytest.mark.parametrize("visible_seq", [1, 4])
+async def test_records_that_follow_a_shorter_snapshot_are_not_audited_again(
+    audit_dir: AuditDirectory, visible_seq: int
+) -> None:
+    history = make_history(4)
+    await decide_all(audit_dir, history)
+    audit, outbox = audit_dir.open()
+    outbox.recover(AuditWatermark(1, 1), [record for _, record in history], visible_seq)
+    undecided = [(record, changes) for changes, record in history[visible_seq:]]
+    outbox.before_snapshot(history[visible_seq - 1][1].position, undecided)
+    outbox.on_snapshot(2)
+    for changes, record in history[2:]:
+        outbox.on_decided(changes, record.seq, record.epoch)
+    audit.stop()
+    assert audit_dir.audited_records() == [1, 2, 3, 4]
+
+
 async def test_watermark_covers_only_durable_entries(audit_dir: AuditDirectory) -> None:
     history = make_history(2)
     audit, outbox = audit_dir.open()

@@ -151,12 +151,12 @@ async def test_failed_commit_stops_all_further_writes(tmp_path, monkeypatch) -> 
         raise sqlite3.OperationalError("disk I/O error")
 
     monkeypatch.setattr(harness.database, "commit", failing_commit)
-    harness.append(put("a", 1))
+    (first,) = harness.append(put("a", 1))
     await harness.wait_until(lambda: bool(harness.failures))
     monkeypatch.setattr(harness.database, "commit", original_commit)
     harness.append(put("b", 1))
     harness.writer.persist([SaveState(9, DurableState(epoch=4))])
-    harness.writer.apply([DecidedRecord((put("a", 1),), harness.last)])
+    harness.writer.apply([DecidedRecord((put("a", 1),), first.position)])
     await asyncio.sleep(0.05)
     await harness.writer.stop()
     assert harness.committed_ops() == []
@@ -184,13 +184,15 @@ async def test_writes_resume_after_disk_full(tmp_path, monkeypatch) -> None:
     await harness.wait_until(lambda: (0, 1) in harness.reports)
     changes = RevokeToken("made"), put("a", 1, b"1" * 100_000)
     is_full = True
-    harness.append(*changes)
+    records = harness.append(*changes)
     await harness.wait_until(lambda: harness.writer.is_full)
     assert harness.committed_ops() == [1]
     is_full = False
     await harness.wait_until(lambda: harness.committed_ops() == [1, 2])
     is_full = True
-    harness.writer.apply([DecidedRecord(changes, harness.last)])
+    harness.writer.apply(
+        [DecidedRecord((c,), r.position) for c, r in zip(changes, records, strict=True)]
+    )
     await harness.wait_until(lambda: harness.writer.is_full)
     is_full = False
     await harness.wait_until(lambda: not harness.writer.is_full)
