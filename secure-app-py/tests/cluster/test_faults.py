@@ -1,16 +1,13 @@
-"""Tests of a real pair under kills, pauses, promotions, disk failures and tampering.
+"""Tests of real processes under kills, disk failures and tampering.
 
-Node 0 (nodeA) starts as the primary and node 1 (nodeB) as its replica. The pair is "in step" while
-the primary acknowledges only writes that the replica has stored. A write that the primary
-acknowledges alone is "degraded". An anchor is a signed checkpoint of a node's audit log that its
-peer stores.
+Node 0 (nodeA) starts as the primary and node 1 (nodeB) as its replica. An anchor is a signed
+checkpoint of a node's audit log that its peer stores. Faults that involve timeouts are in ../sim.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-import time
 from pathlib import Path
 
 import msgspec
@@ -23,12 +20,10 @@ from secure_store.storage.keyring import open_keyring
 from store_support.cluster import (
     ADMIN,
     MAIN,
-    USER,
     eventually,
     http_get,
     json_body,
     make_pair,
-    remove_tree,
     run_command,
     set_value,
 )
@@ -68,167 +63,6 @@ async def test_acknowledged_writes_survive_killing_both_nodes(tmp_path: Path) ->
             assert run_command(tmp_path, "audit", "verify", "--id", name).returncode == 0
             doctor_result = run_command(tmp_path, "doctor", "--id", name)
             assert (doctor_result.returncode, doctor_result.stdout) == (0, "ok\n")
-
-
-async def test_killed_replica_degrades_primary_then_catches_up(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
-        await set_value(admin, "a", 1)
-        cluster.kill(1)
-        started_at = time.monotonic()
-        reply = await set_value(admin, "a", 2)
-        assert (reply.status, reply.headers["x-replication"]) == (200, "degraded")
-        assert time.monotonic() - started_at > 0.5, "the write must first wait for the replica"
-        ready = await http_get(admin, "/readyz")
-        assert (ready.status, ready.headers["x-replication"]) == (200, "degraded")
-        for i in range(20):
-            await set_value(admin, f"b{i}", i)
-        for i in range(40):  # More data than the send window holds.
-            await set_value(admin, f"big{i}", "x" * 900_000)
-        cluster.start(1)
-
-        async def is_caught_up() -> bool:
-            return (await get_status(cluster, 0))["link"] == "live"
-
-        await eventually(is_caught_up)
-        reply = await set_value(admin, "a", 3)
-        assert "x-replication" not in reply.headers
-        async with cluster.client(1) as replica:
-            assert (await http_get(replica, "/get?key=a")).json["value"] == 3
-            assert (await http_get(replica, "/get?key=b19")).json["value"] == 19
-            assert len((await http_get(replica, "/get?key=big39")).json["value"]) == 900_000
-        log = (tmp_path / "data" / "nodeA" / "audit" / "audit.log").read_text()
-        assert "pair.went_alone" in log
-
-
-async def test_strict_mode_rejects_writes_without_replica(tmp_path: Path) -> None:
-    async with make_pair(tmp_path, "--replication=strict") as cluster, cluster.client(0) as admin:
-        assert (await set_value(admin, "a", 1)).status == 200
-        cluster.kill(1)
-        await cluster.wait_unlinked()
-        reply = await set_value(admin, "a", 2)
-        assert reply.status == 503
-        assert reply.json["definite"] is True
-        assert (await http_get(admin, "/get?key=a")).json["value"] == 1
-        cluster.start(1)
-
-        async def write_succeeds() -> bool:
-            return (await set_value(admin, "a", 3)).status == 200
-
-        await eventually(write_succeeds)
-
-
-async def test_paused_replica_times_out_then_rejoins(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
-        await set_value(admin, "a", 1)
-        cluster.pause(1)
-        reply = await set_value(admin, "a", 2)
-        assert reply.headers["x-replication"] == "degraded"
-        cluster.resume(1)
-
-        async def is_in_step() -> bool:
-            return "x-replication" not in (await set_value(admin, "a", 3)).headers
-
-        await eventually(is_in_step)
-        async with cluster.client(1) as replica:
-            assert (await http_get(replica, "/get?key=a")).json["value"] == 3
-
-
-async def test_primary_restarted_in_step_waits_for_replica(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster:
-        async with cluster.client(0) as admin:
-            await set_value(admin, "a", 1)
-        cluster.power_cut()
-        cluster.start(0)
-        await cluster.nodes[0].wait_log("listening")
-        async with cluster.client(0) as admin:
-            ready = await http_get(admin, "/readyz")
-            assert ready.status == 503, "readiness must match what a write would get"
-            assert ready.json["reason"] == "Replica is not reached since this primary restarted"
-            reply = await set_value(admin, "a", 2)
-            assert reply.status == 503
-            assert reply.json["definite"] is True
-            assert (await http_get(admin, "/get?key=a")).status in (200, 503)
-            cluster.start(1)
-
-            async def write_succeeds() -> bool:
-                return (await set_value(admin, "a", 3)).status == 200
-
-            await eventually(write_succeeds)
-            assert (await http_get(admin, "/get?key=a")).json["value"] == 3
-
-
-async def test_promotion_hands_over_and_old_primary_follows(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster:
-        async with cluster.client(0) as admin, cluster.client(1) as node_b:
-            await set_value(admin, "a", 1)
-            promoted = await node_b.post("/admin/promote", {})
-            assert isinstance(promoted, Reply)
-            assert promoted.json["forced"] is False
-
-            async def new_primary_replicates() -> bool:
-                reply = await set_value(node_b, "a", 2)
-                return reply.status == 200 and "x-replication" not in reply.headers
-
-            await eventually(new_primary_replicates)
-            assert (await set_value(admin, "a", 3)).status == 421
-            assert (await http_get(admin, "/get?key=a")).json["value"] == 2
-        # After the primary shuts down cleanly, its replica can be promoted without force.
-        assert await cluster.nodes[1].terminate() == 0
-        async with cluster.client(0) as admin:
-            promotion = await admin.post("/admin/promote", {})
-            assert isinstance(promotion, Reply)
-            assert (promotion.status, promotion.json.get("forced")) == (200, False)
-
-
-async def test_unsafe_promotion_needs_force_and_quarantines(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster:
-        async with cluster.client(0) as admin:
-            await set_value(admin, "a", "both")
-            cluster.kill(1)
-            assert (await set_value(admin, "lone", 1)).headers["x-replication"] == "degraded"
-        cluster.kill(0)
-        cluster.start(1)
-        await cluster.ready(1)
-        async with cluster.client(1) as node_b:
-            rejected = await node_b.post("/admin/promote", {})
-            assert isinstance(rejected, Reply)
-            assert rejected.status == 409
-            assert {"epoch", "seq", "last_contact_ms_ago"} <= set(rejected.json)
-            forced = await node_b.post("/admin/promote", {"force": True})
-            assert isinstance(forced, Reply)
-            assert forced.json["forced"] is True
-            await set_value(node_b, "a", "new")
-            cluster.start(0)
-
-            async def has_joined() -> bool:
-                return (await get_status(cluster, 1))["link"] == "live"
-
-            await eventually(has_joined)
-        async with cluster.client(0) as old_primary:
-            assert (await http_get(old_primary, "/get?key=a")).json["value"] == "new"
-            assert (await http_get(old_primary, "/get?key=lone")).status == 404
-            assert (await set_value(old_primary, "a", 1)).status == 421
-        assert list((tmp_path / "data" / "nodeA").glob("quarantine-epoch1-*.db"))
-        result = run_command(tmp_path, "quarantine", "--id", "nodeA")
-        assert result.returncode == 0, result.stderr
-        (lost_write,) = [json.loads(line) for line in result.stdout.splitlines()]
-        assert (lost_write["change"], lost_write["key"], lost_write["value"]) == ("set", "lone", 1)
-
-
-async def test_wiped_primary_is_rejected_by_replica(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster:
-        async with cluster.client(0) as admin:
-            await set_value(admin, "a", 1)
-        cluster.kill(0)
-        remove_tree(tmp_path / "data" / "nodeA")
-        cluster.start(0)
-        await cluster.nodes[0].wait_log("Replica belongs to another cluster")
-        async with cluster.client(0) as admin:
-            reply = await set_value(admin, "a", 2)
-            assert reply.status == 503
-            assert reply.json["error"] == "Replica belongs to another cluster"
-        async with cluster.client(1) as replica:
-            assert (await http_get(replica, "/get?key=a")).json["value"] == 1
 
 
 async def test_rolled_back_database_is_rejected_at_start(tmp_path: Path) -> None:
@@ -361,34 +195,6 @@ def rewrite_log(lines: list[bytes], key: bytes) -> list[bytes]:
         line, mac = LineEncoder(key).encode(mac, AuditEntry(**fields))
         result.append(line)
     return result
-
-
-@pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs RLIMIT_FSIZE of another process (Linux)")
-async def test_requests_are_rejected_while_audit_log_is_unwritable(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
-        audit = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-        filler = "x" * 250
-        for _ in range(1_500):
-            await http_get(admin, f"/get?key={filler}")
-        # A denial is durable before its response, and so are all earlier entries.
-        async with cluster.client(0, headers=USER) as user:
-            assert (await http_get(user, "/audit")).status == 403
-        size = audit.stat().st_size
-        assert size > 500_000, "the audit log must be the longest file"
-        limit_file_size(cluster.nodes[0].pid, size + 2_000)
-        started_at = time.monotonic()
-        while (reply := await http_get(admin, f"/get?key={filler}")).status == 404:
-            assert time.monotonic() - started_at < 10
-        assert (reply.status, reply.json["error"]) == (503, "Audit log unavailable")
-        rejected = await set_value(admin, "k", 1)
-        assert (rejected.status, rejected.json["error"]) == (503, "Audit log unavailable")
-        ready = await http_get(admin, "/readyz")
-        assert ready.status == 503
-        limit_file_size(cluster.nodes[0].pid, None)
-        await cluster.ready(0)
-        assert (await set_value(admin, "k", 1)).status == 200
-        assert await cluster.terminate_all() == [0, 0]
-        assert run_command(tmp_path, "audit", "verify", "--id", "nodeA").returncode == 0
 
 
 @pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs RLIMIT_FSIZE of another process (Linux)")

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import random
-import time
-from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +16,9 @@ from store_support.cluster import (
     files_under,
     http_get,
     make_pair,
-    run_command,
     set_value,
 )
 from testkit.cluster import HttpClient, Reply
-from testkit.cluster.waiting import TIMEOUT_SCALE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -115,70 +110,6 @@ async def test_fuzzed_requests_are_rejected_without_effect(tmp_path: Path) -> No
         assert await last_seq(admin) == before
         assert (await set_value(admin, "k", 1)).status == 200
         assert "Traceback" not in cluster.nodes[0].output()
-
-
-@pytest.mark.timeout(120 * TIMEOUT_SCALE + 90 * float(os.environ.get("SOAK", "0")))
-async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> None:
-    """Set SOAK to a number of minutes for a longer run."""
-    acknowledged: list[str] = []
-    async with make_pair(tmp_path) as cluster:
-
-        async def write_until_disconnected(name: str) -> None:
-            async with cluster.client(0) as client:
-                for number in range(10_000):
-                    request_id = f"{name}-{number}"
-                    reply = await client.request(
-                        "POST",
-                        "/set",
-                        body=b'{"key":"k","value":1}',
-                        headers={"X-Request-Id": request_id},
-                        timeout_s=20,
-                    )
-                    if not isinstance(reply, Reply):
-                        return
-                    if reply.status == 200:
-                        acknowledged.append(request_id)
-
-        rng = random.Random(6)
-        deadline = time.monotonic() + 60 * float(os.environ.get("SOAK", "0"))
-        # Each fault is injected once. In a longer run, further faults are chosen at random.
-        faults = ["power cut", "kill", "kill twice"]
-        round_number = 0
-        while faults or time.monotonic() < deadline:
-            fault = faults.pop() if faults else rng.choice(("power cut", "kill", "kill twice"))
-            round_number += 1
-            count = len(acknowledged)
-            tasks = [
-                asyncio.create_task(write_until_disconnected(f"r{round_number}w{n}"))
-                for n in range(4)
-            ]
-
-            async def has_enough_writes(expected: int = count + rng.randrange(10, 30)) -> bool:
-                return len(acknowledged) >= expected
-
-            await eventually(has_enough_writes)
-            if fault == "power cut":
-                cluster.power_cut()
-            else:
-                cluster.kill(0)
-            await asyncio.gather(*tasks)
-            path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-            log_content = path.read_bytes()  # Read before recovery can add entries.
-            assert all(b'"%s"' % r.encode() in log_content for r in acknowledged)
-            if fault == "kill twice":  # Kill the node again during its recovery.
-                cluster.start(0)
-                await cluster.ready(0)
-                await asyncio.sleep(rng.choice((0, 0.02, 0.1, 0.4)))
-                cluster.kill(0)
-            await cluster.start_all()
-        assert await cluster.terminate_all() == [0, 0]
-    result = run_command(tmp_path, "audit", "verify", "--id", "nodeA")
-    assert result.returncode == 0, result.stdout
-    entries = [json.loads(line) for line in path.read_bytes().splitlines()]
-    records = Counter(entry["record"] for entry in entries if entry.get("record"))
-    assert max(records.values()) == 1, "a record was audited twice"
-    audited_request_ids = {entry["request_id"] for entry in entries if entry.get("record")}
-    assert set(acknowledged) <= audited_request_ids
 
 
 async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests of maintenance on the layout that `init` creates, and of agents that must survive it."""
+"""A test that `vault agent` survives maintenance on the layout that `init` creates."""
 
 from __future__ import annotations
 
@@ -56,16 +56,6 @@ async def send(pair: InitializedPair, method: str, path: str, body: Any = None) 
     return replies[-1].json
 
 
-async def wait_for_warning(pair: InitializedPair, name: str, text: str) -> None:
-    async def has_warning() -> bool:
-        async with pair.client(name) as client:
-            reply = await client.get("/readyz")
-        is_ready = isinstance(reply, Reply) and reply.status == 200
-        return is_ready and text in str(reply.json.get("warnings"))
-
-    await eventually(has_warning)
-
-
 def back_up(pair: InitializedPair) -> None:
     flags = "--id=b", "--master_key_file=master.key", "--out=backup"
     result = run_command(pair.root / "b", "backup", *flags)
@@ -89,35 +79,6 @@ async def start_with_swapped_flags(pair: InitializedPair) -> None:
         process.argv = [argument.replace(old, new) for argument in process.argv]
         process.start()
     await pair.wait_failover_ready()
-
-
-async def test_ready_node_warns_that_it_cannot_fail_over(pair: InitializedPair) -> None:
-    pair.processes["witness"].kill()
-    for name in ("a", "b"):
-        await wait_for_warning(pair, name, "cannot fail over")
-    pair.processes["witness"].start()
-    await pair.wait_failover_ready()
-    await wait_for_warning(pair, "a", "None")
-
-    # A certificate that the witness does not pin is reported without a restart.
-    directory = pair.root / "a"
-    run_command(directory, "cert", "--host=127.0.0.1", "--cert=new.crt", "--key=new.key")
-    for path in (pair.root / "b" / "peer.crt", pair.certificates):
-        path.write_text(path.read_text() + (directory / "new.crt").read_text())
-    for suffix in ("key", "crt"):
-        (directory / f"new.{suffix}").replace(directory / f"node.{suffix}")
-    await wait_for_warning(pair, "a", "cannot reach the witness")
-
-
-async def test_restored_node_with_a_replicas_flags_names_the_remedy(pair: InitializedPair) -> None:
-    await send(pair, "POST", "/set", {"key": "k", "value": 1})
-    back_up(pair)
-    restore_on_b(pair)
-    pair.processes["b"].start()
-    await wait_for_warning(pair, "b", "--replica")
-    await pair.processes["b"].terminate()
-    await start_with_swapped_flags(pair)
-    assert (await send(pair, "GET", "/get?key=k"))["value"] == 1
 
 
 @needs_vault

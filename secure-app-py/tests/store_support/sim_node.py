@@ -1,7 +1,8 @@
-"""One node of the simulated pair.
+"""The harness that runs the replication state machine in the fast simulation of the core.
 
-The node surrounds the real state machine with simplified versions of `node/engine.py`,
-`storage/writer.py` and `transport/link.py`. The simulated disk loses unsynced data in a crash.
+It is not a model of the node, and says nothing about `node/`, `storage/` or `transport/`, which
+`simulated_pair.py` runs unmodified. It carries out the effects as `core/effects.py` specifies, with
+opaque payloads, on a disk that loses unsynced data and a network that loses and reorders packets.
 
 A log record is "decided" once it is committed and visible to reads. A "link" is the number by which
 the state machine identifies a connection.
@@ -49,7 +50,7 @@ LOG_RETENTION = 12
 
 
 class SimNode:
-    """A simulated node that drives the state machine as `node/engine.py` does."""
+    """The state machine of one node, with a simulated disk and simulated links."""
 
     def __init__(self, host: Host, harness: Any) -> None:
         self.host = host

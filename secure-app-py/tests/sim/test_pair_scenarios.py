@@ -1,0 +1,293 @@
+"""Scenarios of a pair without a witness, with real nodes in virtual time.
+
+Node `a` starts as the primary. A write that the primary acknowledges alone is "degraded".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+
+import pytest
+
+from store_support.simulated_pair import PORT, SimulatedPair, simulated
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+REPLICA_WAIT_S = 1.0
+TICK_S = 0.06  # The interval of a node's timers, and the time for one request.
+READ_PATHS = ("/get?key=db", "/list", "/history?key=db", "/v1/secret/data/db", "/terraform/a")
+
+
+# A missing replica
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@simulated()
+async def test_primary_continues_alone_after_one_second(pair: SimulatedPair, fault: str) -> None:
+    a, b = pair.nodes
+    getattr(b, fault)()
+    started_s = pair.loop.time()
+    reply = await pair.set(a, "k", 1)
+    assert (reply.status, reply.is_degraded) == (200, True)
+    assert REPLICA_WAIT_S <= pair.loop.time() - started_s < REPLICA_WAIT_S + TICK_S
+    ready = await pair.get(a, "/readyz")
+    assert (ready.status, ready.is_degraded) == (200, True)
+    await pair.until_written(a, "k", 2, 0.01)
+
+    b.resume()
+    b.start()
+    await pair.until_ready(0.5)
+    assert not (await pair.set(a, "k", 3)).is_degraded
+    assert await pair.read(b, "k") == 3
+    assert "pair.went_alone" in [entry["action"] for entry in pair.audit_entries(a)]
+
+
+@simulated()
+async def test_replica_catches_up_with_more_than_the_send_window(pair: SimulatedPair) -> None:
+    pair.b.kill()
+    for number in range(20):
+        assert (await pair.set(pair.a, f"k{number}", "x" * 900_000)).is_degraded
+    await pair.start()
+    assert len(await pair.read(pair.b, "k19")) == 900_000
+
+
+@simulated(is_started=False)
+async def test_strict_mode_rejects_writes_without_replica(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    a.flags["replication"] = "strict"
+    await pair.start()
+    await pair.set(a, "k", 1)
+    b.kill()
+    await asyncio.sleep(TICK_S)
+    async with asyncio.timeout(REPLICA_WAIT_S + TICK_S):
+        reply = await pair.set(a, "k", 2)
+    assert (reply.status, reply.json["definite"]) == (503, True)
+    assert await pair.read(a, "k") == 1
+    b.start()
+    await pair.until_written(a, "k", 3, 0.5)
+
+
+@simulated()
+async def test_primary_restarted_in_step_waits_for_replica(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", 1)
+    for node in pair.nodes:
+        node.kill(loses_power=True)
+    a.start()
+    await asyncio.sleep(5)
+    ready = await pair.get(a, "/readyz")
+    assert ready.status == 503, "readiness must match what a write would get"
+    assert ready.json["reason"] == "Replica is not reached since this primary restarted"
+    reply = await pair.set(a, "k", 2)
+    assert (reply.status, reply.json["definite"]) == (503, True)
+    assert (await pair.get(a, "/get?key=k")).status == 503, "the last write may be undecided"
+    b.start()
+    await pair.until_ready(0.5)
+    assert await pair.read(a, "k") == 1
+    assert (await pair.set(a, "k", 3)).status == 200
+
+
+# Promotion
+
+
+@simulated()
+async def test_promotion_hands_over_and_old_primary_follows(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", 1)
+    async with asyncio.timeout(TICK_S):
+        assert (await pair.promote(b)).json["forced"] is False
+        reply = await pair.set(b, "k", 2)
+    assert (reply.status, reply.is_degraded) == (200, False)
+    assert (await pair.set(a, "k", 3)).status == 421
+    assert await pair.read(a, "k") == 2
+
+    # After the primary shuts down cleanly, its replica can be promoted without force.
+    await pair.stop(b)
+    promotion = await pair.promote(a)
+    assert (promotion.status, promotion.json["forced"]) == (200, False)
+
+
+@simulated()
+async def test_unsafe_promotion_needs_force_and_quarantines(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", "both")
+    b.kill()
+    assert (await pair.set(a, "lone", 1)).is_degraded
+    a.kill()
+    b.start()
+    await pair.until_listening(b)
+    rejected = await pair.promote(b)
+    assert rejected.status == 409
+    assert {"epoch", "seq", "last_contact_ms_ago"} <= set(rejected.json)
+    assert (await pair.promote(b, force=True)).json["forced"] is True
+    await pair.set(b, "k", "new")
+
+    assert await pair.start() is b
+    assert await pair.read(a, "k") == "new"
+    assert (await pair.get(a, "/get?key=lone")).status == 404
+    assert (await pair.set(a, "k", 1)).status == 421
+    assert list(a.directory.glob("quarantine-epoch1-*.db"))
+    (lost_write,) = map(json.loads, pair.run_command(a, "quarantine").stdout.splitlines())
+    assert (lost_write["change"], lost_write["key"], lost_write["value"]) == ("set", "lone", 1)
+
+
+@simulated()
+async def test_old_primary_restarts_after_its_log_was_shortened(pair: SimulatedPair) -> None:
+    """Its audit log names a record that it has quarantined, which is no sign of a rollback."""
+    a, b = pair.nodes
+    b.kill()
+    assert (await pair.set(a, "lone", 1)).is_degraded
+    a.kill()
+    b.start()
+    await pair.until_listening(b)
+    await pair.promote(b, force=True)
+    await pair.start()
+    a.kill()
+    assert await pair.start() is b
+
+
+@simulated(is_started=False)
+async def test_promotion_works_with_wildcard_addresses(pair: SimulatedPair) -> None:
+    """A node on `0.0.0.0` does not know its own address, so its peer uses the connection's."""
+    a, b = pair.nodes
+    for node in pair.nodes:
+        node.flags["addr"] = f"0.0.0.0:{PORT}"
+    await pair.start()
+    assert (await pair.promote(b)).status == 200
+    assert await pair.until_ready(TICK_S) is b
+    redirect = await pair.set(a, "k", 2)
+    assert (redirect.status, redirect.json["primary"]) == (421, pair.url(b))
+
+
+@simulated()
+async def test_lasting_disconnection_is_reported_with_its_reason(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    b.kill()
+    await asyncio.sleep(0.99)
+    assert not a.has_logged("apart: ")
+    report = f"WARNING apart: cannot reach {pair.url(b)}: Connection refused"
+    await pair.until(lambda: a.has_logged(report), 0.1)
+    await asyncio.sleep(0.11)  # `doctor` reads the audit log, which is written within 0.1 s.
+    assert "Connection refused" in pair.run_command(a, "doctor").stdout
+    b.start()
+    await pair.until(lambda: a.has_logged("linked: "), 0.5)
+    assert (await pair.status(a))["apart"] is None
+
+
+# A node without data must not report that keys or tokens do not exist
+
+
+@simulated()
+async def test_wiped_primary_is_rejected_by_replica(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", 1)
+    a.erase()
+    pair.remove_anchors(b)
+    a.start()
+    await pair.until(lambda: a.has_logged("Replica belongs to another cluster"), TICK_S)
+    reply = await pair.set(a, "k", 2)
+    assert (reply.status, reply.json["error"]) == (503, "Replica belongs to another cluster")
+    assert await pair.read(b, "k") == 1
+
+
+@simulated()
+async def test_replacement_node_is_unavailable_until_it_has_data(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "db", "x")
+    token = (await pair.request(a, "POST", "/tokens", {"roles": ["user"]})).json["token"]
+    a.pause()
+    b.erase()
+    pair.remove_anchors(a)
+    b.start()
+    await pair.until_listening(b)
+    for path in READ_PATHS:
+        assert (await pair.get(b, path)).status == 503, path
+        assert (await pair.request(b, "GET", path, token=token)).status == 503, path
+    assert (await pair.set(b, "new", "y")).status == 421
+    assert (await pair.get(b, "/status")).status == 200
+
+    a.resume()
+    async with asyncio.timeout(0.5):
+        while (reply := await pair.request(b, "GET", "/get?key=db", token=token)).status != 200:
+            assert reply.status == 503
+
+
+async def restart_empty_without_flags(pair: SimulatedPair) -> None:
+    """Cut off node `b`, and restart it with an empty disk and without `--primary`."""
+    pair.partition(pair.b)
+    pair.b.erase()
+    del pair.b.flags["primary"]
+    pair.b.start()
+    await pair.until_listening(pair.b)
+
+
+@simulated()
+async def test_client_skips_empty_node_that_could_start_own_cluster(pair: SimulatedPair) -> None:
+    await pair.set(pair.a, "db", "x")
+    await restart_empty_without_flags(pair)
+    async with pair.client(pair.urls[::-1]) as store:
+        assert (await store.get("db")).value == "x"
+    async with pair.client(pair.urls[::-1]) as store:
+        await store.set("new", "y")
+    assert await pair.read(pair.a, "new") == "y"
+
+
+@simulated()
+async def test_empty_node_with_pinned_peer_reports_no_missing_state(pair: SimulatedPair) -> None:
+    b = pair.b
+    await restart_empty_without_flags(pair)
+    reply = await pair.get(b, "/terraform/prod")
+    assert reply.status == 503
+    assert 2 * int(reply.headers["Retry-After"]) > 3, "two retries must outlast a failover"
+    assert (await pair.request(b, "LOCK", "/terraform/prod", {"ID": "a"})).status == 503
+
+    # A node that is meant to run alone still starts its cluster at the first write.
+    assert (await pair.set(b, "first", "x")).status == 200
+    assert (await pair.get(b, "/terraform/prod")).status == 404
+
+
+# The audit log
+
+
+@simulated()
+async def test_replaced_peer_is_anchored_once_the_old_anchors_are_gone(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("differs from the pinned key")
+    await pair.until(pair.anchors_path(a).exists)
+    old_anchors = pair.anchors_path(a).read_bytes()
+    b.erase()
+    await pair.start()
+    await pair.until(lambda: a.has_logged("differs from the pinned key"), 1.1)
+    assert pair.anchors_path(a).read_bytes() == old_anchors
+    pair.remove_anchors(a)
+    await pair.status(b)  # This adds an entry, and so causes a new checkpoint.
+    await pair.until(pair.anchors_path(a).exists, 1.2)
+    assert (
+        pair.run_command(b, "audit", "verify", f"--anchors={pair.anchors_path(a)}").returncode == 0
+    )
+
+
+@pytest.mark.parametrize(("fault", "limit_s"), [("fails", 0.11), ("hangs", 0.71)])
+@simulated()
+async def test_requests_are_rejected_while_audit_log_is_unwritable(
+    pair: SimulatedPair, fault: str, limit_s: float
+) -> None:
+    a, sync_s = pair.a, pair.a.sync_s
+    pair.expected_errors.append("cannot write the audit log")
+    await asyncio.sleep(0.5)  # All earlier entries are durable by now.
+    if fault == "fails":
+        a.sync_error = OSError(errno.EIO, "Input/output error")
+    else:
+        a.sync_s = 2
+    assert (await pair.get(a, "/get?key=k")).status == 404
+    await asyncio.sleep(limit_s)
+    for reply in (await pair.get(a, "/get?key=k"), await pair.set(a, "k", 1)):
+        assert (reply.status, reply.json["error"]) == (503, "Audit log unavailable")
+    assert (await pair.get(a, "/readyz")).status == 503
+
+    a.sync_error, a.sync_s = None, sync_s
+    await pair.until_written(a, "k", 1, 2)
+    await pair.stop(*pair.nodes)
+    assert pair.run_command(a, "audit", "verify").returncode == 0

@@ -1,0 +1,206 @@
+"""Scenarios of automatic failover, with real nodes and a real witness in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import aclosing
+
+import pytest
+
+from secure_store import Entry, WrongService
+from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulated
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+FAILOVER_S = 1.7  # The lease of 1.5 s, and the interval between two claims.
+GUARANTEED_FAILOVER_S = 3.0
+
+
+async def until_warning(pair: SimulatedPair, text: str, limit_s: float) -> None:
+    """Wait until node `a` is ready and its warnings contain `text`."""
+
+    async def has_warning() -> bool:
+        reply = await pair.get(pair.a, "/readyz")
+        return reply.status == 200 and text in str(reply.json.get("warnings"))
+
+    await pair.until(has_warning, limit_s)
+
+
+@simulated(has_witness=True)
+async def test_replica_takes_over_and_old_primary_rejoins(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "before", 1)
+    a.pause()
+    await pair.until_written(b, "during", 2, FAILOVER_S)
+    assert await pair.read(b, "before") == 1
+
+    a.resume()
+    assert (await pair.get(a, "/get?key=during", FROM_PRIMARY)).status in (421, 503)
+    assert await pair.until_ready(1) is b
+    assert await pair.read(a, "during") == 2
+
+    b.erase()
+    await pair.until_written(a, "after", 3, FAILOVER_S)
+    pair.remove_anchors(a)
+    assert await pair.start() is a
+    assert [await pair.read(b, key) for key in ("before", "during", "after")] == [1, 2, 3]
+
+
+@simulated(has_witness=True)
+async def test_wiped_first_node_joins_instead_of_starting_cluster(pair: SimulatedPair) -> None:
+    await pair.set(pair.a, "k", 1)
+    pair.a.erase()
+    pair.remove_anchors(pair.b)
+    assert await pair.start() is pair.b  # Node `a` still has --replica.
+    assert await pair.read(pair.a, "k") == 1
+
+
+@simulated(has_witness=True)
+async def test_replica_that_missed_writes_never_takes_over(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    b.kill()
+    await pair.until_written(a, "k", "only on the primary", FAILOVER_S)
+    a.kill()
+    b.start()
+    await asyncio.sleep(10)
+    assert (await pair.promote(b)).status == 409
+    assert (await pair.status(b))["role"] == "replica"
+    assert await pair.start() is a
+    assert await pair.read(b, "k") == "only on the primary"
+
+
+@simulated(has_witness=True)
+async def test_planned_switches_and_lost_witness(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    assert (await pair.promote(b)).status == 200
+    assert await pair.until_ready(1) is b
+
+    pair.witness.erase()
+    await pair.until(lambda: b.has_logged("failover_unready: cannot reach the witness"))
+    reply = await pair.set(b, "k", 1)
+    assert (reply.status, reply.is_degraded) == (200, False)
+
+    await pair.start()
+    b.terminate()
+    await pair.until_written(a, "other", 2, 0.1)
+    assert await pair.read(a, "k") == 1
+    record = json.loads((pair.witness.directory / "witness.json").read_text())
+    assert (record["epoch"], record["primary_id"]) == (3, "a")
+
+
+@simulated(has_witness=True)
+async def test_primary_without_replica_and_witness_stops_until_forced(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", 1)
+    pair.witness.kill()
+    b.kill()
+    await asyncio.sleep(1.5)  # The lease has expired by now.
+    assert (await pair.get(a, "/get?key=k")).status == 503
+    write = await pair.set(a, "k", 2)
+    assert (write.status, write.json["definite"]) == (503, True)
+    assert (await pair.get(a, "/readyz")).status == 503
+    assert (await pair.get(a, "/get?key=k", {"X-Read-From": "any"})).status == 200
+
+    assert (await pair.promote(a, force=True)).status == 200
+    await pair.until_written(a, "k", 3, 1.1)
+
+
+@simulated(has_witness=True)
+async def test_witness_can_be_removed(pair: SimulatedPair) -> None:
+    for host in pair.hosts:
+        host.kill(loses_power=True)
+    for node in pair.nodes:
+        del node.flags["witness"], node.flags["witness_cert"]
+        node.start()
+    await pair.until(lambda: pair.a.has_logged("the pair's witness is now none"), 1)
+    pair.b.kill()
+    await pair.until_written(pair.a, "k", 1, 1.1)
+
+
+@simulated(has_witness=True)
+async def test_ready_node_warns_that_it_cannot_fail_over(pair: SimulatedPair) -> None:
+    pair.witness.kill()
+    await asyncio.sleep(1.5)  # The witness's last verdict is too old by now.
+    for node in pair.nodes:
+        assert "cannot fail over" in str((await pair.get(node, "/readyz")).json["warnings"])
+    await pair.start()
+    await until_warning(pair, "None", 0.1)
+
+    # A certificate that the witness does not pin is reported without a restart.
+    pair.install_certificate(pair.a, pair.create_certificate(pair.a, is_pinned=False))
+    await until_warning(pair, "cannot reach the witness", 2.6)
+
+
+@simulated(has_witness=True)
+async def test_restored_node_with_a_replicas_flags_names_the_remedy(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", 1)
+    assert pair.run_command(b, "backup", "--out=backup").returncode == 0
+    for host in pair.hosts:
+        host.erase()
+    assert "secret IDs" in pair.run_command(b, "restore", "--from=backup").stdout
+    pair.witness.start()
+    b.start()
+    await asyncio.sleep(1)
+    reply = await pair.get(b, "/readyz")
+    assert (reply.status, "--replica" in str(reply.json["warnings"])) == (200, True)
+    await pair.stop(b)
+    pair.assign_flags(primary=b)
+    assert await pair.start() is b
+    assert await pair.read(a, "k") == 1
+
+
+@simulated(has_witness=True)
+async def test_witness_among_urls_is_skipped_or_reported(pair: SimulatedPair) -> None:
+    witness_url = pair.url(pair.witness)
+    async with pair.client([witness_url, *pair.urls]) as store:
+        assert (await store.set("k", 1)).version == 1
+    async with pair.client([witness_url]) as store:
+        with pytest.raises(WrongService, match="witness"):
+            await store.get("k")
+
+
+@pytest.mark.parametrize("lost", [("b", "witness", "client"), ("b", "witness"), ("client",)])
+@simulated(has_witness=True)
+async def test_writes_and_watches_continue_when_primary_is_cut_off(
+    pair: SimulatedPair, lost: tuple[str, ...]
+) -> None:
+    async def use_store() -> None:
+        async with pair.client() as store, aclosing(store.watch(last_id="unknown")) as changes:
+            assert (await anext(changes)).kind == "lost"  # The stream is now open.
+            await store.set("k", 0)
+            for name in lost:
+                pair.loop.net.blackhole_between("a", name)
+            async with asyncio.timeout(GUARANTEED_FAILOVER_S):
+                assert [(await store.set("k", n)).version for n in (1, 2)] == [2, 3]
+            assert await store.get("k") == Entry(2, 3, stale=False)
+            async with asyncio.timeout(10):
+                assert [(await anext(changes)).value for _ in range(3)] == [0, 1, 2]
+
+    await pair.loop.process("client").spawn(use_store())
+
+
+@simulated(has_witness=True)
+async def test_write_is_audited_if_a_snapshot_replaces_its_record(
+    pair: SimulatedPair,
+) -> None:
+    """A power failure loses the write's entry, and the old primary never decides it again."""
+    a, b = pair.nodes
+    await asyncio.sleep(0.5)  # All earlier entries are durable by now.
+    assert (await pair.set(a, "acknowledged", 1)).status == 200
+    pair.partition(a)
+    diverging_write = asyncio.create_task(pair.set(a, "diverged", 1))
+    await asyncio.sleep(0.01)
+    a.kill(loses_power=True)
+    await diverging_write
+    assert "acknowledged" not in [entry.get("key") for entry in pair.audit_entries(a)]
+    await pair.until_written(b, "later", 1)
+    pair.loop.net.heal()
+    await pair.start()
+    await pair.stop(a)
+    entries = [entry for entry in pair.audit_entries(a) if entry["action"] == "set_value"]
+    assert [(entry["key"], entry["outcome"]) for entry in entries] == [
+        ("acknowledged", "unknown"),
+        ("diverged", "unknown"),
+    ]

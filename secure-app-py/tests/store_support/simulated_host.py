@@ -1,0 +1,171 @@
+"""The operating system under the store's real nodes and witness, when they run in virtual time.
+
+`testkit.sim.machines` provides the clocks, threads and disks. This module adds the parts that only
+the store uses: its TCP listener, SIGHUP and the boot ID. TLS handshakes are real, so the processes
+check each other's certificates, but the data is not encrypted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+
+from secure_store import server
+from secure_store.storage import audit_log, connection
+from secure_store.storage.audit_files import Sink
+from secure_store.transport import link
+from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
+from secure_store.witness import server as witness_server
+from testkit.sim.machines import Machine, current_machine, simulated_system
+from testkit.sim.streams import Server, StreamLoop
+from testkit.sim.virtual_loop import current_process
+
+THREADED_MODULES = [
+    f"storage.{name}" for name in ("audit_files", "audit_worker", "backlog", "keyring", "writer")
+]
+
+
+class Host(Machine):
+    """A machine that runs a node or the witness.
+
+    Attributes:
+        address: The IP address.
+        files: The directory of the certificates, tokens, policies and master key. Unlike the data
+            directory, it survives `erase`.
+        flags: Additional flags for the next start, by name.
+        log: The messages that its processes have logged at level INFO or above, with their times.
+        send_sighup: The running process's handler of SIGHUP.
+    """
+
+    def __init__(
+        self,
+        loop: StreamLoop,
+        name: str,
+        address: str,
+        root: Path,
+        main: Callable[[Any], Coroutine[Any, Any, int]],
+    ) -> None:
+        super().__init__(loop, name, root, main)
+        self.address = loop.net.hosts[name] = address
+        self.files = root / name
+        self.flags: dict[str, str] = {}
+        self.log: list[tuple[float, str]] = []
+        self.send_sighup: Callable[[], None] = lambda: None
+        self.append_only_files = ["audit/audit.log"]
+        self.files.mkdir()
+
+    def __repr__(self) -> str:
+        return self.name
+
+    def has_logged(self, text: str) -> bool:
+        """Return whether any log message contains `text`."""
+        return any(text in message for _, message in self.log)
+
+    def pause(self) -> None:
+        """Send SIGSTOP."""
+        if self.process is not None:
+            self.process.pause()
+
+    def resume(self) -> None:
+        """Send SIGCONT."""
+        if self.process is not None:
+            self.process.resume()
+
+    def bind(self, port: int) -> socket.socket:
+        """Return the part of a bound socket that the simulated network uses."""
+        return cast(socket.socket, SimpleNamespace(getsockname=lambda: (self.address, port)))
+
+
+def _current_host() -> Host:
+    return cast(Host, current_machine())
+
+
+def _boot_id(_: HostClocks) -> str:
+    return str(_current_host().power_failures)
+
+
+class _Listener:
+    """A replacement for `transport.listener.Listener`, which needs real sockets."""
+
+    def __init__(self, context: Callable[[], ssl.SSLContext], *_: object) -> None:
+        self._context = context
+
+    async def accept(self, sock: socket.socket, factory: Any, _: object) -> Callable[[], None]:
+        await asyncio.sleep(0)  # A process that has crashed during its startup ends here.
+        loop = asyncio.get_running_loop()
+        self._server = cast(
+            Server, await loop.create_server(factory, sock=sock, ssl=self._context())
+        )
+        self._server.handshake_context = self._context
+        return self.close
+
+    def close(self) -> None:
+        self._server.close()
+
+
+class _LogCollector(logging.Handler):
+    """A handler that fills `Host.log`, and ends the run when a process logs an unexpected error."""
+
+    def __init__(self, loop: StreamLoop, expected_errors: list[str]) -> None:
+        super().__init__(logging.INFO)
+        self._loop = loop
+        self._expected_errors = expected_errors
+
+    def emit(self, record: logging.LogRecord) -> None:
+        process, host, message = current_process(), current_machine(), self.format(record)
+        if process is not None and not process.alive:
+            return  # The callback in which a process crashes runs to its end.
+        if isinstance(host, Host):
+            host.log.append((self._loop.time(), f"{record.levelname} {message}"))
+        if record.levelno >= logging.ERROR and not any(
+            text in message for text in self._expected_errors
+        ):
+            self._loop.failures.append({"exception": AssertionError(f"{host} logged: {message}")})
+
+
+@contextmanager
+def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -> Iterator[None]:
+    """Make the store's modules run on `Host` objects.
+
+    An error in the log ends the run, unless it contains one of `expected_errors`.
+    """
+
+    def install_sighup_handler(_: asyncio.Event, handler: Callable[[], None]) -> None:
+        host = _current_host()
+        process = host.process
+        host.send_sighup = lambda: process.context.copy().run(handler) if process else None
+
+    with ExitStack() as stack:
+
+        def create_sink(path: Path) -> Sink:
+            # A real process leaves it to the operating system to close this file.
+            return stack.enter_context(closing(Sink(path)))
+
+        logger, collector = logging.getLogger("secure_store"), _LogCollector(loop, expected_errors)
+        stack.callback(logger.setLevel, logger.level)
+        stack.callback(logger.removeHandler, collector)
+        logger.setLevel(logging.INFO)
+        logger.addHandler(collector)
+        hooks = {"Listener": _Listener, "install_sighup_handler": install_sighup_handler}
+        for patch in (
+            simulated_system(loop, rng, "secure_store", THREADED_MODULES, syncs_files=True),
+            mock.patch.multiple(server, **hooks),
+            mock.patch.multiple(witness_server, **hooks),
+            mock.patch.object(audit_log, "Sink", create_sink),
+            mock.patch.object(HostClocks, "boot_id", _boot_id),
+            mock.patch.object(link, "_send_alert"),  # It opens a real socket.
+            mock.patch.object(connection, "WAL_BYTES", 4096),  # Each crash copies this file.
+            # aiohttp expires idle connections by this clock, which would make runs differ.
+            mock.patch("aiohttp.connector.monotonic", loop.time, create=True),
+        ):
+            stack.enter_context(patch)
+        yield
