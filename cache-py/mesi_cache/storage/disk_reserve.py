@@ -15,6 +15,8 @@ from mesi_cache.vendor.nodekit.system.files import unlink
 
 DISK_FULL = "the disk is full"
 NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+WRITE_RESERVE_BYTES = 1 << 20
+STARTUP_RESERVE_BYTES = 1 << 18
 
 
 class DiskReserve:
@@ -28,12 +30,12 @@ class DiskReserve:
     @classmethod
     def for_writes(cls, directory: Path) -> DiskReserve:
         """Return the reserve that lets writes in progress complete."""
-        return cls(directory / "reserve.bin", 1 << 20)
+        return cls(directory / "reserve.bin", WRITE_RESERVE_BYTES)
 
     @classmethod
     def for_startup(cls, directory: Path) -> DiskReserve:
         """Return the reserve that lets the node start."""
-        return cls(directory / "reserve-start.bin", 1 << 18)
+        return cls(directory / "reserve-start.bin", STARTUP_RESERVE_BYTES)
 
     def allocate(self, min_free: int = 0) -> bool:
         """Create the file if that leaves `min_free` bytes free. Return whether it exists."""

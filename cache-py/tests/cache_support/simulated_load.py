@@ -1,0 +1,185 @@
+"""Applications that use the shipped client in a simulation, and the checks of their results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Hashable
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from typing import Any
+
+from cache_support.simulated_servers import WAIT_LIMIT_S, Servers
+from mesi_cache import CacheClient, CacheUnavailable, VersionMismatch
+from testkit.checkers.linearizable import Register, VersionedRegister, check
+from testkit.checkers.models import ILLEGAL
+from testkit.history import History, Operation
+
+APPLICATIONS = 3
+CALLS_PER_CLIENT = 40
+EXPIRY_TOLERANCE_S = 0.1
+
+
+class EvictableRegister(VersionedRegister):
+    """A versioned register whose value may be deleted at any time."""
+
+    def step(self, state: Any, operation: Operation) -> Hashable:
+        next_state = super().step(state, operation)
+        may_create = operation.kind == "cas" and not operation.argument["expected_version"]
+        if next_state is ILLEGAL or (may_create and operation.status == "unknown"):
+            return super().step((None, 0, state[2]), operation)
+        return next_state
+
+
+class Load:
+    """The applications of one run.
+
+    Registers get reads, writes, compare-and-sets and deletes. Counters get reads and increments.
+    The busy keys provoke races. The others are written so rarely that a lost write is not hidden by
+    the next one.
+
+    Attributes:
+        expiry_disruptions: Counts the events after which a value may expire at another time.
+    """
+
+    def __init__(self, cluster: Servers, *, may_evict: bool) -> None:
+        self._cluster = cluster
+        self._loop = cluster.loop
+        self._rng = cluster.loop.rng
+        self._coverage = cluster.loop.coverage
+        self._may_evict = may_evict
+        self.history = History(clock=lambda: int(self._loop.time() * 1e6))
+        self.expiry_disruptions = 0
+        self._numbers = count(1)
+        self._may_call = asyncio.Event()
+        self._calls_in_flight = 0
+        self._tasks: list[asyncio.Task[None]] = []
+        self.use_new_keys()
+
+    def use_new_keys(self) -> None:
+        """Continue with keys that have no history."""
+        prefix = next(self._numbers)
+        self.keys = [f"{prefix}:register{index}" for index in range(12)]
+        self._busy_keys = self.keys[:3]
+        if not self._may_evict:  # An increment with an unknown outcome could not be checked.
+            self.keys += [f"{prefix}:counter{index}" for index in range(3)]
+            self._busy_keys.append(self.keys[-1])
+
+    def start(self) -> None:
+        """Start the applications. An exception in one of them ends the run."""
+        self._may_call.set()
+        applications = [self._run_application(f"app{index}") for index in range(APPLICATIONS)]
+        for application in (*applications, self._check_expiry()):
+            task = self._loop.process("application").spawn(application)
+            task.add_done_callback(lambda task: task.result())
+
+    async def pause(self) -> None:
+        """Let the calls in flight finish, and start no further ones."""
+        self._may_call.clear()
+        async with asyncio.timeout(WAIT_LIMIT_S):
+            while self._calls_in_flight:  # noqa: ASYNC110 - virtual time
+                await asyncio.sleep(0.01)
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Make no calls during the block."""
+        await self.pause()
+        yield
+        self._may_call.set()
+
+    async def _run_application(self, name: str) -> None:
+        rng, versions = self._rng, dict[str, int]()
+        while True:
+            members = self._cluster.members
+            # A client that does not route to the homes makes its node cache other nodes' keys.
+            hosts = rng.choice(((), rng.sample(members, len(members)), [rng.choice(members)]))
+            async with self._cluster.client(hosts, timeout=rng.choice((1, 5, 10))) as cache:
+                for _ in range(CALLS_PER_CLIENT):
+                    while not self._may_call.is_set():
+                        await self._may_call.wait()
+                    self._calls_in_flight += 1
+                    await self._call(cache, name, versions)
+                    self._calls_in_flight -= 1
+                    await asyncio.sleep(rng.choice((0, 0, 0.002, 0.05, 0.4)))
+
+    async def _call(self, cache: CacheClient, name: str, versions: dict[str, int]) -> None:
+        rng, number = self._rng, next(self._numbers)
+        key = rng.choice(self._busy_keys if rng.random() < 0.7 else self.keys)
+        options = {"idempotency_key": f"call{number}"} if rng.random() < 0.2 else {}
+        kinds = ("incr",) if "counter" in key else ("write", "write", "cas", "cas", "delete")
+        argument: Any = None
+        call: Awaitable[Any]
+        match kind := "read" if rng.random() < 0.5 else rng.choice(kinds):
+            case "read":
+                call = _read(cache, key)
+            case "incr":
+                argument, call = 1, cache.incr(key, **options)
+            case "write":
+                argument, call = number, cache.set(key, number, **options)
+            case "cas":
+                argument = {"expected_version": versions.get(key, 0), "value": number}
+                call = cache.cas(key, versions.get(key, 0), number, **options)
+            case _:
+                call = cache.delete(key, **options)
+        operation = self.history.invoke(name, kind, key, argument)
+        try:
+            self.history.ok(operation, await call)
+        except VersionMismatch as error:
+            self.history.ok(operation, False)
+            versions[key] = error.version
+            self._coverage.hit("mismatches")
+        except CacheUnavailable as error:
+            has_no_effect = error.definite or kind == "read"
+            (self.history.fail if has_no_effect else self.history.unknown)(operation, info=error)
+            self._coverage.hit("definite failures" if has_no_effect else "unknown outcomes")
+        else:
+            self._coverage.hit(kind)
+
+    async def _check_expiry(self) -> None:
+        """Write values with a TTL, and check that each expires neither early nor late."""
+        while True:
+            await asyncio.sleep(0.5)
+            await self._may_call.wait()
+            with suppress(CacheUnavailable):
+                async with self._cluster.client([self._rng.choice(self._cluster.members)]) as cache:
+                    await self._watch_expiry(cache, self._rng.choice((0.5, 4)))
+
+    async def _watch_expiry(self, cache: CacheClient, ttl_s: float) -> None:
+        key, now_s = f"brief{next(self._numbers)}", self._loop.time
+        disruptions, earliest_s = self.expiry_disruptions, now_s() + ttl_s - EXPIRY_TOLERANCE_S
+        await cache.set(key, 1, ttl=ttl_s)
+        latest_s = now_s() + ttl_s + EXPIRY_TOLERANCE_S
+        while True:
+            await asyncio.sleep(self._rng.uniform(0, ttl_s / 2))
+            started_s = now_s()
+            value = await cache.get(key)
+            if disruptions != self.expiry_disruptions:
+                return
+            if value is None:
+                assert self._may_evict or now_s() >= earliest_s, f"{key} has expired early"
+                self._coverage.hit("expiries")
+                return
+            assert started_s <= latest_s, f"{key} is served {started_s - latest_s} s too long"
+
+    async def read_everywhere(self) -> dict[str, Any]:
+        """Read all keys through each member, which must succeed. Return the last results."""
+        results = {}
+        for host in self._cluster.members:
+            async with self._cluster.client([host], timeout=10) as cache:
+                for key in self.keys:
+                    operation = self.history.invoke("operator", "read", key)
+                    results[key] = await _read(cache, key)
+                    self.history.ok(operation, results[key])
+        return results
+
+    def check(self) -> None:
+        """Require that the history is linearizable."""
+        registers = [each for each in self.history if "register" in each.key]
+        check(registers, EvictableRegister() if self._may_evict else VersionedRegister()).require()
+        check([each for each in self.history if "counter" in each.key], Register()).require()
+
+
+async def _read(cache: CacheClient, key: str) -> Any:
+    entry = await cache.entry(key)
+    if entry is None:
+        return None
+    return entry.value if "counter" in key else {"value": entry.value, "version": entry.version}
