@@ -55,7 +55,7 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
     process.tune_garbage_collector()
     await stop.wait()
     if halted.is_set():
-        log.error("halted after a fatal storage error")
+        log.error("halted after a fatal error")
         return 1
     log.info("stopping")
     await member.stop(LINGER_S)

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from mesi_cache.api import documented_responses as documented
 from mesi_cache.api import responses, schemas
+from mesi_cache.api.routes import Handlers
 from mesi_cache.vendor.nodekit.http.routes import Route
-
-if TYPE_CHECKING:
-    from mesi_cache.api.routes import Handlers
 
 _COMMON_ERRORS = {
     400: "Invalid request",

@@ -17,7 +17,6 @@ import msgspec
 
 from mesi_cache.api import compound, responses, schemas
 from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
-from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.schemas import check_key, convert, decode_json, queried_write_id
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
@@ -348,10 +347,6 @@ class Handlers:
             Route("GET", PEER_NAME, self.peer_name, "", None),
             Route("POST", PEER_JOIN, self.peer_join, "", None),
         )
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for clients and operators."""
-        return build_routes(self)
 
 
 def check_secret(request: Request, secret: bytes | None) -> None:

@@ -79,6 +79,7 @@ from mesi_cache.core.replication.messages import (
 from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
+from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 _COHERENCE_TYPES = frozenset(get_args(ToHome | ToCache))
 
@@ -285,6 +286,18 @@ class Machine:
             and step.now_ms >= self.directory.grants_from_ms
         )
 
+    @property
+    def is_copying_keys(self) -> bool:
+        """Whether this member may be exporting or importing pages of keys.
+
+        Main memory must not remove tombstones or expired values meanwhile. A removed record could
+        neither block the import of an older value nor be exported.
+        """
+        replication = self.replication
+        is_in_copying_view = replication.view.can_copy and replication.is_in_view
+        is_handing_over = bool(self.membership.members.previous)
+        return is_handing_over or (is_in_copying_view and not replication.is_retired)
+
     def _on_handover_response(
         self, step: Step, source: str, message: OutcomesResponse | RecordResponse | PageResponse
     ) -> None:
@@ -400,6 +413,8 @@ class Machine:
         self, step: Step, epoch: int, grants_from_ms: float, possible_holders: Collection[str]
     ) -> None:
         """Drop all copies and directory entries, as a restart would."""
+        if epoch <= self.epoch:
+            raise InvariantViolation(f"the epoch must increase, but {epoch} follows {self.epoch}")
         self.epoch = self.incarnations[self._me] = epoch
         self._waiting_requests.clear()
         self.directory.reset(epoch, grants_from_ms, sorted(possible_holders))

@@ -174,7 +174,7 @@ class EmbeddedMember:
 
         Raises:
             RuntimeError: The node is not running.
-            CacheUnavailable: The node has halted after a storage error.
+            CacheUnavailable: The node has halted after a fatal error.
         """
         forking.check()
         if self.halted:
@@ -224,8 +224,8 @@ class EmbeddedMember:
             raise CacheUnavailable(blocked, self.config.url) from None
 
     def _halt(self) -> None:
-        """Stop serving after a storage error, as if the process had crashed."""
-        log.error("the cache node has stopped: its data directory failed")
+        """Stop serving after a fatal error, as if the process had crashed."""
+        log.error("the cache node has stopped: its data directory or a safety check failed")
         self.halted = True
         self._on_change()
 

@@ -22,8 +22,8 @@ from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
-from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import DeleteRequest, DeleteResponse
 
@@ -80,21 +80,20 @@ class BulkDeleter:
     async def _delete(self, request: DeleteRequest) -> _Result:
         """Delete the uncached keys as their home, and wait until that is durable."""
         machine, memory, epoch = self._machine, self._memory, self._machine.epoch
-        records = await memory.read_current(request.keys)
+        records = await memory.loader.read_current(request.keys)
         step = self._driver.step()
         is_in_time = 0 <= step.now_ms - request.listed_ms < REQUEST_TTL_MS
         if records is None or not is_in_time or machine.epoch != epoch:
             return 0, request.keys
-        machine.directory.write_block_reason = memory.write_block_reason
         result = machine.delete_uncached(step, dict(zip(request.keys, records, strict=True)))
         self._driver.execute(step)
         # This also waits for earlier deletes, whose keys were skipped because they have no value.
-        position, replication = memory.appended, machine.replication
+        position, replication = memory.log.appended, machine.replication
         last_batch = replication.shipper.last_index
         deadline_ms = step.now_ms + REPLY_TIMEOUT_S * 1000
         # A new epoch stops the wait for a backup, although the backup may lack the deletes.
         while machine.epoch == epoch and now_ms() < deadline_ms:
-            if memory.committed >= position and replication.shipper.is_confirmed(last_batch):
+            if memory.log.committed >= position and replication.shipper.is_confirmed(last_batch):
                 return result
             await asyncio.sleep(POLL_INTERVAL_S)
         return None

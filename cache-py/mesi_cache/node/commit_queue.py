@@ -16,6 +16,7 @@ from mesi_cache.core.replication.messages import (
     Replicated,
 )
 from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable
+from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 MAX_QUEUED_STEPS = 20_000
 COMMIT_TIMEOUT_MS = 800  # Added to the core's 4 s timeout, this stays below the 5 s guarantee.
@@ -44,6 +45,10 @@ class CommitQueue:
             False if the queue is full and the step has no log entries. Its messages are then
             dropped, as the network might drop them, and the caller must respond to its clients.
         """
+        if position < self.last_position:
+            raise InvariantViolation(
+                f"steps are released in log order, but {position} follows {self.last_position}"
+            )
         if len(self._steps) >= MAX_QUEUED_STEPS and not (step.log or step.has_background_work):
             return False
         self._steps.append((position, step.now_ms, step))

@@ -1,7 +1,7 @@
 """Detection of a data directory that is outdated because the member has since run from another.
 
 Such a directory may hold values that were overwritten in the meantime. It cannot reveal that by
-itself, so the peers act as witnesses. A process is identified by its *start epoch*:
+itself, so the peers record its starts. A process is identified by its *start epoch*:
 
 1. On each new connection, a peer reports the latest start epoch that it has recorded for this
    member.
@@ -25,8 +25,9 @@ from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.state import ViewState
 from mesi_cache.node.driver import Driver
-from mesi_cache.node.tasks import BackgroundTasks
-from mesi_cache.storage.main_memory import OUTDATED_DIRECTORY, MainMemory
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.tasks import BackgroundTasks
+from mesi_cache.storage.transfer import OUTDATED_DIRECTORY
 from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import StartAnnouncement, StartRecord
 
@@ -47,19 +48,38 @@ class DirectoryCheck:
         self._driver = driver
         self._peers = peers
         self._file = memory.replication_file
-        self._start_epoch = memory.epoch
+        self._start_epoch = memory.epochs.epoch
         self._tasks = BackgroundTasks("checking the data directory", driver.halt)
         self._check_lock = asyncio.Lock()
-        self._witnesses: set[str] = set()  # Peers that have recorded this start.
+        self._confirming_peers: set[str] = set()  # Peers that have recorded this start.
         self._progress = asyncio.Event()
-        self.warning = ""
+        # False until the reachable peers have vouched for the directory, or it has been emptied.
+        self.is_verified = False
+        self.warning = ""  # Describes the discarded directory, or is empty if there was none.
 
-    async def wait_for_peers(self) -> None:
+    def start(self) -> None:
+        """Resume the suspended core once no peer has reported the directory as outdated."""
+        if self._peers.addresses:
+            self._tasks.spawn(self._resume_after_check())
+        else:
+            self._resume()
+
+    async def _resume_after_check(self) -> None:
+        await self._wait_for_peers()
+        self._resume()
+
+    def _resume(self) -> None:
+        self.is_verified = True
+        step = self._driver.step()
+        self._machine.resume(step, self._peers.replicating)
+        self._driver.execute(step)
+
+    async def _wait_for_peers(self) -> None:
         """Wait until every reachable peer has vouched for this directory and recorded the start."""
         await self._peers.all_dialed.wait()
         with suppress(TimeoutError):  # A late report is still acted on.
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                while not self._witnesses.issuperset(self._peers.replicating):
+                while not self._confirming_peers.issuperset(self._peers.replicating):
                     await self._progress.wait()
                     self._progress.clear()
         async with self._check_lock:
@@ -81,7 +101,7 @@ class DirectoryCheck:
     def on_record(self, name: str, record: StartRecord) -> None:
         """Compare a peer's record of this member with the history of this directory."""
         if record.start_epoch == self._start_epoch:
-            self._witnesses.add(name)
+            self._confirming_peers.add(name)
             self._progress.set()
         else:
             self._tasks.spawn(self._check(name, record.start_epoch))
@@ -112,12 +132,12 @@ class DirectoryCheck:
         log.warning("%s", self.warning)
         # Drop every copy first, because the values that this home has granted may be stale.
         machine.suspend()
-        epoch = await memory.next_epoch()
+        epoch = await memory.epochs.advance()
         self._driver.begin_epoch(epoch)
         step = self._driver.step()
         machine.restart_blank(step, epoch)
         self._driver.execute(step)
-        await memory.set_aside()
+        await memory.transfer.set_aside(directory / OUTDATED_DIRECTORY)
         data_since = max(epoch, recorded_epoch)
         await self._file.update(
             lambda state: replace(state, views=ViewState(is_blank=True), data_since=data_since)

@@ -61,7 +61,7 @@ class Evictor:
         """Evict values whenever `usage` exceeds its limit, until canceled."""
         placement = self._machine.placement
         while True:
-            await self._memory.wait_until_over_limit()
+            await self._memory.unsaved.wait_until_over_limit()
             is_current = not self._failover.has_obsolete_keys
             has_progress = is_current and await self._remove_expired(usage)
             if not has_progress and self._excess_bytes(usage) > 0:
@@ -142,7 +142,7 @@ class Evictor:
         for key in (*backups, *in_use):
             usage.defer(key)  # Let the next round examine other keys.
             if last_uses.get(key):
-                self._memory.record_use(key)
+                self._memory.unsaved.record_use(key)
         return victims
 
     def _last_local_use(self, key: str) -> int:

@@ -3,8 +3,6 @@
 Every input follows the same path: run the core, append to the log, send messages, and respond to
 clients. All of this runs on one event loop with no `await` between an input and its effects, so a
 client disconnect or a canceled handler cannot interrupt it halfway.
-
-A *line* is this node's copy of a key, and *main memory* is the node's durable storage.
 """
 
 from __future__ import annotations
@@ -12,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from typing import Concatenate, ParamSpec
 
 from msgspec.structs import replace
 
@@ -29,15 +28,19 @@ from mesi_cache.node.commit_queue import (
     take_early_messages,
     take_failures,
 )
+from mesi_cache.node.directory_check import DirectoryCheck
 from mesi_cache.node.failover import Failover
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.node.watchers import LineWatchers
+from mesi_cache.storage.checkpoints import SaveInputs
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
 from mesi_cache.transport.peers import Peers
+from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 log = logging.getLogger(__name__)
+P = ParamSpec("P")
 
 MIN_TICK_DELAY_MS = 5
 TICK_INTERVAL_MS = 20  # The shortest interval between two ticks.
@@ -50,7 +53,9 @@ class StepExecutor:
     Attributes:
         calls: The client calls in flight, by the core's token.
         watchers: The callers that wait for a line to change.
-        is_stopping: Whether the node is shutting down or has halted.
+        is_stopping: Whether the node is shutting down or has halted. It then rejects new calls.
+        is_halted: Whether a fatal error has occurred. No effect leaves the node afterward, and the
+            core's state must not be saved, because it may include writes that were never logged.
     """
 
     def __init__(
@@ -70,6 +75,7 @@ class StepExecutor:
         self.calls: dict[int, Listener] = {}
         self.watchers = LineWatchers()
         self.is_stopping = False
+        self.is_halted = False
         self._drained: asyncio.Future[None] | None = None  # Resolved when `calls` is empty.
         self._commit_queue = CommitQueue()
         self._overdue_timer: asyncio.TimerHandle | None = None
@@ -86,27 +92,56 @@ class StepExecutor:
         membership: MembershipChanges,
         failover: Failover,
         cluster_view: ClusterView,
+        directory_check: DirectoryCheck,
     ) -> None:
         """Connect the receivers of the effects, and start main memory's background tasks."""
         self._peers = peers
         self._membership = membership
         self._failover = failover
         self._cluster_view = cluster_view
-        self._memory.start(
-            on_committed=self._on_committed,
-            on_loaded=self._on_loaded,
+        inputs = SaveInputs(
             applied_rows=lambda: list(self._machine.directory.applied.rows()),
-            on_failure=lambda _: self.halt(),
+            # The writes of an outdated data directory must not reach an origin.
+            may_save=lambda: directory_check.is_verified and not self.is_halted,
+            may_collect=lambda: not self._machine.is_copying_keys,
+        )
+        self._memory.start(
+            inputs, on_committed=self._on_committed, on_loaded=self._on_loaded, on_failure=self.halt
         )
 
     # --- Steps ---
 
     def step(self) -> Step:
-        """Create an empty step at the current time."""
-        return Step(now_ms(), self._memory.clock.now_ms())
+        """Create an empty step at the current time, and update the core's view of storage."""
+        memory = self._memory
+        self._machine.directory.write_block_reason = memory.write_block_reason
+        return Step(now_ms(), memory.clock.now_ms())
+
+    def run(
+        self, handle_input: Callable[Concatenate[Step, P], None], *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Let `handle_input` pass an input to the core in a new step, and execute that step.
+
+        Callbacks of timers and connections must use this method. Their exceptions are only logged,
+        so a broken invariant would not stop the node.
+        """
+        step = self.step()
+        try:
+            handle_input(step, *args, **kwargs)
+        except InvariantViolation as violation:
+            self._halt_for(violation)
+        self.execute(step)
 
     def execute(self, step: Step) -> None:
         """Append the step's log entries, and release its other effects once they are durable."""
+        if self.is_halted:
+            return
+        try:
+            self._execute(step)
+        except InvariantViolation as violation:
+            self._halt_for(violation)
+
+    def _execute(self, step: Step) -> None:
         self._machine.finish(step)
         if step.log:
             try:
@@ -118,13 +153,13 @@ class StepExecutor:
         else:
             # A step without log entries may still reveal an earlier, uncommitted write.
             position = self._commit_queue.last_position
-        if position <= self._memory.committed:
+        if position <= self._memory.log.committed:
             self._release(step)
             return
         self._respond(take_failures(step))
         for target, message in take_early_messages(step):
             self._peers.send(target, message)
-        if self._memory.is_stalled:  # The stall may be long, and reads must continue.
+        if self._memory.log.is_stalled:  # The stall may be long, and reads must continue.
             self._release_around_stall(position, step)
             return
         if not self._commit_queue.add(position, step):
@@ -195,7 +230,9 @@ class StepExecutor:
     # --- Main memory ---
 
     def _on_committed(self) -> None:
-        for step in self._commit_queue.pop_committed(self._memory.committed):
+        for step in self._commit_queue.pop_committed(self._memory.log.committed):
+            if self.is_halted:
+                return
             self._release(step)
 
     def _on_loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
@@ -213,19 +250,21 @@ class StepExecutor:
 
     def _load(self, step: Step) -> None:
         if step.load:
-            self._ready_records.extend(self._memory.load(self._membership.route_loads(step.load)))
+            self._ready_records.extend(
+                self._memory.loader.load(self._membership.route_loads(step.load))
+            )
 
     # --- Interface for the background activities ---
 
     def load_locally(self, keys: Sequence[str]) -> None:
         """Load `keys` from this node's own main memory."""
-        self._ready_records.extend(self._memory.load(keys))
+        self._ready_records.extend(self._memory.loader.load(keys))
         self._drain_loopback()
 
     def begin_epoch(self, epoch: int) -> None:
         """Discard the messages and loads of the previous epoch, and announce the new one."""
         self._membership.cancel_loads()
-        self._memory.cancel_loads()
+        self._memory.loader.cancel()
         self._commit_queue.discard_messages()
         self._loopback.clear()
         self._ready_records.clear()
@@ -240,7 +279,6 @@ class StepExecutor:
             while self._loopback or self._ready_records:
                 step = self.step()
                 messages, self._loopback = self._loopback, []
-                self._machine.directory.write_block_reason = self._memory.write_block_reason
                 for message in messages:
                     self._machine.receive(step, self._me, self._machine.epoch, message)
                 if self._ready_records:
@@ -277,20 +315,24 @@ class StepExecutor:
 
     def _tick(self) -> None:
         self._timer, self._timer_at_ms = None, float("inf")
-        step = self.step()
-        self._earliest_tick_ms = step.now_ms + TICK_INTERVAL_MS
+        self._earliest_tick_ms = now_ms() + TICK_INTERVAL_MS
         try:
-            self._machine.tick(step)
-            self.execute(step)
+            self.run(self._machine.tick)
         finally:
             self.schedule_tick()  # An error must not stop the heartbeats and the retries.
 
     # --- Shutdown ---
 
     def halt(self) -> None:
-        """Stop immediately, as in a crash, because durability can no longer be guaranteed."""
-        self.is_stopping = True
+        """Stop immediately, as in a crash, because the state can no longer be trusted."""
+        self.is_stopping = self.is_halted = True
+        self.stop()
         self._on_halt()
+
+    def _halt_for(self, violation: InvariantViolation) -> None:
+        if not self.is_halted:
+            log.error("%s", violation, exc_info=violation)
+            self.halt()
 
     async def wait_for_calls(self, timeout_s: float) -> None:
         """Wait until no client call is in flight, for at most `timeout_s`."""

@@ -20,8 +20,8 @@ from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.replication.view import View
 from mesi_cache.core.step import Step
 from mesi_cache.node.driver import Driver
-from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import Peers
 
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ class Failover:
             is_new_term = machine.starts_new_term(state)
             try:
                 await memory.replication_file.update(lambda stored: replace(stored, views=state))
-                epoch = await memory.next_epoch() if is_new_term else machine.epoch
+                epoch = await memory.epochs.advance() if is_new_term else machine.epoch
             except OSError as e:
                 if not has_warned:
                     log.warning("cannot store the view, will retry: %s", e.strerror or e)
@@ -89,7 +89,6 @@ class Failover:
         if new_epoch is not None:
             self._driver.begin_epoch(new_epoch)
         self._machine.view_saved(step, state, new_epoch or self._machine.epoch)
-        self._memory.is_copying = replication.view.can_copy
         if len(replication.view.intact) == len(self._machine.membership.members.names):
             self.degraded_since_ms = None
         elif self.degraded_since_ms is None:
@@ -117,7 +116,7 @@ class Failover:
         if not replication.is_current(view_number):
             return
         me, holders = self._machine.settings.me, replication.placement.holders
-        await self._memory.keep_only(
+        await self._memory.transfer.keep_only(
             lambda key: me in holders(key), lambda: replication.is_current(view_number)
         )
         if replication.is_current(view_number):
@@ -130,7 +129,7 @@ class Failover:
         if not replication.is_current(request.view_number) or request.after is None:
             return
         is_needed = replication.keys_for(learner)
-        content = await self._memory.export_page(request.after, is_needed)
+        content = await self._memory.transfer.export_page(request.after, is_needed)
         if replication.is_current(request.view_number):
             step = self._driver.step()
             page = CopyPage(request.members_version, request.view_number, request.after, *content)
@@ -140,7 +139,7 @@ class Failover:
     async def _copy_in(self, replication: Replication, home: str, page: CopyPage) -> None:
         if not replication.is_current(page.view_number):
             return
-        await self._memory.import_page(page.rows, page.last_uses)
+        await self._memory.transfer.import_page(page.rows, page.last_uses)
         step = self._driver.step()
         replication.page_stored(step, home, page)
         self._driver.execute(step)

@@ -90,7 +90,7 @@ class Inspection:
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
         lines, owned = self._machine.cache.lines, self._machine.cache.owned
-        usage, backups = self._memory.usage, self._backup_status.state(now_ms())
+        usage, backups = self._memory.unsaved.usage, self._backup_status.state(now_ms())
         states = {**owned, "S": len(lines) - sum(owned.values())}
         return metrics.as_json(
             self._metrics, self._machine.counts, len(lines), self._config.capacity, states
@@ -125,7 +125,7 @@ class Inspection:
             "lease_ms": self._config.lease_ms,
             "policy": self._config.policy,
             "write_policy": self._config.write_policy,
-            "store_trouble": self._memory.outage_reason or None,
+            "store_trouble": self._memory.checkpoints.outage_reason or None,
             "store_warnings": self._memory.warnings,
             "ready": ready,
             "version": __version__,
@@ -178,7 +178,7 @@ class Inspection:
             return Unavailable(True, "The key's home is not serving at the moment")
         entry = self._machine.directory.entries.get(key)
         if entry is None or entry.state in ("N", "BUSY_LOAD"):  # The record is not loaded.
-            record = await self._memory.peek(key)
+            record = await self._memory.loader.peek(key)
             entry = self._machine.directory.entries.get(key) or entry  # Possibly loaded by now.
             if isinstance(record, StoreUnavailableError):
                 return Unavailable(True, f"The store is unavailable: {record}")

@@ -115,7 +115,7 @@ class KeyListing:
         If the members disagreed on the assignment, a key could be missing from every part.
         """
         if self._scope_id() == request.scope:
-            keys = await self._memory.list_keys(request.prefix, request.after, PAGE_SIZE)
+            keys = await self._memory.loader.list_keys(request.prefix, request.after, PAGE_SIZE)
             if self._scope_id() == request.scope:
                 return KeysResponse(request.request_id, keys, now_ms())
         return KeysResponse(request.request_id, None)

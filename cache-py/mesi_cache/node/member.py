@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from mesi_cache import __version__
 from mesi_cache.api import documented_responses
+from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.metrics import Metrics
@@ -124,7 +125,7 @@ class Member:
 
         Args:
             resources: The result of `open_member`.
-            on_halt: Called after a fatal storage error. The member must then be stopped.
+            on_halt: Called after a fatal error. The member must then be stopped.
             transition_log_level: The log level of line transitions.
             routes: Additional HTTP routes.
             expect_replacement: Whether unreachable members on this host are likely to be replaced
@@ -135,7 +136,7 @@ class Member:
         """
         config, memory = resources.config, resources.memory
         if len(memory.members_file.members.names) > 1:
-            await memory.wait_for_epoch()
+            await memory.epochs.wait_for_clock()
         metrics, hub = Metrics(), EventHub()
         tls = TlsContexts(config.tls) if config.tls else None
         node = NodeDriver(
@@ -149,7 +150,12 @@ class Member:
         )
         state = memory.members_file.state
         hello = PeerHello(
-            state.me, config.node_id, state.cluster, memory.epoch, config.url, hosted_by=hosted_by
+            state.me,
+            config.node_id,
+            state.cluster,
+            memory.epochs.epoch,
+            config.url,
+            hosted_by=hosted_by,
         )
         client_ssl = tls.client if tls else None
         peers = Peers(
@@ -166,7 +172,7 @@ class Member:
         handlers = Handlers(
             node, metrics, config.scheme, config.cluster_secret, offload_parsing=offload_parsing
         )
-        all_routes = (*handlers.routes(), *routes)
+        all_routes = (*build_routes(handlers), *routes)
         server.serve(
             Api(
                 SERVER_NAME,

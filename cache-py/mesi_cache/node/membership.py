@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
 
@@ -40,10 +39,10 @@ from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
-from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import StoredMembership, first_url, is_initial_member
 from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
 
@@ -205,7 +204,7 @@ class MembershipChanges:
             "node stored are lost, unless they have backups or --store is external",
             hello.node_id,
         )
-        await self._memory.set_version_floor(int(time.time() * 1000))
+        await self._memory.transfer.raise_version_floor()
 
     # --- Effects requested by the core ---
 
@@ -234,14 +233,13 @@ class MembershipChanges:
         needs_reset = machine.needs_new_epoch(members)
         if needs_reset:
             should_keep = machine.prepare_adoption(members)
-            memory.is_copying = False
             if self._me in old_members.names:
-                await memory.keep_only(should_keep)
+                await memory.transfer.keep_only(should_keep)
         if members.lost:
-            await memory.set_version_floor(int(time.time() * 1000))
+            await memory.transfer.raise_version_floor()
         cluster = self._cluster or self._joining_cluster
         await memory.update_membership(lambda state: state.with_members(members, cluster))
-        epoch = await memory.next_epoch() if needs_reset else memory.epoch
+        epoch = await memory.epochs.advance() if needs_reset else memory.epochs.epoch
         # There is no await below, so the switch is atomic.
         self._cluster = cluster
         if self._adopting is members:
@@ -283,21 +281,23 @@ class MembershipChanges:
             self._connect_members(members)
             if not self._machine.replication.view.number:  # A view deletes them by itself.
                 home = self._machine.placement.home
-                await self._memory.keep_only(lambda key: home(key) == self._me)
+                await self._memory.transfer.keep_only(lambda key: home(key) == self._me)
 
     async def _hand_over(self, target: str, request: RecordRequest | PageRequest) -> None:
         if isinstance(request, RecordRequest):
-            record = await self._memory.peek(request.key)
+            record = await self._memory.loader.peek(request.key)
             if isinstance(record, StoreUnavailableError):
                 return  # The new home will retry.
             self._require_peers().send(target, RecordResponse(request.version, request.key, record))
             return
         home = self._machine.placement.home
-        page = await self._memory.export_page(request.after, lambda key: home(key) == target)
+        page = await self._memory.transfer.export_page(
+            request.after, lambda key: home(key) == target
+        )
         self._require_peers().send(target, PageResponse(request.version, request.after, *page))
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
-        await self._memory.import_page(page.rows, page.last_uses)
+        await self._memory.transfer.import_page(page.rows, page.last_uses)
         if page.next_cursor is None:
             await self._memory.update_membership(
                 lambda state: replace(state, received_from=[*state.received_from, source])
@@ -327,7 +327,7 @@ class MembershipChanges:
             task.cancel()
 
     async def _load_moving_key(self, key: str) -> None:
-        if await self._memory.has(key):
+        if await self._memory.transfer.has(key):
             self._driver.load_locally([key])
             return
         step = self._driver.step()

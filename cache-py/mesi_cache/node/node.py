@@ -30,9 +30,7 @@ from mesi_cache.core.messages import (
     ToHome,
 )
 from mesi_cache.core.replication.messages import Replicated
-from mesi_cache.core.step import (
-    Unavailable,
-)
+from mesi_cache.core.step import Step, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.bulk_delete import BulkDeleter
@@ -48,13 +46,11 @@ from mesi_cache.node.key_listing import KeyListing
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.peer_dispatch import PeerDispatcher
 from mesi_cache.node.settings import core_settings
-from mesi_cache.node.tasks import BackgroundTasks
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
-from mesi_cache.transport.wire import (
-    WireMessage,
-)
+from mesi_cache.transport.wire import WireMessage
 from mesi_cache.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
@@ -83,12 +79,12 @@ class NodeDriver(ClientCalls):
         transition_log_level: int = logging.INFO,
         replacement_ms: int = 0,
     ) -> None:
-        wait_ms, me = memory.lease_wait_ms, memory.members_file.state.me
+        wait_ms, me = memory.epochs.lease_wait_ms, memory.members_file.state.me
         stored = memory.replication_file.state
         machine = Machine(
             core_settings(config, me, stored.copies, replacement_ms),
             memory.members_file.members,
-            memory.epoch,
+            memory.epochs.epoch,
             applied=memory.restored.applied,
             idempotency_rows=memory.restored.idempotency_rows,
             grants_from_ms=now_ms() + wait_ms + STARTUP_GRACE_MS if wait_ms else 0.0,
@@ -147,32 +143,19 @@ class NodeDriver(ClientCalls):
             self._bulk_deleter,
         )
         machine.suspend()
-        memory.is_unverified = True
-        executor.start(peers, self.membership, self._failover, self._cluster_view)
+        executor.start(
+            peers, self.membership, self._failover, self._cluster_view, self._directory_check
+        )
         self.membership.start(peers)
         self._cluster_view.start(peers)
-        if memory.lease_wait_ms:
+        if memory.epochs.lease_wait_ms:
             self._wait_for_leases()
-        machine.start(executor.step(), lease_ms=memory.lease_wait_ms)
-        if peers.addresses:
-            self._tasks.spawn(self._resume_after_check())
-        else:
-            self._resume()
-        if memory.usage is not None:
+        machine.start(executor.step(), lease_ms=memory.epochs.lease_wait_ms)
+        self._directory_check.start()
+        if memory.unsaved.usage is not None:
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
-            self._tasks.spawn(evictor.run(memory.usage))
+            self._tasks.spawn(evictor.run(memory.unsaved.usage))
         executor.schedule_tick()
-
-    async def _resume_after_check(self) -> None:
-        await self._directory_check.wait_for_peers()
-        self._resume()
-
-    def _resume(self) -> None:
-        """Start to use the data directory, which no peer has reported as outdated."""
-        self._memory.is_unverified = False
-        step = self._executor.step()
-        self.machine.resume(step, self._require_peers().replicating)
-        self._executor.execute(step)
 
     def _wait_for_leases(self) -> None:
         """Poll until the leases from before the restart have expired or been recalled."""
@@ -186,7 +169,7 @@ class NodeDriver(ClientCalls):
     def _on_leases_expired(self) -> None:
         log.info("leases from before the restart have expired: granting copies again")
         self._executor.tick_now()
-        task = asyncio.ensure_future(self._memory.reset_longest_lease())
+        task = asyncio.ensure_future(self._memory.epochs.reset_longest_lease())
         task.add_done_callback(self._halt_on_error)
 
     def _halt_on_error(self, task: asyncio.Future[None]) -> None:
@@ -268,7 +251,7 @@ class NodeDriver(ClientCalls):
             return STOPPING
         if reason := self.membership.rejection_reason():
             return reason
-        is_looking = self.membership.is_discovering or self._memory.is_unverified
+        is_looking = self.membership.is_discovering or not self._directory_check.is_verified
         if is_looking or not self._require_peers().has_tried_all:
             return "Looking for the other members"
         backups_reason = self._backup_status.not_ready_reason(
@@ -279,10 +262,10 @@ class NodeDriver(ClientCalls):
         left_ms = self.machine.directory.grants_from_ms - now_ms()
         if left_ms > 0:
             return f"Waiting {left_ms:.0f} ms for leases from before the restart"
-        if not self._memory.store_checked:
+        if not self._memory.checkpoints.has_probed_store:
             return "Connecting to the store"
-        if self._memory.outage_reason:
-            return f"The store is unavailable: {self._memory.outage_reason}"
+        if self._memory.checkpoints.outage_reason:
+            return f"The store is unavailable: {self._memory.checkpoints.outage_reason}"
         return None
 
     def warnings(self) -> Sequence[str]:
@@ -299,26 +282,28 @@ class NodeDriver(ClientCalls):
 
     def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
         """Dispatch a batch of messages from one peer, and execute the resulting step."""
+        self._executor.run(self._dispatch, hello, messages)
+
+    def _dispatch(self, step: Step, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
         self._node_ids[hello.name] = hello.node_id
-        step = self._executor.step()
         # Requests are dropped while this peer may yet reveal that this node has lost its disk.
         may_reveal_disk_loss = self.membership.may_reveal_disk_loss(hello.name)
-        self.machine.directory.write_block_reason = self._memory.write_block_reason
         for message in messages:
             if type(message) in _FREQUENT_TYPES and not may_reveal_disk_loss:
                 self.machine.receive(step, hello.name, hello.incarnation, message)  # type: ignore[arg-type]  # Checked above.
             elif not (may_reveal_disk_loss and isinstance(message, GetS | GetM | Recalled)):
                 self._dispatcher.dispatch(step, hello, message)
-        self._executor.execute(step)
 
     def on_up(self, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
         self._node_ids[hello.name] = hello.node_id
         self.conflicts.clear()
         self._events.publish("peer_up", url=hello.url, id=hello.node_id)
-        step = self._executor.step()
         self.membership.on_up(hello)
         self._directory_check.on_up(hello.name)
+        self._executor.run(self._greet, hello)
+
+    def _greet(self, step: Step, hello: PeerHello) -> None:
         replication = self.machine.replication
         if hello.name in self._require_peers().replicating:
             replication.greet(step, hello.name)
@@ -326,7 +311,6 @@ class NodeDriver(ClientCalls):
             replication.may_have_missed_views = False  # A view would need this earlier release.
         self.machine.set_link_error(step, hello.name, "")
         self.machine.receive(step, hello.name, hello.incarnation, Hello())
-        self._executor.execute(step)
 
     def on_down(self, name: str) -> None:
         """Publish the loss of a connection."""
@@ -335,15 +319,11 @@ class NodeDriver(ClientCalls):
 
     def on_unreachable(self, name: str, reason: str) -> None:
         """Fail the calls that need an unreachable member, unless a backup can take over."""
-        step = self._executor.step()
-        self.machine.set_link_error(step, name, reason)
-        self._executor.execute(step)
+        self._executor.run(self.machine.set_link_error, name, reason)
 
     def on_reachable(self, name: str) -> None:
         """Resume sending requests to a member."""
-        step = self._executor.step()
-        self.machine.set_link_error(step, name, "")
-        self._executor.execute(step)
+        self._executor.run(self.machine.set_link_error, name, "")
 
     def on_moved(self, name: str, url: str) -> None:
         """Store a member's new address."""
@@ -388,8 +368,8 @@ class NodeDriver(ClientCalls):
         has_granted = (
             self.machine.replication.view.number or self.machine.directory.has_remote_copies()
         )
-        if earlier_leases_over and not has_granted:
-            await self._memory.reset_longest_lease(0)  # The next start need not wait.
+        if earlier_leases_over and not (has_granted or self._executor.is_halted):
+            await self._memory.epochs.reset_longest_lease(0)  # The next start need not wait.
         await self._memory.stop()
 
     @property

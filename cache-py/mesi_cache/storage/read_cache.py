@@ -25,6 +25,10 @@ class ReadCache:
     def __len__(self) -> int:
         return len(self._records)
 
+    def clear(self) -> None:
+        """Discard all records, because the store has changed in bulk."""
+        self._records, self.size_bytes = OrderedDict(), 0
+
     def get(self, key: str) -> Record | None:
         """Return the cached record of `key`, or None if the store must be read."""
         record = self._records.get(key)

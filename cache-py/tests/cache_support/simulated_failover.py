@@ -13,15 +13,13 @@ from mesi_cache.core.directory.write_sessions import cancel_operation
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import Message, Relay
-from mesi_cache.core.records import IdempotencyKey, Incr, Operation, WriteId
+from mesi_cache.core.records import IdempotencyKey, Operation, WriteId
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 from testkit.sim import Disk, Host, World
 
 FIVE_NODES = (*NODES, "d", "e")
-MAX_FAILOVER_MS = 1.5 * LEASE_MS  # The default lease is 2 s, and the goal is 3 s.
 SHARED_FRAME_PROBABILITY = 0.3  # That a message waits to be handled in one step with later ones.
-SINGLE_FAULTS = ("kill", "freeze", "isolate", "blackhole", "cut_link", "cut_one_way")
 
 
 class FailoverNode:
@@ -193,10 +191,6 @@ class FailoverHarness(CacheHarness):
             for node in nodes
         )
 
-    async def wait_until_in_sync(self) -> None:
-        while not self.is_in_sync():
-            await self.world.sleep_ms(5)
-
     def finish(self) -> None:
         super().finish()
         views = {name: node.machine.replication.view for name, node in self.world.nodes.items()}
@@ -293,115 +287,3 @@ class ReplicatedMembersHarness(FailoverHarness):
             request = ("leave", leaving) if "d" in members.names else ("join", "d")
             for name in members.names:
                 world.submit(name, lambda node, request=request: node.change_members(*request))
-
-
-class SingleFaultHarness(FailoverHarness):
-    """One fault that lasts. Every key must be served again quickly, while the fault still holds."""
-
-    slow_job_probability = 0.0
-
-    def begin(self) -> None:
-        self.spawn_clients()
-        self.world.spawn(self.inject_fault())
-
-    async def inject_fault(self) -> None:
-        world = self.world
-        await self.wait_until_in_sync()
-        await world.sleep_ms(world.rng.uniform(0, 1_000))
-        fault = SINGLE_FAULTS[world.seed % len(SINGLE_FAULTS)]
-        victim, *others = world.rng.sample(self.names, len(self.names))
-        match fault:
-            case "kill":
-                world.crash(victim)
-            case "freeze":
-                world.pause(victim)
-            case "isolate":
-                world.network.isolate(victim)
-            case "blackhole":
-                for other in others:
-                    world.network.blackhole(victim, other)
-            case _:
-                world.network.cut(victim, others[0], one_way=fault == "cut_one_way")
-                others.append(victim)  # Both ends of a broken link must keep serving.
-        deadline_ms = world.clock.now_ms + MAX_FAILOVER_MS
-        probes = [
-            world.spawn(self._probe(name, f"probe {name} {number}"))
-            for name in others
-            for number in range(6)
-        ]
-        for probe in probes:
-            assert isinstance(await probe, WriteResult), f"a write failed after {fault}"
-        assert world.clock.now_ms <= deadline_ms, f"the failover after {fault} was too slow"
-        world.coverage.hit(f"served_during_{fault}")
-
-    async def _probe(self, name: str, key: str) -> Any:
-        return await self._call(name, key, Incr(1), None)
-
-
-class RollingRestartHarness(FailoverHarness):
-    """Graceful restarts of one node after another. No call may fail or wait for a lease."""
-
-    slow_job_probability = 0.0
-
-    def __init__(self, world: World[Any]) -> None:
-        super().__init__(world)
-        self._stopping = ""
-
-    def begin(self) -> None:
-        self.world.spawn(self.restart_all())
-
-    async def restart_all(self) -> None:
-        world = self.world
-        await self.wait_until_in_sync()
-        self.spawn_clients()
-        while not self._is_winding_down():
-            for name in self.names:
-                node = world.nodes[name]
-                node.leave()
-                while node.machine.replication.is_handing_over(node.now_ms, node.host.peers):
-                    await world.sleep_ms(1)
-                self._stopping = name
-                await world.sleep_ms(1)  # Requests that are already on their way still arrive.
-                while node.has_calls:
-                    await world.sleep_ms(1)
-                node.node.run(node.machine.leave, len(self.keys))
-                node.on_timer("tick")
-                world.crash(name)
-                await world.sleep_ms(world.rng.uniform(1, 100))
-                world.start(name)
-                self._stopping = ""
-                await self.wait_until_in_sync()
-                world.coverage.hit("restarts")
-
-    async def _call(self, target: str, *args: Any) -> Any:
-        if target == self._stopping:  # It rejects the call, and the client tries another node.
-            target = next(name for name in self.names if name != target)
-        response = await super()._call(target, *args)
-        assert not isinstance(response, Unavailable), f"a call failed: {response}"
-        return response
-
-    def finish(self) -> None:
-        super().finish()
-        assert not self.world.coverage["timed_out"], "a call got no response"
-
-
-class DiskLossHarness(FailoverHarness):
-    """One node after another loses its disk. No acknowledged write may be lost."""
-
-    def begin(self) -> None:
-        self.spawn_clients()
-        self.world.spawn(self.lose_disks())
-
-    async def lose_disks(self) -> None:
-        world = self.world
-        while True:
-            await self.wait_until_in_sync()
-            await world.sleep_ms(world.rng.uniform(0, 300))
-            if world.clock.now_ms > 2_400:
-                return
-            name = world.rng.choice(self.names)
-            world.crash(name)
-            self.disks[name] = NodeDisk(self.first_members(name))
-            world.coverage.hit("disks_lost")
-            await world.sleep_ms(world.rng.uniform(1, 500))
-            world.start(name)

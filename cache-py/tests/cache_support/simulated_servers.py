@@ -20,6 +20,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import ExitStack
+from itertools import count, islice
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
@@ -31,6 +32,7 @@ from cache_support.simulated_disks import Host, WorkerLoop, simulated_disks
 from cache_support.simulated_workers import FakeListener
 from mesi_cache import CacheClient, config, server
 from mesi_cache.client import write_ids
+from mesi_cache.core.placement import Placement
 from mesi_cache.node import member
 from mesi_cache.vendor.nodekit.http import health
 from testkit.sim.machines import MAX_CONNECTIONS, simulated_system
@@ -105,6 +107,12 @@ class Servers:
 
     def url(self, host: Host) -> str:
         return f"http://10.0.0.{host.name.removeprefix('node')}:{PORT}"
+
+    def keys_at(self, host: Host, number: int) -> list[str]:
+        """Return keys whose home is `host`, while the cluster has its initial members."""
+        home = Placement(list(map(self.url, self.members))).home
+        keys = (f"key{index}" for index in count())
+        return list(islice((key for key in keys if home(key) == self.url(host)), number))
 
     def write_tokens(self, rights: dict[str, str]) -> None:
         """Replace the tokens file with one for the admin token and the given tokens."""
@@ -186,6 +194,15 @@ class Servers:
             assert self.loop.time() < deadline_s, f"still after {WAIT_LIMIT_S} s: {reason}"
             await asyncio.sleep(POLL_INTERVAL_S)
 
+    async def until_ready(self, host: Host) -> None:
+        """Wait until `/readyz` succeeds."""
+
+        async def problem() -> object:
+            status, body = await self.request(host, "/readyz")
+            return status != 200 and (host.name, status, body)
+
+        await self.until(problem)
+
     async def until_healthy(self, running: Sequence[Host] = ()) -> None:
         """Wait until the `running` members, by default all, are ready and have their backups."""
         hosts = running or self.members
@@ -204,13 +221,11 @@ class Servers:
                 views.add((body["version"], body["backups"]["view"]))
                 if state != expected or len(views) > 1:
                     return host.name, body
-            for host in hosts:
-                status, body = await self.request(host, "/readyz")
-                if status != 200:
-                    return host.name, status, body
             return None
 
         await self.until(problem)
+        for host in hosts:
+            await self.until_ready(host)
 
 
 class _LogMonitor(logging.Handler):

@@ -25,9 +25,9 @@ from mesi_cache import CacheNode, clock, operations
 from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
 from mesi_cache.memoize import computations
-from mesi_cache.node import member, membership
+from mesi_cache.node import member
 from mesi_cache.node.member import MemberResources, PortInUseError
-from mesi_cache.storage import main_memory, members_file
+from mesi_cache.storage import epoch_file, members_file, transfer
 from mesi_cache.vendor.nodekit.peers import clock_comparison, cluster_clock
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
@@ -102,7 +102,7 @@ class Workers:
         monkeypatch.setattr(cluster_clock, "clock", SimpleNamespace(seconds=self.now_s))
         monkeypatch.setattr(cluster_clock.HostClocks, "boot_id", lambda _: "simulated")
         # The name of a joining member contains the time, and determines which keys it stores.
-        readers = (membership, main_memory, members_file, operations, computations)
+        readers = (epoch_file, members_file, transfer, operations, computations)
         for module in (*readers, clock_comparison, cluster_clock):
             monkeypatch.setattr(module, "time", SimpleNamespace(time=self._wall_s))
         # The length of a generation affects message sizes, and thus the network's random choices.

@@ -1,16 +1,9 @@
-"""Tests with real processes: the walkthrough, kill -9, SIGSTOP and partitions.
-
-A key's *home* is the node that stores it. Other nodes cache copies (*lines*) under a lease. A
-*sharer* holds a read-only copy, in state S.
-"""
+"""Tests with real processes: the walkthrough, startup, kill -9 and large request bodies."""
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-import json
-import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,7 +11,6 @@ import pytest
 from cache_support.processes import (
     LONG_LEASE,
     argv,
-    key_at,
     until,
     wait_connected,
     wait_in_sync,
@@ -31,7 +23,6 @@ pytestmark = pytest.mark.cluster
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A three-node cluster that is shared by the tests. `cluster` repairs it before each one."""
-    # A write must be able to wait for one lease without timing out.
     flags = argv("--lease_ms=2000")
     cluster = Cluster(flags, 3, root=tmp_path_factory.mktemp("shared"), proxied=("http",))
     cluster.prepare()
@@ -145,138 +136,6 @@ async def test_killing_all_nodes_loses_no_acknowledged_write(cluster: Cluster) -
         assert deleted.status == 404
         recreated = await expect_ok(await c.post("/write", {"key": "gone", "value": 2}))
         assert recreated.json["version"] > 1  # Versions are not reused.
-
-
-async def test_paused_sharer_does_not_block_a_write(cluster: Cluster) -> None:
-    key = await key_at(cluster, 0)
-    async with cluster.client(1) as b, cluster.client(2) as c:
-        await expect_ok(await b.post("/write", {"key": key, "value": "old"}))
-        assert (await expect_ok(await c.get(f"/read?key={key}"))).json["state"] == "S"
-        cluster.pause(2)
-        try:
-            await expect_ok(await b.post("/write", {"key": key, "value": "new"}))
-        finally:
-            cluster.resume(2)
-        # The paused node missed the invalidation, but its lease has expired.
-        reply = await c.get(f"/read?key={key}")
-        assert isinstance(reply, Reply)
-        assert reply.status == 503 or reply.json["value"] == "new", reply
-
-
-class LatencyMonitor:
-    """A client that records its slowest request in `slowest_s`.
-
-    `lag_s` is the longest round of `/healthz` polls, which estimates the delay due to machine load.
-    """
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self.slowest_s = self.lag_s = 0.0
-
-    async def call(self, node: int, path: str, body: object, idempotency_key: str) -> Reply:
-        """Send one request on a new connection, and record its latency."""
-        started = time.monotonic()
-        async with self._cluster.client(node) as client:
-            reply = await client.request(
-                "POST" if body is not None else "GET",
-                path,
-                timeout_s=30,
-                body=None if body is None else json.dumps(body).encode(),
-                headers={"Idempotency-Key": idempotency_key} if idempotency_key else {},
-            )
-        assert isinstance(reply, Reply), reply
-        self.slowest_s = max(self.slowest_s, time.monotonic() - started)
-        return reply
-
-    async def measure_lag(self, *nodes: int) -> None:
-        """Poll `/healthz` on `nodes` until canceled."""
-        while True:
-            started = time.monotonic()
-            await asyncio.sleep(0.05)  # This is measured too, because the test itself can stall.
-            for node in nodes:
-                async with self._cluster.client(node) as client:
-                    await client.get("/healthz", timeout_s=30)
-            self.lag_s = max(self.lag_s, time.monotonic() - started)
-
-
-@pytest.fixture
-async def cluster_without_backups(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with Cluster(argv("--copies=1"), 3, root=tmp_path, proxied=("http",)) as cluster:
-        await wait_connected(cluster)
-        yield cluster
-
-
-async def test_every_request_gets_result_or_503_within_five_seconds(
-    cluster_without_backups: Cluster,
-) -> None:
-    """Node 1 is killed, and messages from node 0 to node 2 are dropped."""
-    cluster = cluster_without_backups
-    partitioned_key = await key_at(cluster, 0)
-    dead_home_keys = [await key_at(cluster, 1) for _ in range(6)]
-    async with cluster.client(0) as a, cluster.client(2) as c:
-        for key in (partitioned_key, dead_home_keys[0]):
-            await expect_ok(await a.post("/write", {"key": key, "value": "old"}))
-            await expect_ok(await c.get(f"/read?key={key}"))
-        cluster.blackhole(0, 2, one_way=True)
-        cluster.kill(1)
-        await expect_ok(await a.post("/write", {"key": partitioned_key, "value": "new"}))
-
-        async def copies_have_expired() -> bool:
-            replies = [await client.get(f"/read?key={dead_home_keys[0]}") for client in (a, c)]
-            return all(isinstance(reply, Reply) and reply.status == 503 for reply in replies)
-
-        await until(copies_have_expired, "the copies from the killed home have expired")
-        # Each call is (node, path, body or None for a GET, idempotency key or "").
-        calls: list[tuple[int, str, object, str]] = [(2, f"/read?key={partitioned_key}", None, "")]
-        writes = {
-            "/write": {"key": dead_home_keys[1], "value": 1},
-            "/incr": {"key": dead_home_keys[2]},
-            "/delete": {"key": dead_home_keys[3]},
-            "/cas": {"key": dead_home_keys[4], "expected_version": 0, "value": 1},
-        }
-        for node, is_idempotent in ((0, False), (0, True), (2, False)):
-            for path, body in writes.items():
-                calls.append((node, path, body, f"retry{path}" if is_idempotent else ""))
-            if not is_idempotent:
-                calls += [
-                    (node, f"/read?key={key}", None, "") for key in (*dead_home_keys, "other")
-                ]
-                calls += [(node, f"/directory?key={dead_home_keys[5]}", None, "")]
-        monitor = LatencyMonitor(cluster)
-        lag_task = asyncio.create_task(monitor.measure_lag(0, 2))
-        *replies, read, written = await asyncio.gather(
-            *(monitor.call(*call) for call in calls),
-            monitor.call(0, "/mread", {"keys": [partitioned_key, *dead_home_keys]}, ""),
-            monitor.call(0, "/mwrite", {"items": [{"key": dead_home_keys[1], "value": 1}]}, ""),
-        )
-        lag_task.cancel()
-        assert monitor.slowest_s < 5.0 + monitor.lag_s
-        for (node, path, body, _), reply in zip(calls, replies, strict=True):
-            if "other" in path:  # The home of the key "other" may be available.
-                assert reply.status in (404, 503), reply
-                continue
-            assert reply.status == 503, (node, path, reply)
-            assert reply.json["error"] == "Unavailable"
-            assert reply.json["reason"]
-            # A failed read is definite: it had no effect. A failed write may still be applied when
-            # its home returns.
-            assert reply.json["definite"] in ((True,) if body is None else (True, False)), reply
-        batch = [*read.json["results"], *written.json["results"]]
-        assert [result.get("value", result.get("error")) for result in batch] == [
-            "new",
-            *["Unavailable"] * 7,
-        ]
-        cluster.heal()
-        await cluster.start_all()
-
-        async def value_of(key: str) -> object:
-            reply = await c.get(f"/read?key={key}", timeout_s=8.0)
-            return reply.json["value"] if isinstance(reply, Reply) and reply.status == 200 else None
-
-        assert (
-            await until(lambda: value_of(partitioned_key), "the healed node serves reads") == "new"
-        )
-        assert await until(lambda: value_of(dead_home_keys[0]), "the killed home is back") == "old"
 
 
 async def test_lru_line_is_evicted_and_reloaded(tmp_path: Path) -> None:

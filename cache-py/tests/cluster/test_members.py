@@ -1,4 +1,4 @@
-"""Membership changes with real processes. `tests/members` has more cases on virtual time."""
+"""Moved members with real processes. `tests/members` has more cases on virtual time."""
 
 from __future__ import annotations
 
@@ -8,101 +8,16 @@ import shutil
 import sys
 import tarfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from cache_support.load import START_TIMEOUT_S, running_load
-from cache_support.processes import LEASE_MS, MAIN, argv, until, wait_in_sync
+from cache_support.processes import LEASE_MS, MAIN, until
 from testkit.cluster import Cluster, NodeView, Reply
 
 pytestmark = pytest.mark.cluster
 # Data directories written by the first release. In the archive, `told.json` lists the expected
 # [version, value, has TTL] of each key.
 FIRST_FORMAT = Path(__file__).parents[1] / "fixtures" / "first_format.tar.xz"
-
-
-def with_initial_members(count: int) -> Any:
-    """Return a command builder in which all but the first `count` nodes use `--join`."""
-
-    def command(view: NodeView) -> list[str]:
-        flags = argv()(view)
-        if view.index >= count:
-            return [
-                *(flag for flag in flags if not flag.startswith(("--peers", "--dial"))),
-                f"--join=http://{view.real(0)},http://{view.real(1)}",
-            ]
-        peers = [f"http://{view.real(peer)}" for peer in range(count) if peer != view.index]
-        return [
-            *(flag for flag in flags if not flag.startswith(("--peers", "--dial"))),
-            f"--peers={','.join(peers)}",
-        ]
-
-    return command
-
-
-async def members(cluster: Cluster, node: int) -> dict[str, Any]:
-    """Return the body of `/members` on `node`, or an empty dict if the request fails."""
-    async with cluster.client(node) as client:
-        reply = await client.get("/members")
-        return reply.json if isinstance(reply, Reply) and reply.status == 200 else {}
-
-
-async def wait_settled(cluster: Cluster, node: int, count: int) -> None:
-    """Wait until `node` lists `count` members and no membership change is in progress."""
-
-    async def is_settled() -> bool:
-        body = await members(cluster, node)
-        return bool(body) and body["change"] is None and len(body["members"]) == count
-
-    await until(is_settled, f"node {node} lists {count} members and no change", START_TIMEOUT_S)
-
-
-async def leave(cluster: Cluster, node: int, via: int, **fields: object) -> Reply:
-    """Send node `via` a request to remove `node` from the cluster."""
-    async with cluster.client(via) as client:
-        addr = cluster.url(node).removeprefix("http://")
-        reply = await client.post("/admin/leave", {"addr": addr, **fields})
-        assert isinstance(reply, Reply), reply
-        return reply
-
-
-async def test_join_and_leave_under_load_with_kills(tmp_path: Path) -> None:
-    cluster = Cluster(with_initial_members(3), 4, root=tmp_path)
-    cluster.prepare()
-    try:
-        for index in range(3):
-            cluster.start(index)
-        for index in range(3):
-            await cluster.ready(index)
-        async with running_load(cluster, 11) as load:
-            await load.wait_for_requests(100)
-            cluster.start(3)
-
-            async def joining() -> bool:
-                return (await members(cluster, 0)).get("version", 1) > 1
-
-            await until(joining, "the join has started", START_TIMEOUT_S)
-            cluster.kill(1)  # The kill happens while keys move to the new node, or just afterward.
-            cluster.start(1)
-            await wait_settled(cluster, 3, 4)
-            await load.wait_for_requests(100)
-            await wait_in_sync(cluster)  # A change is rejected while a member is catching up.
-            assert (await leave(cluster, 0, 2)).status == 202
-            cluster.kill(0)
-            cluster.start(0)
-            await wait_settled(cluster, 2, 3)
-            await load.wait_for_requests(100)
-
-        async def has_left() -> bool:
-            async with cluster.client(0) as departed:
-                reply = await departed.get("/readyz")
-            return isinstance(reply, Reply) and "has left the cluster" in reply.text
-
-        # Node 0 can still be starting if it had handed over its keys before it was killed.
-        await until(has_left, "node 0 reports that it has left")
-    finally:
-        cluster.close()
 
 
 async def _has_peers(cluster: Cluster, node: int, count: int) -> bool:

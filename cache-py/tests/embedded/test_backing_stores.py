@@ -147,7 +147,7 @@ async def test_log_is_recovered_after_switch_to_back_unsafe(tmp_path: Path) -> N
     async with nodes(1, tmp_path / "n", lease_ms=200) as (a,):
         config = a._member.config
         assert a._member.node is not None
-        store = a._member.node._memory._store
+        store = a._member.node._memory.store
         store.save = _fail_save  # type: ignore[method-assign]  # keep it in the log
         await a.set("k", "logged")
     unsafe = CacheNode(

@@ -219,7 +219,7 @@ async def test_clear_finds_saved_and_uncached_keys(tmp_path: Path, store: str) -
         for batch in batches:
             await a.set_many(dict.fromkeys(batch, 1))
         for node in (a, b, c):
-            await node._member.require_node()._memory._save()
+            await node._member.require_node()._memory.checkpoints.save()
         assert await b.clear("b%") == 900
         assert sum([len(await c.get_many(batch)) for batch in batches]) == 1800
 

@@ -25,7 +25,7 @@ import pytest
 from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from mesi_cache.node.failover import Failover
-from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.transfer import KeyTransfer
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full
@@ -208,7 +208,7 @@ def test_leave_is_reported_as_accepted_if_a_member_stores_the_view_late(
 def test_change_is_listed_while_a_member_deletes_its_backups(
     workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keep_only = MainMemory.keep_only
+    keep_only = KeyTransfer.keep_only
 
     async def delete_slowly(*args: Any) -> None:
         await asyncio.sleep(6)
@@ -219,7 +219,7 @@ def test_change_is_listed_while_a_member_deletes_its_backups(
         driver = b.cache._member.require_node()
         await until(lambda: driver.members()["backups"]["state"] == "in_sync", "backups exist")
         await asyncio.sleep(1)
-        monkeypatch.setattr(MainMemory, "keep_only", delete_slowly)
+        monkeypatch.setattr(KeyTransfer, "keep_only", delete_slowly)
         status, _ = await post_admin(b, 2, "/admin/leave", addr="127.0.0.1:3")
         assert status == 503
         assert driver.members()["change"]["leaving"] == ["http://127.0.0.1:3"]

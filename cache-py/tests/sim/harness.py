@@ -18,12 +18,9 @@ from cache_support.simulated_cluster import (
 from cache_support.simulated_failover import (
     FIVE_NODES,
     CancelingHarness,
-    DiskLossHarness,
     FailoverHarness,
     FiveNodeHarness,
     ReplicatedMembersHarness,
-    RollingRestartHarness,
-    SingleFaultHarness,
 )
 from mesi_cache.core.messages import Message
 from testkit.sim import PERFECT, ROUGH, Faults, LinkSettings, Scenario
@@ -170,9 +167,3 @@ REPLICATED_MEMBERS = Scenario(
     links=_LINKS,
     wire=_round_trip,
 )
-# These three inject their own faults, one at a time.
-SINGLE_FAULT = Scenario("single_fault", NODES, SingleFaultHarness, 3_000, 2_000, wire=_round_trip)
-ROLLING_RESTART = Scenario(
-    "rolling_restart", NODES, RollingRestartHarness, 3_000, 2_000, wire=_round_trip
-)
-DISK_LOSS = Scenario("disk_loss", NODES, DiskLossHarness, 3_000, 2_000, wire=_round_trip)

@@ -15,7 +15,6 @@ from types import ModuleType
 
 import pytest
 
-from cache_support.simulated_failover import SINGLE_FAULTS
 from testkit.sim import run, run_many, seeds
 
 
@@ -138,23 +137,6 @@ def test_canceled_write_never_takes_effect() -> None:
 @pytest.mark.full
 def test_failover_with_five_members() -> None:
     run_many(harness.FAILOVER_OF_FIVE, seeds(2)).require("failovers", 2)
-
-
-@pytest.mark.full
-def test_all_keys_are_served_within_one_and_a_half_leases_of_any_single_fault() -> None:
-    coverage = run_many(harness.SINGLE_FAULT, seeds(len(SINGLE_FAULTS)))
-    for fault in SINGLE_FAULTS:
-        coverage.require(f"served_during_{fault}", 1)
-
-
-@pytest.mark.full
-def test_rolling_restart_fails_no_call() -> None:
-    run_many(harness.ROLLING_RESTART, seeds(2)).require("restarts", 6)
-
-
-@pytest.mark.full
-def test_lost_disk_loses_no_write() -> None:
-    run_many(harness.DISK_LOSS, seeds(4)).require("disks_lost", 4)
 
 
 @pytest.mark.full

@@ -37,6 +37,7 @@ from mesi_cache.core.records import IdempotencyKey, Record
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.node.member import identity
 from mesi_cache.storage import store_factory
+from mesi_cache.storage.checkpoints import SaveInputs
 from mesi_cache.storage.data_dir import open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.origin_store import OriginStore
@@ -105,12 +106,12 @@ async def _load_records(
         arrived.set()
 
     memory.start(
+        SaveInputs(),
         on_committed=lambda: None,
         on_loaded=loaded,
-        applied_rows=list,
-        on_failure=lambda error: pytest.fail(str(error)),
+        on_failure=lambda: pytest.fail("main memory has failed"),
     )
-    records_by_key.update(memory.load(keys))
+    records_by_key.update(memory.loader.load(keys))
     async with asyncio.timeout(20):
         while len(records_by_key) < len(keys):
             arrived.clear()
@@ -144,8 +145,8 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
         own_keys = [key for key in (*expected["keys"], *claim_keys) if placement.home(key) == me]
         memory, records_by_key = await _load_records(settings, own_keys)
         # New sequence numbers must exceed all those that the old release issued.
-        assert first_sequence(memory.epoch) > 3 << 40
-        assert memory.lease_wait_ms == 2000
+        assert first_sequence(memory.epochs.epoch) > 3 << 40
+        assert memory.epochs.lease_wait_ms == 2000
         outcomes |= {
             name: (fingerprint, outcome)
             for name, fingerprint, _, outcome in memory.restored.idempotency_rows

@@ -15,6 +15,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
+from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.routes import Handlers, check_secret
 from mesi_cache.api.service import Listener, Service
 from mesi_cache.core.records import Incr, Operation, Outcome
@@ -116,7 +117,7 @@ async def _send(address: tuple[str, int], request: bytes, header: bytes) -> byte
 async def test_fast_path_matches_aiohttp() -> None:
     node, server = FakeNode(), HttpServer("mesi-cache")
     handlers = Handlers(cast("Service", node), Metrics(), "http", None)
-    server.serve(Api("mesi-cache", handlers.routes(), Metrics()))
+    server.serve(Api("mesi-cache", build_routes(handlers), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
         address: Any = listener.getsockname()
@@ -140,7 +141,7 @@ async def test_membership_change_requires_cluster_secret(secret: bytes | None) -
 
     server = HttpServer("mesi-cache")
     handlers = Handlers(cast("Service", FakeCoordinator()), Metrics(), "http", secret)
-    server.serve(Api("mesi-cache", handlers.routes(), Metrics()))
+    server.serve(Api("mesi-cache", build_routes(handlers), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
         address: Any = listener.getsockname()

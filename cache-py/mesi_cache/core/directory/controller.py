@@ -58,6 +58,7 @@ from mesi_cache.core.records import (
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
+from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 NEVER = float("inf")
 
@@ -486,7 +487,7 @@ class Directory:
             case Action.GRANT_E:
                 self._grant(step, entry, request, "E")
             case Action.GRANT_M:
-                entry.copies.clear()  # The grant replaces the requester's shared copy, if any.
+                entry.copies.pop(request.source, None)  # The grant replaces its shared copy.
                 self._grant(step, entry, request, "M")
             case Action.RESPOND:
                 self._respond_without_copy(step, entry, request)
@@ -517,6 +518,11 @@ class Directory:
         outcome = self._record_outcome(entry.key, request.source, message.operation_id, outcome)
         if record is None and message.idempotency_key is None:
             return
+        if record is not None and record.version != entry.record.version + 1:
+            raise InvariantViolation(
+                f"a write increases the version by one, but {entry.key!r} would go from "
+                f"{entry.record.version} to {record.version}"
+            )
         entry.record = record or entry.record
         session = session_key(message.write_id) if message.write_id else None
         idempotency_key = message.idempotency_key or session
@@ -549,6 +555,13 @@ class Directory:
         )
 
     def _grant(self, step: Step, entry: DirectoryEntry, request: QueuedRequest, state: str) -> None:
+        # An owner's copy is the only one, so the first copy shows whether there is an owner.
+        holder = next(iter(entry.copies), None)
+        if holder is not None and (state != "S" or entry.copies[holder].state != "S"):
+            raise InvariantViolation(
+                f"a key with an owner has no other copy, but {entry.key!r} would be granted in "
+                f"state {state} while {holder} has it in state {entry.copies[holder].state}"
+            )
         until_ms = step.now_ms + self._settings.lease_ms
         copy = Copy(
             self._next_sequence(), until_ms, request.incarnation, request.message.request_id, state

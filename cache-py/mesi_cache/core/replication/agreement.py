@@ -22,6 +22,7 @@ from mesi_cache.core.replication.messages import (
 from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.replication.view import View
 from mesi_cache.core.step import Step
+from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 
 class _Round:
@@ -71,7 +72,13 @@ class Agreement:
 
     def update(self, step: Step, state: ViewState) -> None:
         """Replace the state, and start to save it."""
+        previous = self.chosen_number, self.state.promised
         self.state = state
+        if (self.chosen_number, state.promised) < previous:
+            raise InvariantViolation(
+                "the chosen view and the promise for the next one never decrease, but "
+                f"{(self.chosen_number, state.promised)} follows {previous}"
+            )
         self._start_save(step)
 
     def _start_save(self, step: Step) -> None:

@@ -20,7 +20,8 @@ from cache_support.processes import until
 from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import IdempotencyKey, Incr, LogEntry, Outcome, Record
-from mesi_cache.storage import main_memory
+from mesi_cache.storage import checkpoints
+from mesi_cache.storage.checkpoints import SaveInputs
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.sqlite_store import SqliteFile
 from mesi_cache.storage.store import EXPIRY_GRACE_MS, SWEEP_BATCH_SIZE, LoadResult
@@ -54,10 +55,10 @@ class RunningMemory:
         self.loaded: dict[str, LoadResult] = {}
         self.arrived = asyncio.Event()
         self.memory.start(
+            SaveInputs(applied_rows=lambda: [("a", 1, 2, Outcome("done", 2))]),
             on_committed=self.committed.set,
             on_loaded=self._on_loaded,
-            applied_rows=lambda: [("a", 1, 2, Outcome("done", 2))],
-            on_failure=lambda error: pytest.fail(str(error)),
+            on_failure=lambda: pytest.fail("main memory has failed"),
         )
 
     def _on_loaded(self, records: Sequence[tuple[str, LoadResult]]) -> None:
@@ -67,7 +68,7 @@ class RunningMemory:
     async def load(self, key: str) -> LoadResult:
         """Load `key`, and wait for the result if it is not available immediately."""
         self.arrived.clear()
-        known = dict(self.memory.load([key]))
+        known = dict(self.memory.loader.load([key]))
         if key in known:
             return known[key]
         async with asyncio.timeout(20):
@@ -76,9 +77,7 @@ class RunningMemory:
 
     async def crash(self) -> None:
         """Simulate a crash: stop all background work without saving anything."""
-        for task in self.memory._tasks:
-            task.cancel()
-        await asyncio.gather(*self.memory._tasks, return_exceptions=True)
+        await self.memory.cancel_tasks()
         self.memory.close()
 
 
@@ -125,10 +124,10 @@ def test_strict_recovery_rejects_corruption(tmp_path: Path) -> None:
 async def test_unsynced_entries_survive_process_crash(tmp_path: Path) -> None:
     settings = _config(tmp_path, "--flush_ms=60000")
     first = RunningMemory(settings)
-    assert first.memory.append([_entry(1), _entry(2)]) <= first.memory.committed
+    assert first.memory.append([_entry(1), _entry(2)]) <= first.memory.log.committed
     await first.crash()
     second = RunningMemory(settings)
-    assert second.memory.epoch > first.memory.epoch
+    assert second.memory.epochs.epoch > first.memory.epochs.epoch
     assert await second.load("k") == Record(b"2", 2)
     assert ("a", 0, 2, Outcome("done", 2)) in second.memory.restored.applied
     await second.crash()
@@ -153,18 +152,18 @@ async def test_recent_records_load_synchronously_and_are_current(tmp_path: Path)
     running = RunningMemory(_config(tmp_path))
     memory = running.memory
     memory.append([_entry(1)])
-    assert await memory._save()
-    assert not memory._pending
-    assert dict(memory.load(["k"])) == {"k": Record(b"1", 1)}
+    assert await memory.checkpoints.save()
+    assert not memory.unsaved.records
+    assert dict(memory.loader.load(["k"])) == {"k": Record(b"1", 1)}
     memory.append([_entry(2)])
-    assert dict(memory.load(["k"])) == {"k": Record(b"2", 2)}
-    assert await memory._save()
-    assert dict(memory.load(["k"])) == {"k": Record(b"2", 2)}
+    assert dict(memory.loader.load(["k"])) == {"k": Record(b"2", 2)}
+    assert await memory.checkpoints.save()
+    assert dict(memory.loader.load(["k"])) == {"k": Record(b"2", 2)}
     await running.crash()
     restarted = RunningMemory(_config(tmp_path))
-    restarted.memory._pending.clear()  # Discard the entries recovered from the log.
+    restarted.memory.unsaved.records.clear()  # Discard the entries recovered from the log.
     assert await restarted.load("k") == Record(b"2", 2)
-    assert dict(restarted.memory.load(["k"])) == {"k": Record(b"2", 2)}
+    assert dict(restarted.memory.loader.load(["k"])) == {"k": Record(b"2", 2)}
     await restarted.crash()
 
 
@@ -172,28 +171,28 @@ async def test_absent_key_is_remembered_until_it_is_written(tmp_path: Path) -> N
     running = RunningMemory(_config(tmp_path))
     memory = running.memory
     assert await running.load("k") is None
-    assert dict(memory.load(["k"])) == {"k": Record(None, 0)}
+    assert dict(memory.loader.load(["k"])) == {"k": Record(None, 0)}
     memory.append([_entry(1)])
-    assert await memory._save()
-    assert dict(memory.load(["k"])) == {"k": Record(b"1", 1)}
+    assert await memory.checkpoints.save()
+    assert dict(memory.loader.load(["k"])) == {"k": Record(b"1", 1)}
     await running.crash()
 
 
 async def test_fsync_always_commits_only_after_sync(tmp_path: Path) -> None:
     running = RunningMemory(_config(tmp_path, "--fsync=always"))
     position = running.memory.append([_entry(1)])
-    assert running.memory.committed < position
+    assert running.memory.log.committed < position
     await asyncio.wait_for(running.committed.wait(), 20)
-    assert running.memory.committed >= position
+    assert running.memory.log.committed >= position
     await running.crash()
 
 
 async def test_fsync_always_syncs_rotated_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(main_memory, "CHECKPOINT_INTERVAL_S", 0.0)  # Rotate constantly.
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_INTERVAL_S", 0.0)  # Rotate constantly.
     running = RunningMemory(_config(tmp_path, "--fsync=always", "--flush_ms=1"))
-    memory, log = running.memory, running.memory._log
+    memory, log = running.memory, running.memory.log._segments
     assert log is not None
     durable: dict[object, int] = {}  # Segment name -> number of synced bytes.
     real_fsync = files.sync
@@ -216,7 +215,7 @@ async def test_fsync_always_syncs_rotated_segments(
             number += 1
             position = memory.append([_entry(number)])
             unconfirmed.append((position, log._file.name, os.fstat(log._file.fileno()).st_size))
-        while unconfirmed and unconfirmed[0][0] <= memory.committed:
+        while unconfirmed and unconfirmed[0][0] <= memory.log.committed:
             _, segment, end = unconfirmed.popleft()
             assert durable.get(segment, 0) >= end
         await asyncio.sleep(0)
@@ -226,9 +225,9 @@ async def test_fsync_always_syncs_rotated_segments(
 async def test_write_through_commits_only_after_save(tmp_path: Path) -> None:
     running = RunningMemory(_config(tmp_path, "--write_policy=through"))
     position = running.memory.append([_entry(1)])
-    assert running.memory.committed < position
+    assert running.memory.log.committed < position
     await asyncio.wait_for(running.committed.wait(), 20)
-    assert await running.memory._store.load(["k"]) == [Record(b"1", 1)]
+    assert await running.memory.store.load(["k"]) == [Record(b"1", 1)]
     await running.crash()
 
 
@@ -246,15 +245,15 @@ async def test_memory_store_is_lost_on_restart(tmp_path: Path) -> None:
 def test_longest_lease_is_kept_until_reset(tmp_path: Path) -> None:
     MainMemory.open(_config(tmp_path, "--lease_ms=5000")).close()
     second = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
-    assert second.lease_wait_ms == 5000
+    assert second.epochs.lease_wait_ms == 5000
     second.close()
     third = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
     # The second run may have ended before the first run's leases expired.
-    assert third.lease_wait_ms == 5000
-    asyncio.run(third.reset_longest_lease())
+    assert third.epochs.lease_wait_ms == 5000
+    asyncio.run(third.epochs.reset_longest_lease())
     third.close()
     fourth = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
-    assert fourth.lease_wait_ms == 1000
+    assert fourth.epochs.lease_wait_ms == 1000
     fourth.close()
 
 
@@ -329,8 +328,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
     settings = _config(tmp_path)
     first = RunningMemory(settings)
     memory = first.memory
-    for task in memory._tasks:
-        task.cancel()  # The test runs the checkpoints itself.
+    await memory.cancel_tasks()  # The test runs the checkpoints itself.
     idempotency_key, until_ms = (
         IdempotencyKey.for_operation("request-1", "k", Incr(1)),
         int(time.time() * 1000) + 60_000,
@@ -338,7 +336,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
     mismatch = Outcome("mismatch", 1)
     idempotent = LogEntry("k", None, "a", 9, 0, mismatch, idempotency_key, until_ms)
     memory.append([_entry(1), _entry(1, "other"), idempotent])
-    await memory._checkpoint()
+    await memory.checkpoints.checkpoint()
     memory.append([_entry(2)])
 
     def crash_in(cls: type, name: str) -> None:
@@ -358,7 +356,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
     else:
         crash_in(WriteLog, crash_point)
     with pytest.raises(SimulatedCrash):
-        await memory._checkpoint()
+        await memory.checkpoints.checkpoint()
     memory.append([_entry(3)])  # Acknowledged just before the process dies.
     monkeypatch.undo()
     await first.crash()
@@ -379,11 +377,11 @@ class SmallDisk:
     """A log file with `free` bytes of space, and `reserved` more once the reserve is released."""
 
     def __init__(self, memory: MainMemory, free: int, reserved: int) -> None:
-        assert memory._log is not None
-        self._reserve, self._file = memory._log.reserve, memory._log._file
+        assert memory.log._segments is not None
+        self._reserve, self._file = memory.log._segments.reserve, memory.log._segments._file
         self.free, self._reserved = free, reserved
         self._errors = cycle((errno.ENOSPC, errno.EFBIG, errno.EDQUOT))
-        memory._log._file = self  # type: ignore[assignment]
+        memory.log._segments._file = self  # type: ignore[assignment]
 
     def write(self, data: memoryview) -> int:
         free = self.free + (0 if self._reserve.is_allocated else self._reserved)
@@ -401,7 +399,7 @@ class SmallDisk:
 async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
 ) -> None:
-    monkeypatch.setattr(main_memory, "CHECKPOINT_INTERVAL_S", 3600)
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_INTERVAL_S", 3600)
     node = RunningMemory(_config(tmp_path, flag, "--flush_ms=5"))
     memory = node.memory
     await asyncio.sleep(0)  # Let the initial checkpoint run.
@@ -410,7 +408,7 @@ async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
 
     async def wait_committed(position: int) -> None:
         for _ in range(10_000):
-            if memory.committed >= position:
+            if memory.log.committed >= position:
                 return
             await asyncio.sleep(0.001)
         pytest.fail(f"position {position} was not committed")
@@ -422,12 +420,12 @@ async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
     assert "disk is full" in memory.warnings[0]
     last = memory.append([_entry(3)])  # Does not fit, so it is buffered.
     await asyncio.sleep(0.05)
-    assert memory.committed == last - 1
+    assert memory.log.committed == last - 1
     disk.free = 1 << 20
     await wait_committed(last)
     await node.crash()
     memory = MainMemory.open(_config(tmp_path, flag))
-    assert memory.load(["k"]) == [("k", Record(b"3", 3))]
+    assert memory.loader.load(["k"]) == [("k", Record(b"3", 3))]
     assert memory.write_block_reason == ""
     memory.close()
 
@@ -436,12 +434,12 @@ async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
 async def test_busy_sqlite_file_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
 ) -> None:
-    monkeypatch.setattr(main_memory, "CHECKPOINT_INTERVAL_S", 0.01)
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_INTERVAL_S", 0.01)
     running = RunningMemory(_config(tmp_path, flag))
     memory = running.memory
 
     async def has_outage() -> bool:
-        return "locked" in memory.outage_reason
+        return "locked" in memory.checkpoints.outage_reason
 
     with closing(sqlite3.connect(tmp_path / "memory.db", isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
@@ -449,13 +447,13 @@ async def test_busy_sqlite_file_is_retried(
         await until(has_outage, "a save has failed")
         running.committed.clear()
         position = memory.append([_entry(2)])
-        if memory.committed < position:  # Writes are still acknowledged, from the log.
+        if memory.log.committed < position:  # Writes are still acknowledged, from the log.
             await running.committed.wait()
-        deletion = asyncio.ensure_future(memory.keep_only(lambda key: key != "moved"))
+        deletion = asyncio.ensure_future(memory.transfer.keep_only(lambda key: key != "moved"))
         other.execute("ROLLBACK")
         await deletion
         assert other.execute("SELECT key, version FROM main_memory").fetchall() == [("k", 2)]
-    assert not memory.outage_reason
+    assert not memory.checkpoints.outage_reason
     await running.crash()
 
 
@@ -468,11 +466,11 @@ async def test_expired_values_are_swept_without_traffic(tmp_path: Path, store: s
     memory.append([LogEntry(key, Record(b"1", 1, expires_ms)) for key in keys])
 
     async def is_empty() -> bool:
-        return memory.usage is not None and memory.usage.total_bytes == 0
+        return memory.unsaved.usage is not None and memory.unsaved.usage.total_bytes == 0
 
     await until(is_empty, "all expired values are removed")
-    assert not await memory.has(keys[-1])
-    assert await memory.peek(keys[-1]) == Record(None, 1)  # Its version is not reused.
+    assert not await memory.transfer.has(keys[-1])
+    assert await memory.loader.peek(keys[-1]) == Record(None, 1)  # Its version is not reused.
     await running.crash()
 
 
@@ -484,7 +482,7 @@ async def test_deleted_keys_and_their_idempotency_keys_stay_deleted_after_a_cras
         outcome, idempotency_key = Outcome("done", 1, None, key), IdempotencyKey(key, "print")
         entry = LogEntry(key, Record(b"1", 1), "a", 1, 0, outcome, idempotency_key, 1 << 60)
         running.memory.append([entry])
-    await running.memory.keep_only(lambda key: key == "kept")
+    await running.memory.transfer.keep_only(lambda key: key == "kept")
     await running.crash()
     running = RunningMemory(_config(tmp_path))
     assert [await running.load(key) for key in ("kept", "moved")] == [Record(b"1", 1), None]

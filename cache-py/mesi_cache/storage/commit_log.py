@@ -1,0 +1,220 @@
+"""The use of the write log on the event loop: when it is synced, and when a write is committed.
+
+A write is *committed* once it is as durable as the flags require. Only then may the node send the
+messages and responses that reveal it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from enum import Enum, auto
+from pathlib import Path
+
+from mesi_cache.config import Config
+from mesi_cache.core.records import LogEntry
+from mesi_cache.storage.write_log import WriteLog
+from mesi_cache.vendor.nodekit.invariants import InvariantViolation
+from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
+
+log = logging.getLogger(__name__)
+
+CHECKPOINT_BYTES = 8 << 20
+MIN_FREE_BYTES = 1 << 20  # The space that must remain free next to the disk reserve.
+
+
+class CommitPoint(Enum):
+    """The event that commits a write."""
+
+    MEMORY = auto()  # Nothing is logged: `--store=memory` or `--write_policy=back_unsafe`.
+    WRITE = auto()  # The operating system has the log entry: `--fsync=interval`.
+    SYNC = auto()  # The log entry is synced: `--fsync=always`.
+    SAVE = auto()  # The entry is synced and the store has it: `--write_policy=through`.
+
+
+def _commit_point(config: Config) -> CommitPoint:
+    if config.store == "memory" or config.write_policy == "back_unsafe":
+        return CommitPoint.MEMORY
+    if config.write_policy == "through":
+        return CommitPoint.SAVE
+    return CommitPoint.SYNC if config.fsync == "always" else CommitPoint.WRITE
+
+
+class CommitLog:
+    """The write log, and how far its entries are durable.
+
+    A *position* counts the calls of `append` since the process started. Positions never decrease.
+
+    Attributes:
+        appended: The position of the latest entries, or 0 if there are none.
+        committed: The position up to which writes may be revealed. It never exceeds `appended`.
+        save_requested: Set when a write waits for a save, or the segment needs a checkpoint.
+    """
+
+    def __init__(self, config: Config, write_log: WriteLog | None, writer: Executor) -> None:
+        self._commit_point = _commit_point(config)
+        self._flush_interval_s = config.flush_ms / 1000
+        self._writer = writer
+        # None with `--store=memory`. With `back_unsafe`, it has only an earlier run's entries.
+        self._segments = write_log
+        # The same log if new entries are written to it, and otherwise None.
+        self._active = None if self._commit_point is CommitPoint.MEMORY else write_log
+        self.appended = 0
+        self.committed = 0
+        self._synced = 0  # The position up to which the log survives a power failure.
+        self._dropped_segment = 0  # The segments up to this number have been deleted.
+        self._sync_requested = asyncio.Event()
+        self.save_requested = asyncio.Event()
+        # The event that starts the work that commits a write. None if `append` commits it.
+        self._commit_request = {
+            CommitPoint.SYNC: self._sync_requested,
+            CommitPoint.SAVE: self.save_requested,
+        }.get(self._commit_point)
+        self._on_committed: Callable[[], None] = lambda: None
+        self._log_limiter = RateLimitedLogger()
+
+    def append(self, entries: Sequence[LogEntry]) -> int:
+        """Write `entries` without a sync, or buffer them on a full disk. Return their position."""
+        write_log = self._active
+        if write_log is not None:
+            write_log.append(entries)
+        self.appended += 1
+        if self._commit_request is not None:
+            self._commit_request.set()
+        elif write_log is None or not write_log.has_backlog:
+            self.committed = self.appended
+            if write_log is not None and write_log.size > CHECKPOINT_BYTES:
+                self.save_requested.set()
+        return self.appended
+
+    def notify_commits(self, on_committed: Callable[[], None]) -> None:
+        """Call `on_committed` whenever a sync or a save advances `committed`."""
+        self._on_committed = on_committed
+
+    async def run(self) -> None:
+        """Sync the log every `--flush_ms`, or immediately if a write is waiting for it."""
+        write_log = self._active
+        while write_log is not None:
+            await wait_and_clear(self._sync_requested, self._flush_interval_s)
+            if write_log.has_backlog:
+                if not write_log.flush_backlog():
+                    continue
+                if self._commit_point is CommitPoint.WRITE:
+                    self._commit_up_to(self.appended)
+            await self.sync()
+
+    async def sync(self) -> None:
+        """Make all entries survive a power failure. The log must not be stalled."""
+        if self._active is not None and self.appended > self._synced:
+            await self._sync(self._active)
+
+    async def _sync(self, write_log: WriteLog) -> None:
+        position = self.appended  # Entries that are appended during this sync share the next one.
+        await asyncio.get_running_loop().run_in_executor(self._writer, write_log.sync)
+        self._synced = max(self._synced, position)
+        if self._commit_point is CommitPoint.SYNC:
+            self._commit_up_to(position)
+
+    def on_saved(self, position: int) -> None:
+        """Record that the backing store has all writes up to `position`."""
+        if self._commit_point is CommitPoint.SAVE:
+            self._commit_up_to(position)
+
+    def _commit_up_to(self, position: int) -> None:
+        limit = self.appended if self._commit_point is CommitPoint.WRITE else self._synced
+        if position > limit:
+            raise InvariantViolation(
+                f"only durable writes commit, but the log is durable up to {limit}, not {position}"
+            )
+        if position > self.committed:
+            self.committed = position
+            self._on_committed()
+
+    @property
+    def awaits_save(self) -> bool:
+        """Whether a write is uncommitted until the backing store has it."""
+        return self._commit_point is CommitPoint.SAVE and self.appended > self.committed
+
+    # --- Segments ---
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether the current segment is so large that it should not wait for the interval."""
+        return self._segments is not None and self._segments.size > CHECKPOINT_BYTES
+
+    async def rotate(self) -> int | None:
+        """Start a new segment unless the current one is empty.
+
+        Returns:
+            The number of the last segment that receives no further entries, or None if no segment
+            could be started.
+        """
+        write_log, loop = self._segments, asyncio.get_running_loop()
+        if write_log is None:
+            return 0
+        if not write_log.size:
+            return write_log.previous_segment
+        try:
+            await loop.run_in_executor(self._writer, write_log.prepare)
+        except OSError as e:  # No space or file descriptors. Keep using this segment.
+            if text := self._log_limiter.filter(f"cannot create a log segment: {e}", loop.time()):
+                log.warning("%s", text)
+            return None
+        if write_log.has_backlog:  # Rotating now would split a frame across two segments.
+            return None
+        write_log.rotate()
+        await self._sync(write_log)
+        return write_log.previous_segment
+
+    async def drop(self, last_segment: int) -> None:
+        """Delete the segments up to a result of `rotate`. The store must have their entries."""
+        write_log = self._segments
+        if write_log is None or last_segment <= self._dropped_segment:
+            return
+        if last_segment > write_log.previous_segment:
+            raise InvariantViolation(
+                f"only closed log segments may be deleted, but segment {last_segment} is in use"
+            )
+        await asyncio.get_running_loop().run_in_executor(self._writer, write_log.drop, last_segment)
+        self._dropped_segment = last_segment
+
+    def copy_to(self, directory: Path) -> None:
+        """Copy all segments into `directory`. This blocks on disk I/O."""
+        if self._segments is not None:
+            self._segments.copy_to(directory)
+
+    def close(self) -> None:
+        """Close the files."""
+        if self._segments is not None:
+            self._segments.close()
+
+    # --- Disk space ---
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the disk reserve has been released, so that new writes must be rejected."""
+        return self._segments is not None and not self._segments.reserve.is_allocated
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the disk is full and the reserve was not enough for the writes in progress."""
+        return self._segments is not None and self._segments.has_backlog
+
+    async def restore_reserve(self) -> None:
+        """Allocate the disk reserve again, if it was released and there is space for it."""
+        if self._segments is not None and self.is_full:
+            await asyncio.get_running_loop().run_in_executor(
+                self._writer, self._segments.reserve.allocate, MIN_FREE_BYTES
+            )
+
+
+async def wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:
+    """Wait until `event` is set or `timeout_s` has passed, and then clear the event."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    except TimeoutError:
+        pass
+    event.clear()

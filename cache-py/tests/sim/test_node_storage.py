@@ -1,0 +1,162 @@
+"""Durability and the limit on stored data, on real nodes in virtual time (guarantees 4 and 9)."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cache_support.simulated_disks import Host
+from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.store import EXPIRY_GRACE_MS
+from mesi_cache.storage.transfer import KeyTransfer
+from testkit.sim import seeds
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+LIMIT_BYTES = 100_000
+LIMIT_FLAG = f"--store_bytes={LIMIT_BYTES}"
+VALUE = "x" * 1_000
+
+
+@pytest.mark.parametrize("flag", ["--fsync=always", "--write_policy=through", "--fsync=interval"])
+@pytest.mark.parametrize("seed", seeds(1))
+def test_power_failures_lose_no_promised_write(tmp_path: Path, flag: str, seed: int) -> None:
+    """With `--fsync=interval`, only the writes before the last `--flush_ms` are promised."""
+
+    async def script(cluster: Servers) -> None:
+        (host,) = await cluster.start(1, flag)
+        loop, count = cluster.loop, 0
+        host.sync_s = 0.01  # A response that does not wait for the sync then arrives before it.
+        for _ in range(12):
+            async with cluster.client() as cache:
+                for _ in range(loop.rng.randint(1, 5)):
+                    await asyncio.sleep(loop.rng.choice((0, 0.3, 1)))
+                    count += 1
+                    assert await cache.incr("count") == count
+            await asyncio.sleep(0.25 if flag == "--fsync=interval" else 0)
+            host.kill(loses_power=True)
+            host.start()
+            await cluster.until_healthy()
+
+    simulate(tmp_path, script, seed)
+
+
+def test_value_that_expires_during_a_handover_does_not_revive_the_previous_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    export_page = KeyTransfer.export_page
+    delay_s = EXPIRY_GRACE_MS / 1000 + 10
+
+    async def export_late(transfer: KeyTransfer, after: str, *args: Any) -> Any:
+        await asyncio.sleep(delay_s - asyncio.get_running_loop().time())
+        return await export_page(transfer, after, *args)
+
+    async def script(cluster: Servers) -> None:
+        keys = [f"key{number}" for number in range(8)]
+        await cluster.start(1, "--flush_ms=1000")
+        async with cluster.client() as cache:
+            await cache.set_many(dict.fromkeys(keys, "old"))
+            monkeypatch.setattr(KeyTransfer, "export_page", export_late)
+            cluster.join()
+            await asyncio.sleep(3)
+            await cache.set_many(dict.fromkeys(keys, "brief"), ttl=1)
+            await asyncio.sleep(delay_s)
+            await cluster.until_healthy()
+            await cluster.stop(*cluster.members)  # Their memory still has the expired values.
+            cluster.start_all()
+            await cluster.until_healthy()
+            assert await cache.get_many(keys) == {}
+
+    simulate(tmp_path, script)
+
+
+async def until_within_limit(cluster: Servers) -> None:
+    async def excess() -> list[int]:
+        sizes = [(await cluster.get(host, "/metrics"))["stored_bytes"] for host in cluster.members]
+        return [size for size in sizes if size > LIMIT_BYTES]
+
+    await cluster.until(excess)
+
+
+async def present_keys(cluster: Servers, host: Host, keys: list[str]) -> list[str]:
+    async with cluster.client([host]) as cache:
+        return list(await cache.get_many(keys))
+
+
+@pytest.mark.parametrize(("size", "store"), [(1, "memory"), (1, ""), (3, "")])
+def test_least_recently_used_values_are_evicted_on_all_nodes(
+    tmp_path: Path, size: int, store: str
+) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(size, LIMIT_FLAG, f"--store={store}", "--capacity=10")
+        keys = [f"key{number}" for number in range(400)]
+        async with cluster.client(hosts[:1]) as cache:
+            await cache.set("popular", VALUE)
+            for key in keys:
+                await cache.set(key, VALUE)
+                assert await cache.get("popular") == VALUE
+            await until_within_limit(cluster)
+            present = await present_keys(cluster, hosts[0], keys)
+            assert 0.6 < len(present) * len(VALUE) * min(size, 2) / (size * LIMIT_BYTES) <= 1
+            assert {*keys[-20:]} <= {*present}
+            assert {*keys[:100]}.isdisjoint(present)
+            assert await present_keys(cluster, hosts[-1], keys) == present
+            # An evicted key keeps its version, so that an old compare-and-set cannot succeed.
+            assert await cache.set(keys[0], 1) == 3
+
+    simulate(tmp_path, script)
+
+
+def test_limit_applies_to_existing_data_and_spares_it_from_a_huge_value(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        (host,) = await cluster.start(1, "--capacity=10")
+        keys = [f"key{number}" for number in range(300)]
+        async with cluster.client() as cache:
+            await cache.set_many(dict.fromkeys(keys, VALUE))
+            await cluster.stop(host)
+            cluster.flags.append(LIMIT_FLAG)
+            host.start()
+            await cluster.until_healthy()
+            await until_within_limit(cluster)
+            present = await present_keys(cluster, host, keys)
+            assert 50 < len(present) < 100
+            await cache.set("huge", "x" * 2 * LIMIT_BYTES)
+        await until_within_limit(cluster)
+        assert await present_keys(cluster, host, [*keys, "huge"]) == present
+
+    simulate(tmp_path, script)
+
+
+def test_popular_value_survives_while_all_values_are_cached(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        await cluster.start(1, LIMIT_FLAG, "--capacity=1000")
+        async with cluster.client() as cache:
+            await cache.set("popular", 1)
+            for number in range(60):
+                await cache.set(f"key{number}", VALUE * 4)
+                await until_within_limit(cluster)
+                assert await cache.get(f"key{number}") == VALUE * 4
+                assert await cache.get("popular") == 1
+            assert await cache.get("key0") is None
+
+    simulate(tmp_path, script)
+
+
+def test_lowering_the_limit_does_not_empty_a_cluster_with_backups(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(3, "--capacity=10")
+        keys = [f"key{number}" for number in range(500)]
+        async with cluster.client() as cache:
+            await cache.set_many(dict.fromkeys(keys, VALUE))
+        cluster.flags.append(LIMIT_FLAG)
+        for host in hosts:
+            host.kill()
+        cluster.start_all()
+        await cluster.until_healthy()
+        await until_within_limit(cluster)
+        assert len(await present_keys(cluster, hosts[0], keys)) > 20  # About 135 values fit.
+
+    simulate(tmp_path, script)
