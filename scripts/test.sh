@@ -25,6 +25,8 @@ prepare "$VENV" "${requirements[@]}"
 cd "$ROOT"
 # The tests start hundreds of nodes. Without cached bytecode, each would compile its service again.
 unset PYTHONDONTWRITEBYTECODE
+# Each would also load the system's CA certificates, which only the long commands need.
+[ -n "${LONG_COMMANDS:-}" ] || export SSL_CERT_FILE=/dev/null
 exec "$VENV/bin/python" -m testkit.supervisor \
   "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
   -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder --max-worker-restart=0 \

@@ -16,7 +16,13 @@ from pathlib import Path
 import pytest
 
 from scripts.tests.manual_pages import matches_example, shell_commands
-from scripts.tests.sandbox import ROOT, Sandbox, create_linked_venv, free_port_base
+from scripts.tests.sandbox import (
+    ROOT,
+    UNFINISHED_BYTECODE,
+    Sandbox,
+    create_linked_venv,
+    free_port_base,
+)
 
 CHECKOUT_MARKS = [
     pytest.mark.cluster,
@@ -102,7 +108,9 @@ class Checkout(Sandbox):
 @contextmanager
 def temporary_checkout(root: Path) -> Iterator[Checkout]:
     """Copy the repository to `root`, and stop the copy's clusters on exit."""
-    generated_files = shutil.ignore_patterns(".*", "__pycache__", "data", "build", "*.egg-info")
+    generated_files = shutil.ignore_patterns(
+        ".*", UNFINISHED_BYTECODE, "data", "build", "*.egg-info"
+    )
     shutil.copytree(ROOT, root, ignore=generated_files)
     create_linked_venv(root)
     for tool in ("pip", "pytest"):  # Linked packages do not bring their console scripts.

@@ -30,6 +30,9 @@ SCRIPTS = Path(__file__).resolve().parent.parent
 ROOT = SCRIPTS.parent
 SERVICE_DIRECTORIES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
 
+# Copies include the bytecode, so that they need not compile it again. Another process may be about
+# to rename a file with this pattern.
+UNFINISHED_BYTECODE = "*.pyc.*"
 # Sandboxes use the ports from here up to EVEN_PORTS, which testkit's clusters use.
 FIRST_TEST_PORT = 9_000
 # On a busy machine, a lock node can stall for longer than the default election timeout of 300 ms.
@@ -134,7 +137,7 @@ class Sandbox:
 
 def copy_sources(root: Path, *directories: str) -> None:
     """Copy directories of the repository to `root`, without their tests, benchmarks and data."""
-    ignore = shutil.ignore_patterns("tests", "bench", "data", "__pycache__")
+    ignore = shutil.ignore_patterns("tests", "bench", "data", UNFINISHED_BYTECODE)
     for directory in directories:
         shutil.copytree(ROOT / directory, root / directory, ignore=ignore)
 

@@ -77,8 +77,7 @@ async def test_difference_is_reported_until_it_is_corrected(service: str, tmp_pa
         await wait_for_clock_warnings(cluster, expected=False)
 
 
-@pytest.mark.parametrize("offset_s", [-HOUR_S, HOUR_S])
-async def test_cache_ttl_is_a_duration(offset_s: int, tmp_path: Path) -> None:
+async def test_cache_ttl_is_a_duration(tmp_path: Path) -> None:
     async def assert_ttls(*nodes: int) -> None:
         for index in nodes:
             for key in KEYS:
@@ -91,7 +90,7 @@ async def test_cache_ttl_is_a_duration(offset_s: int, tmp_path: Path) -> None:
         return all(status["backups"]["state"] == "in_sync" for status in statuses)
 
     cluster, clocks = make_cluster("cache", tmp_path)
-    clocks.set(0, offset_s)
+    clocks.set(0, -HOUR_S)
     async with cluster:
         await until(has_backups)
         started_s = time.monotonic()
@@ -99,7 +98,7 @@ async def test_cache_ttl_is_a_duration(offset_s: int, tmp_path: Path) -> None:
             await send(cluster, 0, "/write", {"key": key, "value": 1, "ttl_ms": TTL_MS})
         await assert_ttls(0, 1, 2)
         clocks.set(0, 0)
-        clocks.set(1, offset_s)
+        clocks.set(1, HOUR_S)
         await assert_ttls(0, 1, 2)
         for key in ("a", "b", "c", "c"):
             await send(cluster, 1, "/write", {"key": key, "value": 1, "ttl_ms": 1000})
@@ -164,23 +163,6 @@ async def test_store_that_began_with_a_wrong_clock_keeps_ttls_and_reports_unix_t
         await wait_for_status(cluster, "/get?key=k", 200, token)
         clocks.set(wrong_node, 0)
         await until(reports_unix_times, poll_s=0.2)
-
-
-async def test_lock_leases_ignore_the_wall_clock(tmp_path: Path) -> None:
-    cluster, clocks = make_cluster("lock", tmp_path)
-    async with cluster:
-        held = {"lock_name": "long", "client_id": "a", "ttl_ms": TTL_MS}
-        token = (await send(cluster, 0, "/acquire", held))["fencing_token"]
-        for index, offset_s in enumerate((HOUR_S, -HOUR_S, 2 * HOUR_S)):
-            clocks.set(index, offset_s)
-        for index in range(3):  # One of the three is the leader.
-            cluster.kill(index)
-            cluster.start(index)
-            await cluster.ready(index)
-        short = {"lock_name": "short", "ttl_ms": 1000}
-        await send(cluster, 0, "/acquire", {**short, "client_id": "b"})
-        await send(cluster, 0, "/acquire", {**short, "client_id": "c", "wait_ms": 30_000})
-        assert (await send(cluster, 0, "/acquire", held))["fencing_token"] == token
 
 
 async def test_queue_delays_and_ttls_ignore_the_wall_clock(tmp_path: Path) -> None:

@@ -59,7 +59,11 @@ def test_failure_ends_the_run_and_its_processes(tmp_path, failure, timeout_s):
     result = subprocess.run(
         [*SUPERVISOR, sys.executable, "-m", "pytest", "-n1", *(f"-p{name}" for name in plugins)],
         cwd=tmp_path,
-        env={"PATH": os.environ["PATH"], "PYTHONPATH": ROOT, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env={
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(ROOT),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        },
         capture_output=True,
         text=True,
         check=False,
@@ -73,6 +77,7 @@ def test_sigterm_ends_the_command_and_its_daemons():
     script = "setsid sleep 600 & echo $$ $!; wait"
     command = [*SUPERVISOR, "sh", "-c", script]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as supervisor:
+        assert supervisor.stdout is not None
         pids = supervisor.stdout.readline().split()
         supervisor.terminate()
     assert supervisor.returncode == 128 + signal.SIGTERM
