@@ -27,7 +27,7 @@ LINT := .run/lint/bin/python
 LINT_READY := lint-environment
 endif
 LINT_ABSOLUTE = $(if $(filter /%,$(LINT)),$(LINT),"$(CURDIR)/$(LINT)")
-MYPY = $(LINT_ABSOLUTE) -m mypy --config-file "$(CURDIR)/pyproject.toml"
+MYPY = $(LINT_ABSOLUTE) -m mypy --config-file "$(CURDIR)/pyproject.toml" --cache-dir "$(CURDIR)/.mypy_cache"
 
 # The words after `make exercise` and `make story` are arguments, not further targets.
 ARGUMENTS :=
