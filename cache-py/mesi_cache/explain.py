@@ -1,14 +1,10 @@
-"""Explanations of line transitions and messages in textbook MESI terms, for classroom logs.
-
-A *line* is a node's copy of a key, and the key's *home* is the member that grants those copies.
-"""
+"""Explanations of line transitions and messages in textbook MESI terms, for classroom logs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from mesi_cache.core.messages import (
-    Backup,
     Fetch,
     FetchAck,
     GetM,
@@ -17,6 +13,7 @@ from mesi_cache.core.messages import (
     Inv,
     InvAck,
     Message,
+    OwnerWrite,
     Put,
 )
 from mesi_cache.core.step import Transition
@@ -93,7 +90,7 @@ def describe_message(recipient: str, message: Message, node_id_of: NameLookup) -
             return (
                 f"{key}: reports the eviction of its {state} copy to its home {peer} (Put{state})"
             )
-        case Backup(key):
-            return f"{key}: sends the new value to its home {peer} (Backup)"
+        case OwnerWrite(key):
+            return f"{key}: sends the new value to its home {peer} (OwnerWrite)"
         case _:
             return None

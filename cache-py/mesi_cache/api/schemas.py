@@ -117,6 +117,11 @@ class Touch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ttl_ms: TtlOrZero
 
 
+# A cursor is empty at first. It is "m" and the last listed key while the members' keys are listed,
+# and then "o" and the position of the origin's scan. See `node/key_listing.py`.
+_CURSOR_PATTERN = r"^(m[\s\S]*|o[0-9]{0,20})?$"
+
+
 class Clear(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /clear`.
 
@@ -127,9 +132,7 @@ class Clear(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     prefix: Annotated[str, Meta(max_length=MAX_PREFIX_BYTES)]
-    cursor: Annotated[
-        str, Meta(max_length=MAX_NAME_LENGTH + 1, pattern="^(m[\\s\\S]*|o[0-9]{0,20})?$")
-    ] = ""
+    cursor: Annotated[str, Meta(max_length=MAX_NAME_LENGTH + 1, pattern=_CURSOR_PATTERN)] = ""
 
 
 class ReadMany(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -252,11 +255,16 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """Decode `body` with `decoder`, or raise a 400 `ApiError`."""
     value = json_body.decode(body, decoder)
     body = encoding.to_utf8(body)
-    if json_body.is_too_deep(body):  # Empty arrays and objects do not count as a level.
-        flattened = body.translate(None, b" \t\r\n").replace(b"[]", b"0").replace(b"{}", b"0")
-        if json_body.is_too_deep(flattened):
-            raise ApiError(400, "JSON nested too deeply")
+    # An empty array or object does not count as a level. The first check does count it, but needs
+    # no copy of the body and passes for almost every request.
+    if json_body.is_too_deep(body) and json_body.is_too_deep(_without_empty_containers(body)):
+        raise ApiError(400, "JSON nested too deeply")
     return value
+
+
+def _without_empty_containers(body: bytes) -> bytes:
+    """Remove all whitespace, and replace each empty array and object with a number."""
+    return body.translate(None, b" \t\r\n").replace(b"[]", b"0").replace(b"{}", b"0")
 
 
 def compact(value: msgspec.Raw, field: str = "value") -> bytes:

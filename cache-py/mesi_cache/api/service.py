@@ -1,7 +1,4 @@
-"""The interface through which the HTTP handlers use the node without importing it.
-
-A key's *home* is the cluster member that stores the key and tracks its cached copies.
-"""
+"""The interface through which the HTTP handlers use the node without importing it."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 `check_machine` checks one node, and `check_cluster` checks all nodes at the same instant.
 `VersionChecker` checks properties over time. The simulation and the model checker run all of them
 after every step.
-
-A *line* is one node's copy of a key. The key's *home* is the member that tracks those copies.
 """
 
 from collections.abc import Iterable, Sequence
@@ -156,13 +154,13 @@ def _check_tracked_by_home(home: Machine, home_ms: float, machine: Machine, line
     copy = entry.copies.get(machine.settings.me) if entry is not None else None
     assert entry is not None, f"{label}: the home has no entry"
     assert copy is not None, f"{label}: the home does not track this copy"
-    assert copy.incarnation == machine.epoch, f"{label}: granted to another incarnation"
+    assert copy.epoch == machine.epoch, f"{label}: granted to another epoch"
     # A fetch that leaves a shared copy renumbers it before the home receives the FetchAck.
     home_sequence = max(copy.sequence, entry.sequence) if entry.awaiting_ack else copy.sequence
     assert home_sequence >= line.sequence, (
         f"{label}: the home's sequence number is only {home_sequence}"
     )
-    # A shared copy matches the home's log. An owner's copy may lag while a BackupAck is in flight,
+    # A shared copy matches the home's log. An owner's copy may lag while its ack is in flight,
     # which is safe because no other node can read the key in the meantime.
     if line.state in OWNING or copy.state != "S":
         assert line.record.version <= entry.record.version, f"{label}: ahead of its home"

@@ -1,12 +1,9 @@
 """The state machine of one node: a cache for its clients and a directory for its keys.
 
-Each key has one *home*, the member whose directory stores the key and grants copies of it. An
-*epoch* is a member's durable start counter, which other members call its *incarnation*.
-
 Both `node/executor.py` and the simulation drive the machine like this:
 
     step = Step(now_ms, cluster_ms)
-    machine.receive(step, source, incarnation, message)  # Any number of inputs.
+    machine.receive(step, source, source_epoch, message)  # Any number of inputs.
     machine.finish(step)
     # Execute the effects in `step`, in the order given in its docstring.
 
@@ -35,9 +32,6 @@ from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
-    Backup,
-    BackupAck,
-    BackupRefused,
     Fetch,
     FetchAck,
     GetM,
@@ -52,6 +46,9 @@ from mesi_cache.core.messages import (
     NoData,
     OutcomesRequest,
     OutcomesResponse,
+    OwnerWrite,
+    OwnerWriteAck,
+    OwnerWriteRefused,
     PageRequest,
     PageResponse,
     Put,
@@ -85,7 +82,19 @@ _COHERENCE_TYPES = frozenset(get_args(ToHome | ToCache))
 
 
 class Machine:
-    """The deterministic core of a node. It performs no I/O and uses no clock or randomness."""
+    """The deterministic core of a node. It performs no I/O and uses no clock or randomness.
+
+    Attributes:
+        epoch: This member's epoch. It is durable before it is used, and it increases with each
+            restart, each member list that moves keys, and each term.
+        epochs: The latest known epoch of each member, including this one. An entry never decreases,
+            and a message from an earlier epoch is ignored. A member without an entry has sent
+            nothing since this process started.
+        placement: The home of each key. It follows the view, or the member list in view 0.
+        names: The node ID of each member, for display. The caller fills it.
+        replication: The state of the backups. It is replaced with each member list, and when the
+            data directory is emptied, so background work must check that its instance still runs.
+    """
 
     def __init__(
         self,
@@ -104,7 +113,7 @@ class Machine:
         Args:
             settings: The node's settings.
             members: The current member list, or the names of the initial members.
-            epoch: The durable start counter. It must exceed every earlier epoch of this member.
+            epoch: A durable number above every earlier epoch of this member.
             applied: Restored outcomes by operation ID.
             idempotency_rows: Restored outcomes by idempotency key.
             grants_from_ms: When the last lease of an earlier epoch expires, or 0 if there was none.
@@ -120,12 +129,9 @@ class Machine:
             member_list = initial_members(tuple(self.placement.members))
         self.membership = Membership(settings.me, member_list, settings.resend_ms, received_from)
         self.counts = Counters()
-        self.incarnations: dict[str, int] = {settings.me: epoch}
-        # Member name -> node ID, for display. Filled by the caller.
+        self.epochs: dict[str, int] = {settings.me: epoch}
         self.names: dict[str, str] = {}
-        self.cache = CacheController(
-            settings, self.placement, epoch, self.counts, self.incarnations
-        )
+        self.cache = CacheController(settings, self.placement, epoch, self.counts, self.epochs)
         restored = AppliedOperations()
         for row in applied:
             restored.restore(*row)
@@ -133,7 +139,7 @@ class Machine:
             settings,
             epoch,
             self.counts,
-            self.incarnations,
+            self.epochs,
             self.names,
             restored,
             IdempotencyTable(idempotency_rows),
@@ -141,17 +147,23 @@ class Machine:
             self._other_members(member_list),
         )
         # Requests that arrived while this member could not act as a home, by sender and key.
+        # Each is stored with the epoch of its sender.
         self._waiting_requests: dict[tuple[str, str], tuple[int, GetS | GetM]] = {}
         self._link_errors: dict[str, str] = {}  # Member -> why there is no connection to it.
         self._refusals: dict[str, str] = {}  # Home -> why calls that need it fail immediately.
-        self._start_epoch = epoch  # Identifies this process in a view.
-        self._earlier_leases_ms: float | None = None  # Set by `start`.
+        # The epoch in which this process started, or last started over with another member list or
+        # an emptied directory. It identifies the process in a view, and a new term keeps it.
+        self._incarnation = epoch
+        # How long the member leases that were granted before the restart may last. None until
+        # `start`, and replication does not run until then.
+        self._earlier_leases_ms: float | None = None
+        # The calls of `suspend` that `resume` has not undone. The member serves only if this is 0.
         self._suspensions = 0
         self._reset_replication(view_state or ViewState())
 
     def _reset_replication(self, state: ViewState) -> None:
         self.replication = Replication(
-            self.settings, self.membership.members, self._start_epoch, state, self.directory
+            self.settings, self.membership.members, self._incarnation, state, self.directory
         )
         self._apply_view()
 
@@ -173,32 +185,38 @@ class Machine:
         return sorted({*members.names, *members.previous} - {self.settings.me})
 
     def receive(
-        self, step: Step, source: str, incarnation: int, message: Message, *, is_direct: bool = True
+        self,
+        step: Step,
+        source: str,
+        source_epoch: int,
+        message: Message,
+        *,
+        is_direct: bool = True,
     ) -> None:
-        """Handle a message that member `source` sent in the given incarnation."""
-        known_incarnation = self.incarnations.get(source, 0)
-        if incarnation < known_incarnation:
+        """Handle a message that member `source` sent in its epoch `source_epoch`."""
+        known_epoch = self.epochs.get(source, 0)
+        if source_epoch < known_epoch:
             return  # The message predates the sender's latest restart.
-        if incarnation > known_incarnation:
-            self.incarnations[source] = incarnation
+        if source_epoch > known_epoch:
+            self.epochs[source] = source_epoch
             self.directory.member_restarted(step, source)
-            self.cache.home_restarted(step, source, incarnation)
+            self.cache.home_restarted(step, source, source_epoch)
         if type(message) in _COHERENCE_TYPES:  # Much faster than `isinstance` with a union.
-            if self.replication.shares_term_with(source, incarnation):
-                self._on_coherence_message(step, source, incarnation, message)  # type: ignore[arg-type]  # Checked above.
+            if self.replication.shares_term_with(source, source_epoch):
+                self._on_coherence_message(step, source, source_epoch, message)  # type: ignore[arg-type]  # Checked above.
             return
         match message:
             case Replicate():
-                self.replication.on_replicate(step, source, incarnation, message)
+                self.replication.on_replicate(step, source, source_epoch, message)
             case Replicated():
                 self.replication.on_replicated(step, source, message)
             case ReplicationMessage():
-                self._on_replication_message(step, source, incarnation, message, is_direct)
-            case Relay(origin, origin_incarnation, target, content):
+                self._on_replication_message(step, source, source_epoch, message, is_direct)
+            case Relay(sender, sender_epoch, target, content):
                 if target != self._me:
                     step.send.append((target, message))
                 else:
-                    self.receive(step, origin, origin_incarnation, content, is_direct=False)
+                    self.receive(step, sender, sender_epoch, content, is_direct=False)
             case (
                 MemberList()
                 | HandoverComplete()
@@ -210,20 +228,20 @@ class Machine:
             case OutcomesResponse() | RecordResponse() | PageResponse():
                 self._on_handover_response(step, source, message)
             case _:
-                pass  # A Hello only announces the incarnation.
+                pass  # A Hello only announces the epoch.
 
     def _on_coherence_message(
-        self, step: Step, source: str, incarnation: int, message: ToHome | ToCache
+        self, step: Step, source: str, source_epoch: int, message: ToHome | ToCache
     ) -> None:
         # The cases are tested in order, so the most frequent messages come first.
         match message:
-            case Backup():
+            case OwnerWrite():
                 if self.can_serve_as_home(step.now_ms):  # The owner resends it.
-                    self.directory.on_backup(step, source, message)
-            case BackupAck():
-                self.cache.on_backup_ack(step, source, message)
+                    self.directory.on_owner_write(step, source, message)
+            case OwnerWriteAck():
+                self.cache.on_owner_write_ack(step, source, message)
             case GetS() | GetM():
-                self._on_request(step, source, incarnation, message)
+                self._on_request(step, source, source_epoch, message)
             case Grant():
                 self.cache.on_grant(step, source, message)
             case Inv():
@@ -241,13 +259,13 @@ class Machine:
             case Renew():
                 self.directory.on_renew(step, source, message)
             case RenewAck():
-                self.cache.on_renew_ack(step, source, incarnation, message)
-            case BackupRefused():
-                self.cache.on_backup_refused(step, source, message)
+                self.cache.on_renew_ack(step, source, source_epoch, message)
+            case OwnerWriteRefused():
+                self.cache.on_owner_write_refused(step, source, message)
             case NoData():
                 self.cache.on_no_data(step, source, message)
             case Recall():  # `home_restarted` has already dropped the sender's old copies.
-                step.send.append((source, Recalled(incarnation)))
+                step.send.append((source, Recalled(source_epoch)))
             case Recalled():
                 self.directory.on_recalled(step, source, message)
             case _:
@@ -313,7 +331,7 @@ class Machine:
             case _:
                 pass  # A duplicate response.
 
-    def _on_request(self, step: Step, source: str, incarnation: int, message: GetS | GetM) -> None:
+    def _on_request(self, step: Step, source: str, source_epoch: int, message: GetS | GetM) -> None:
         if isinstance(message, GetM) and message.epoch != self.epoch:
             step.send.append((source, Hello()))  # The sender will retry with the current epoch.
         elif (
@@ -321,9 +339,9 @@ class Machine:
         ):
             self.membership.send_member_list(step, source)  # One side has an outdated list.
         elif self.can_serve_as_home(step.now_ms):
-            self.directory.on_request(step, source, incarnation, message)
+            self.directory.on_request(step, source, source_epoch, message)
         elif len(self._waiting_requests) < self.settings.max_deferred:
-            self._waiting_requests[source, message.key] = (incarnation, message)
+            self._waiting_requests[source, message.key] = (source_epoch, message)
 
     def delete_uncached(
         self, step: Step, records: Mapping[str, Record | None]
@@ -391,7 +409,7 @@ class Machine:
         old_replication = self.replication
         if needs_reset:
             self.placement = Placement(list(members.names))
-            self._start_epoch = epoch
+            self._incarnation = epoch
         self._reset_replication(old_replication.agreement.state)
         if not old_replication.may_have_missed_views:
             self.replication.may_have_missed_views = False
@@ -415,7 +433,7 @@ class Machine:
         """Drop all copies and directory entries, as a restart would."""
         if epoch <= self.epoch:
             raise InvariantViolation(f"the epoch must increase, but {epoch} follows {self.epoch}")
-        self.epoch = self.incarnations[self._me] = epoch
+        self.epoch = self.epochs[self._me] = epoch
         self._waiting_requests.clear()
         self.directory.reset(epoch, grants_from_ms, sorted(possible_holders))
         self.cache.reset(step, self.placement)
@@ -456,7 +474,7 @@ class Machine:
         self,
         step: Step,
         source: str,
-        incarnation: int,
+        source_epoch: int,
         message: AnyReplicationMessage,
         is_direct: bool,
     ) -> None:
@@ -466,9 +484,9 @@ class Machine:
             and message.members_version < self.membership.members.version
         ):
             self.membership.send_member_list(step, source)
-        shared_term = replication.shares_term_with(source, incarnation)
-        replication.receive(step, source, incarnation, message, is_direct=is_direct)
-        if not shared_term and replication.shares_term_with(source, incarnation):
+        shared_term = replication.shares_term_with(source, source_epoch)
+        replication.receive(step, source, source_epoch, message, is_direct=is_direct)
+        if not shared_term and replication.shares_term_with(source, source_epoch):
             self.cache.resend_requests(step, source)
         self.sync_with_replication(step)
 
@@ -503,7 +521,7 @@ class Machine:
 
         The machine must be suspended, and `epoch` must be new and durable.
         """
-        self._start_epoch = epoch
+        self._incarnation = epoch
         self.directory.outcomes.clear()
         self.placement = Placement(list(self.membership.members.names))
         self._reset_replication(ViewState(is_blank=True))
@@ -535,8 +553,8 @@ class Machine:
                     self.cache.refuse_calls(step, home, reason)
         if self._waiting_requests and self.can_serve_as_home(step.now_ms):
             requests, self._waiting_requests = self._waiting_requests, {}
-            for (source, _), (incarnation, message) in requests.items():
-                self._on_request(step, source, incarnation, message)
+            for (source, _), (source_epoch, message) in requests.items():
+                self._on_request(step, source, source_epoch, message)
 
     def _refusals_for_link_errors(self) -> dict[str, str]:
         """Return the homes that cannot serve because connections fail, each with a reason."""

@@ -1,8 +1,5 @@
 """The messages of the coherence and membership protocols.
 
-A key's *home* is the member that stores the key and grants copies of it. A cache that holds a copy
-is a *sharer* (state S) or the *owner* (state E or M).
-
 The network may lose, duplicate, delay and reorder any message. Three identifiers make that safe:
 
 * `sequence` is a sequence number that orders the decisions of one home (see `sequence.py`).
@@ -10,7 +7,7 @@ The network may lose, duplicate, delay and reorder any message. Three identifier
 * `operation_id` identifies one client write, which is applied once however often it is sent.
 
 Request and operation IDs increase per node, even across restarts. Every message is delivered with
-its sender's incarnation, a durable start counter that is also the sender's epoch as a home.
+its sender's epoch.
 
 Messages are encoded as tagged arrays. The tags and the order of the fields are part of the peer
 protocol, which is why some classes have a tag that differs from their name.
@@ -131,7 +128,7 @@ class PutAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
     sequence: int
 
 
-class Backup(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class OwnerWrite(msgspec.Struct, frozen=True, array_like=True, tag="Backup"):
     """Owner to home: log this write to the line that was granted under `sequence`."""
 
     key: str
@@ -145,7 +142,7 @@ class Backup(msgspec.Struct, frozen=True, array_like=True, tag=True):
     write_id: WriteId | None = None  # Earlier releases ignore this field.
 
 
-class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class OwnerWriteAck(msgspec.Struct, frozen=True, array_like=True, tag="BackupAck"):
     """Home to owner: the write has been logged. A duplicate gets the original outcome."""
 
     key: str
@@ -154,7 +151,7 @@ class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
     outcome: Outcome
 
 
-class BackupRefused(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class OwnerWriteRefused(msgspec.Struct, frozen=True, array_like=True, tag="BackupRefused"):
     """Home to owner: the write was not logged and must be resubmitted as a GetM.
 
     Either the grant with this `sequence` has been revoked, or the home cannot log writes at the
@@ -185,7 +182,7 @@ class RenewAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """An empty message that only announces the sender's incarnation."""
+    """An empty message that only announces the sender's epoch."""
 
 
 class Recall(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -269,20 +266,22 @@ class Replicate(ReplicationMessage, frozen=True):
     previous: int  # The batch that the receiver must have logged first, or 0 if there is none.
     index: int  # Increases with each batch of this home, even across restarts.
     entries: list[LogEntry]
-    responses: list[tuple[str, Grant | BackupAck]]  # (recipient, message)
+    responses: list[tuple[str, Grant | OwnerWriteAck]]  # (recipient, message)
 
 
 class Relay(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A message that travels through a third member: the key's backup, or around a broken link."""
 
     source: str
-    incarnation: int  # Of `source`.
+    epoch: int  # Of `source`.
     target: str
     message: "Message"
 
 
-ToHome = GetS | GetM | InvAck | FetchAck | Put | Backup | Renew | Recalled
-ToCache = Grant | NoData | Inv | Fetch | PutAck | BackupAck | BackupRefused | RenewAck | Recall
+ToHome = GetS | GetM | InvAck | FetchAck | Put | OwnerWrite | Renew | Recalled
+ToCache = (
+    Grant | NoData | Inv | Fetch | PutAck | OwnerWriteAck | OwnerWriteRefused | RenewAck | Recall
+)
 MembershipMessage = (
     MemberList
     | HandoverComplete

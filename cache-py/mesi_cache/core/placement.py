@@ -1,7 +1,7 @@
 """Assignment of keys to homes by rendezvous hashing (Thaler and Ravishankar, 1998).
 
-A key's *home* is the member that stores it. Every node computes the same home from the same member
-list, without communication. Adding or removing a member moves only that member's keys.
+Every node computes the same home from the same member list, without communication. Adding or
+removing a member moves only that member's keys.
 """
 
 from hashlib import blake2b

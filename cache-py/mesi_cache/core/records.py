@@ -1,8 +1,7 @@
 """Records, and the operations that modify them.
 
 `evaluate` is the only function that computes a new value. It has two callers, which must get the
-same result: the key's *home* (the member that stores the key), and its *owner* (the node that holds
-the only cached copy).
+same result: the key's home and its owner.
 """
 
 import re

@@ -1,9 +1,8 @@
-"""Sequence numbers, which order the decisions of a home (the member that stores a key).
+"""Sequence numbers, which order the decisions of a home.
 
-A sequence number packs the home's *epoch*, which increases with every restart, and a transaction
-counter into one integer. `<` thus orders decisions even across restarts. Numbers from different
-homes are never compared: a key has one home at a time, and a cache starts a new request when the
-home changes.
+A sequence number packs the home's epoch and a transaction counter into one integer. `<` thus orders
+decisions even across restarts. Numbers from different homes are never compared: a key has one home
+at a time, and a cache starts a new request when the home changes.
 
 An epoch is at least the number of tenths of a second since 2020, and the counter allows 500 million
 transactions per epoch. A member that has lost its disk therefore still starts above all of its

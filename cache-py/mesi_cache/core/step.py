@@ -1,7 +1,4 @@
-"""The output of the core: log entries, messages, responses and other effects.
-
-A key's *home* is the member that stores it, and *main memory* is the home's durable storage.
-"""
+"""The output of the core: log entries, messages, responses and other effects."""
 
 import msgspec
 

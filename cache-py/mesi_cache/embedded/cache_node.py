@@ -4,8 +4,6 @@ This is the same node that `main.py` runs. It uses the program's event loop, and
 port for other members and HTTP clients. It does not install signal handlers, configure logging or
 set an event loop policy.
 
-Each key has a *home*, the member that stores it. A *line* is this node's cached copy of a key.
-
 The node runs on the event loop that started it, and calls from other threads' loops are forwarded
 there. A program that forks must start the node after the fork. In a child of a process with a
 running node, calls raise `NotRunning`.

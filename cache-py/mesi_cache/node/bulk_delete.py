@@ -1,8 +1,8 @@
 """Bulk deletion of keys, which makes `clear` fast.
 
 An ordinary delete is a transaction of the coherence protocol. A key that no node has cached needs
-none, so its *home* (the member that stores it) logs the tombstones of many such keys in one step.
-This is only a shortcut: the caller deletes all remaining keys in the ordinary way.
+none, so its home logs the tombstones of many such keys in one step. This is only a shortcut: the
+caller deletes all remaining keys in the ordinary way.
 
 A request must not take effect late, because it would delete values that were written after `clear`
 had returned. The home therefore accepts it only for `REQUEST_TTL_MS` after it listed the keys, by

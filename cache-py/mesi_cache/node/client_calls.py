@@ -1,8 +1,4 @@
-"""The reads and writes that a node performs for HTTP clients and for an embedding program.
-
-A *line* is this node's copy of a key. The key's *home* is the member that stores the key and grants
-copies of it.
-"""
+"""The reads and writes that a node performs for HTTP clients and for an embedding program."""
 
 from __future__ import annotations
 

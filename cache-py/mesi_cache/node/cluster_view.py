@@ -1,7 +1,5 @@
 """The cluster-wide data that the dashboard shows.
 
-A *line* is a node's copy of a key, and the key's *home* is the member that stores the key.
-
 This module is idle while no dashboard is open. A node with an open dashboard sends `Watch` to the
 other members once per second. Each of them then reports its line changes four times per second in
 an `Activity` message. A report contains only the net change of each line, and has a limited size.

@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from mesi_cache.core.messages import BackupAck, Grant, MembershipMessage, Message, Relay, Replicate
+from mesi_cache.core.messages import (
+    Grant,
+    MembershipMessage,
+    Message,
+    OwnerWriteAck,
+    Relay,
+    Replicate,
+)
 from mesi_cache.core.replication.messages import (
     CopyOutcomes,
     Heartbeat,
@@ -27,7 +34,8 @@ class CommitQueue:
     """A bounded FIFO queue of steps, each waiting for a log position."""
 
     def __init__(self) -> None:
-        self._steps: deque[tuple[int, float, Step]] = deque()  # (log position, time in ms, step)
+        # Each item is (log position, time in ms, step). The positions never decrease.
+        self._steps: deque[tuple[int, float, Step]] = deque()
         self._keys: dict[str, int] = {}  # Key -> position of its latest uncommitted write.
 
     def __len__(self) -> int:
@@ -69,8 +77,7 @@ class CommitQueue:
         """Move the effects that reveal no uncommitted write from `step` into a new step.
 
         Sending them early is safe, because the protocol tolerates reordering. All client responses
-        qualify, because a cache learns of a write only after the key's home (the member that stores
-        the key) has committed it.
+        qualify, because a cache learns of a write only after the key's home has committed it.
         """
         logged_keys = {entry.key for entry in step.log}
 
@@ -79,7 +86,7 @@ class CommitQueue:
                 return must_wait(message.message)
             if isinstance(message, Replicate):
                 return bool(message.responses)
-            if isinstance(message, Grant | BackupAck):
+            if isinstance(message, Grant | OwnerWriteAck):
                 return message.key in self._keys or message.key in logged_keys
             return isinstance(message, MembershipMessage | Replicated | CopyOutcomes)
 

@@ -1,14 +1,14 @@
 """Detection of a data directory that is outdated because the member has since run from another.
 
 Such a directory may hold values that were overwritten in the meantime. It cannot reveal that by
-itself, so the peers record its starts. A process is identified by its *start epoch*:
+itself, so the peers record its starts. A process is identified by its incarnation number:
 
-1. On each new connection, a peer reports the latest start epoch that it has recorded for this
+1. On each new connection, a peer reports the latest incarnation that it has recorded for this
    member.
-2. A directory stores its start epoch before it announces it. If the reported epoch is later than
+2. A directory stores its incarnation before it announces it. If the reported one is later than
    any that this directory has announced to that peer, it came from another directory.
 3. In that case the member sets its data aside and continues as if it had lost its disk.
-4. The member announces its start epoch, and the peer records it durably.
+4. The member announces its incarnation, and the peer records it durably.
 
 A starting member serves none of its keys until this is complete with every reachable peer.
 """
@@ -48,11 +48,11 @@ class DirectoryCheck:
         self._driver = driver
         self._peers = peers
         self._file = memory.replication_file
-        self._start_epoch = memory.epochs.epoch
+        self._incarnation = memory.epoch_file.epoch
         self._tasks = BackgroundTasks("checking the data directory", driver.halt)
-        self._check_lock = asyncio.Lock()
+        self._check_lock = asyncio.Lock()  # Held during a comparison and any emptying.
         self._confirming_peers: set[str] = set()  # Peers that have recorded this start.
-        self._progress = asyncio.Event()
+        self._progress = asyncio.Event()  # Set when a peer confirms or disconnects.
         # False until the reachable peers have vouched for the directory, or it has been emptied.
         self.is_verified = False
         self.warning = ""  # Describes the discarded directory, or is empty if there was none.
@@ -88,8 +88,8 @@ class DirectoryCheck:
     def on_up(self, name: str) -> None:
         """Start the check with a newly connected peer, in both directions."""
         self._send_record(name)
-        if self._file.state.announced.get(name) == self._start_epoch:
-            self._peers.send(name, StartAnnouncement(self._start_epoch))
+        if self._file.state.announced.get(name) == self._incarnation:
+            self._peers.send(name, StartAnnouncement(self._incarnation))
 
     def on_down(self) -> None:
         """Stop waiting for a peer that has disconnected."""
@@ -100,28 +100,28 @@ class DirectoryCheck:
 
     def on_record(self, name: str, record: StartRecord) -> None:
         """Compare a peer's record of this member with the history of this directory."""
-        if record.start_epoch == self._start_epoch:
+        if record.incarnation == self._incarnation:
             self._confirming_peers.add(name)
             self._progress.set()
         else:
-            self._tasks.spawn(self._check(name, record.start_epoch))
+            self._tasks.spawn(self._check(name, record.incarnation))
 
-    async def _check(self, name: str, recorded_epoch: int) -> None:
+    async def _check(self, name: str, recorded: int) -> None:
         async with self._check_lock:
             stored = self._file.state
-            if recorded_epoch > max(stored.data_since, stored.announced.get(name, 0)):
-                await self._discard_directory(name, recorded_epoch)
-            epoch = self._start_epoch
+            if recorded > max(stored.data_since, stored.announced.get(name, 0)):
+                await self._discard_directory(name, recorded)
+            incarnation = self._incarnation
             try:
                 await self._file.update(
-                    lambda state: replace(state, announced={**state.announced, name: epoch})
+                    lambda state: replace(state, announced={**state.announced, name: incarnation})
                 )
             except OSError as e:  # A node with a full disk can still serve reads.
                 log.warning("cannot record this start: %s", e.strerror or e)
                 return
-        self._peers.send(name, StartAnnouncement(epoch))
+        self._peers.send(name, StartAnnouncement(incarnation))
 
-    async def _discard_directory(self, name: str, recorded_epoch: int) -> None:
+    async def _discard_directory(self, name: str, recorded: int) -> None:
         """Empty main memory, and continue as a new process."""
         machine, memory, directory = self._machine, self._memory, self._config.data_dir
         self.warning = (
@@ -132,13 +132,13 @@ class DirectoryCheck:
         log.warning("%s", self.warning)
         # Drop every copy first, because the values that this home has granted may be stale.
         machine.suspend()
-        epoch = await memory.epochs.advance()
+        epoch = await memory.epoch_file.advance()
         self._driver.begin_epoch(epoch)
         step = self._driver.step()
         machine.restart_blank(step, epoch)
         self._driver.execute(step)
         await memory.transfer.set_aside(directory / OUTDATED_DIRECTORY)
-        data_since = max(epoch, recorded_epoch)
+        data_since = max(epoch, recorded)
         await self._file.update(
             lambda state: replace(state, views=ViewState(is_blank=True), data_since=data_since)
         )
@@ -148,12 +148,12 @@ class DirectoryCheck:
 
     def on_announcement(self, name: str, announcement: StartAnnouncement) -> None:
         """Record a peer's start, and confirm it once it is durable."""
-        self._tasks.spawn(self._record(name, announcement.start_epoch))
+        self._tasks.spawn(self._record(name, announcement.incarnation))
 
-    async def _record(self, name: str, epoch: int) -> None:
+    async def _record(self, name: str, incarnation: int) -> None:
         try:
             await self._file.update(
-                lambda state: replace(state, peer_starts={**state.peer_starts, name: epoch})
+                lambda state: replace(state, peer_starts={**state.peer_starts, name: incarnation})
             )
         except OSError as e:
             log.warning("cannot record the start of %s: %s", name, e.strerror or e)

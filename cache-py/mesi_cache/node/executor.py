@@ -76,15 +76,17 @@ class StepExecutor:
         self.watchers = LineWatchers()
         self.is_stopping = False
         self.is_halted = False
-        self._drained: asyncio.Future[None] | None = None  # Resolved when `calls` is empty.
+        # Resolved when `calls` is empty. None until the shutdown waits for that.
+        self._drained: asyncio.Future[None] | None = None
         self._commit_queue = CommitQueue()
-        self._overdue_timer: asyncio.TimerHandle | None = None
+        self._overdue_timer: asyncio.TimerHandle | None = None  # Set while steps are queued.
         self._loopback: list[Message] = []  # Messages addressed to this member.
-        self._ready_records: list[tuple[str, LoadResult]] = []
-        self._draining_loopback = False
+        self._ready_records: list[tuple[str, LoadResult]] = []  # Loads that needed no I/O.
+        self._draining_loopback = False  # Whether `_drain_loopback` is on the call stack.
         self._timer: asyncio.TimerHandle | None = None
+        # When `_timer` fires. It is infinity without a timer, and minus infinity after `stop`.
         self._timer_at_ms = float("inf")
-        self._earliest_tick_ms = 0.0
+        self._earliest_tick_ms = 0.0  # `TICK_INTERVAL_MS` after the latest tick.
 
     def start(
         self,
@@ -268,7 +270,7 @@ class StepExecutor:
         self._commit_queue.discard_messages()
         self._loopback.clear()
         self._ready_records.clear()
-        self._peers.set_incarnation(epoch)
+        self._peers.set_epoch(epoch)
 
     def _drain_loopback(self) -> None:
         """Feed the core the messages that this member sent to itself, and any loaded records."""

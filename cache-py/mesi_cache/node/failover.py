@@ -73,7 +73,7 @@ class Failover:
             is_new_term = machine.starts_new_term(state)
             try:
                 await memory.replication_file.update(lambda stored: replace(stored, views=state))
-                epoch = await memory.epochs.advance() if is_new_term else machine.epoch
+                epoch = await memory.epoch_file.advance() if is_new_term else machine.epoch
             except OSError as e:
                 if not has_warned:
                     log.warning("cannot store the view, will retry: %s", e.strerror or e)

@@ -1,8 +1,4 @@
-"""The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`.
-
-A *line* is a node's copy of a key. The key's *home* is the member that stores the key and tracks
-its copies in a *directory entry*.
-"""
+"""The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ class Member:
         """
         config, memory = resources.config, resources.memory
         if len(memory.members_file.members.names) > 1:
-            await memory.epochs.wait_for_clock()
+            await memory.epoch_file.wait_for_clock()
         metrics, hub = Metrics(), EventHub()
         tls = TlsContexts(config.tls) if config.tls else None
         node = NodeDriver(
@@ -153,7 +153,7 @@ class Member:
             state.me,
             config.node_id,
             state.cluster,
-            memory.epochs.epoch,
+            memory.epoch_file.epoch,
             config.url,
             hosted_by=hosted_by,
         )

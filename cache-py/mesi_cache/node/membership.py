@@ -4,11 +4,6 @@ The core decides what must be stored, read or sent (`Step.adopt`, `Step.hand_ove
 `Step.take_over`). This module does that work in background tasks and reports back to the core. It
 also forwards operators' join and leave requests to the *coordinator*, the member that decides the
 next member list.
-
-A key's *home* is the member that stores it, and *main memory* is the home's durable storage. A
-member's *incarnation*, or *epoch*, increases with each restart and membership change. The *version
-floor* is a lower bound for new versions, which is raised after data loss so that no version is
-reused.
 """
 
 from __future__ import annotations
@@ -75,18 +70,22 @@ class MembershipChanges:
         self._driver = driver
         self._conflicts = conflicts
         self._peers: Peers | None = None
-        self._cluster = memory.members_file.state.cluster
-        self._adopting: Members | None = None  # The member list that is being stored.
-        self._adoption: asyncio.Task[None] | None = None
+        self._cluster = memory.members_file.state.cluster  # Its ID, or "" until this node joins.
+        # The newest member list that is being stored. It is newer than the core's list, and None
+        # while the core has the newest one.
+        self._adopting: Members | None = None
+        self._adoption: asyncio.Task[None] | None = None  # The latest task that stores a list.
         self._adoption_lock = asyncio.Lock()
         self._tasks = BackgroundTasks("a membership change", driver.halt)
-        self._loads: set[asyncio.Task[None]] = set()
+        self._loads: set[asyncio.Task[None]] = set()  # For keys that may be at their old home.
         self._replies = PendingReplies[MembershipResponse]()
         self._joining_cluster = ""  # ID of the cluster that this node is joining.
+        # Raises the version floor. None unless a peer has revealed that this node lost its disk.
         self._disk_loss_task: asyncio.Task[None] | None = None
         # A data directory without known peers may replace a lost one. Grant nothing until every
         # peer has been dialed.
         self.is_discovering = not memory.members_file.state.known_peers and bool(config.peers)
+        # The end of the wait for earlier leases, which applies again after that pause.
         self._grants_from_ms = machine.directory.grants_from_ms
         if self.is_discovering:
             machine.directory.pause_grants()
@@ -149,7 +148,7 @@ class MembershipChanges:
             self._record_peer(hello)
 
     def may_reveal_disk_loss(self, name: str) -> bool:
-        """Return whether member `name` may know an incarnation that this disk has no record of.
+        """Return whether member `name` may know an epoch that this disk has no record of.
 
         Only initial members keep their name after losing their disk.
         """
@@ -164,10 +163,10 @@ class MembershipChanges:
         self._record_peer(hello)
 
     def _record_peer(self, hello: PeerHello) -> None:
-        first_incarnation = {hello.name: hello.incarnation}
-        self._require_peers().known_peers |= first_incarnation
+        first_epoch = {hello.name: hello.epoch}
+        self._require_peers().known_peers |= first_epoch
         self._store_later(
-            lambda state: replace(state, known_peers={**first_incarnation, **state.known_peers})
+            lambda state: replace(state, known_peers={**first_epoch, **state.known_peers})
         )
 
     def _store_later(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
@@ -239,7 +238,7 @@ class MembershipChanges:
             await memory.transfer.raise_version_floor()
         cluster = self._cluster or self._joining_cluster
         await memory.update_membership(lambda state: state.with_members(members, cluster))
-        epoch = await memory.epochs.advance() if needs_reset else memory.epochs.epoch
+        epoch = await memory.epoch_file.advance() if needs_reset else memory.epoch_file.epoch
         # There is no await below, so the switch is atomic.
         self._cluster = cluster
         if self._adopting is members:

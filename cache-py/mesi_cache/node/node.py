@@ -2,9 +2,6 @@
 
 This module starts and stops the parts, handles the events of the peer connections, and reports the
 node's status. `client_calls.py` has the reads and writes, and `executor.py` executes the effects.
-
-A *line* is this node's copy of a key. The key's *home* is the member that stores the key in its
-*main memory* and grants copies, each of which is valid until its *lease* expires.
 """
 
 from __future__ import annotations
@@ -79,12 +76,12 @@ class NodeDriver(ClientCalls):
         transition_log_level: int = logging.INFO,
         replacement_ms: int = 0,
     ) -> None:
-        wait_ms, me = memory.epochs.lease_wait_ms, memory.members_file.state.me
+        wait_ms, me = memory.epoch_file.lease_wait_ms, memory.members_file.state.me
         stored = memory.replication_file.state
         machine = Machine(
             core_settings(config, me, stored.copies, replacement_ms),
             memory.members_file.members,
-            memory.epochs.epoch,
+            memory.epoch_file.epoch,
             applied=memory.restored.applied,
             idempotency_rows=memory.restored.idempotency_rows,
             grants_from_ms=now_ms() + wait_ms + STARTUP_GRACE_MS if wait_ms else 0.0,
@@ -148,9 +145,9 @@ class NodeDriver(ClientCalls):
         )
         self.membership.start(peers)
         self._cluster_view.start(peers)
-        if memory.epochs.lease_wait_ms:
+        if memory.epoch_file.lease_wait_ms:
             self._wait_for_leases()
-        machine.start(executor.step(), lease_ms=memory.epochs.lease_wait_ms)
+        machine.start(executor.step(), lease_ms=memory.epoch_file.lease_wait_ms)
         self._directory_check.start()
         if memory.unsaved.usage is not None:
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
@@ -169,7 +166,7 @@ class NodeDriver(ClientCalls):
     def _on_leases_expired(self) -> None:
         log.info("leases from before the restart have expired: granting copies again")
         self._executor.tick_now()
-        task = asyncio.ensure_future(self._memory.epochs.reset_longest_lease())
+        task = asyncio.ensure_future(self._memory.epoch_file.reset_longest_lease())
         task.add_done_callback(self._halt_on_error)
 
     def _halt_on_error(self, task: asyncio.Future[None]) -> None:
@@ -290,7 +287,7 @@ class NodeDriver(ClientCalls):
         may_reveal_disk_loss = self.membership.may_reveal_disk_loss(hello.name)
         for message in messages:
             if type(message) in _FREQUENT_TYPES and not may_reveal_disk_loss:
-                self.machine.receive(step, hello.name, hello.incarnation, message)  # type: ignore[arg-type]  # Checked above.
+                self.machine.receive(step, hello.name, hello.epoch, message)  # type: ignore[arg-type]  # Checked above.
             elif not (may_reveal_disk_loss and isinstance(message, GetS | GetM | Recalled)):
                 self._dispatcher.dispatch(step, hello, message)
 
@@ -310,7 +307,7 @@ class NodeDriver(ClientCalls):
         else:
             replication.may_have_missed_views = False  # A view would need this earlier release.
         self.machine.set_link_error(step, hello.name, "")
-        self.machine.receive(step, hello.name, hello.incarnation, Hello())
+        self.machine.receive(step, hello.name, hello.epoch, Hello())
 
     def on_down(self, name: str) -> None:
         """Publish the loss of a connection."""
@@ -335,7 +332,7 @@ class NodeDriver(ClientCalls):
 
     def latest_epoch(self, name: str) -> int:
         """Return the latest known epoch of a member, or 0."""
-        return self.machine.incarnations.get(name, 0)
+        return self.machine.epochs.get(name, 0)
 
     def on_cluster_mismatch(self, url: str) -> None:
         """Handle a node that was started with a different member list.
@@ -369,7 +366,7 @@ class NodeDriver(ClientCalls):
             self.machine.replication.view.number or self.machine.directory.has_remote_copies()
         )
         if earlier_leases_over and not (has_granted or self._executor.is_halted):
-            await self._memory.epochs.reset_longest_lease(0)  # The next start need not wait.
+            await self._memory.epoch_file.reset_longest_lease(0)  # The next start need not wait.
         await self._memory.stop()
 
     @property

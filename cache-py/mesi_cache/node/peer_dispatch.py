@@ -24,7 +24,7 @@ from mesi_cache.transport.wire import (
     LinesResponse,
     MembershipRequest,
     MembershipResponse,
-    NewIncarnation,
+    NewEpoch,
     StartAnnouncement,
     StartRecord,
     Watch,
@@ -56,8 +56,8 @@ class PeerDispatcher:
     def dispatch(self, step: Step, hello: PeerHello, message: WireMessage) -> None:
         """Handle one message from the peer `hello`. The core adds its effects to `step`."""
         match message:
-            case NewIncarnation(incarnation):
-                hello.incarnation = incarnation
+            case NewEpoch(epoch):
+                hello.epoch = epoch
             case StartRecord():
                 self._directory_check.on_record(hello.name, message)
             case StartAnnouncement():
@@ -88,6 +88,6 @@ class PeerDispatcher:
                 self._bulk_deleter.on_response(message)
             case MemberList(members):
                 self._membership.on_member_list(hello, members)
-                self._machine.receive(step, hello.name, hello.incarnation, message)
+                self._machine.receive(step, hello.name, hello.epoch, message)
             case _:
-                self._machine.receive(step, hello.name, hello.incarnation, message)
+                self._machine.receive(step, hello.name, hello.epoch, message)

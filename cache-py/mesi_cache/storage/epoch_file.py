@@ -47,7 +47,7 @@ class EpochFile:
         # The record keeps the longest earlier lease until `reset_longest_lease` is called, because
         # such a lease may still be valid.
         self._record = EpochRecord(
-            _start_epoch(previous.epoch if previous else 0),
+            _incarnation(previous.epoch if previous else 0),
             max(config.lease_ms, self.lease_wait_ms),
         )
         self._lock = asyncio.Lock()  # A concurrent update could otherwise restore an old epoch.
@@ -98,7 +98,7 @@ class EpochFile:
         self._record = record
 
 
-def _start_epoch(previous: int) -> int:
+def _incarnation(previous: int) -> int:
     """Return an epoch above `previous` and above any epoch used on a lost disk.
 
     See `core/sequence.py` for why epochs follow the clock.

@@ -42,7 +42,7 @@ class MainMemory:
     It is opened before the event loop starts, and used on the event loop afterward.
 
     Attributes:
-        epochs: The node's epoch, in `started.json`.
+        epoch_file: The node's epoch, in `started.json`.
         members_file: The member list, in `members.json`.
         replication_file: The view and the votes, in `replication.json`.
         clock: The clock of all stored expiry times.
@@ -60,10 +60,10 @@ class MainMemory:
         self._reader = ExitSafeExecutor(1, "store-reader")
         self._writer = ExitSafeExecutor(1, "store-writer")
         self._tasks: BackgroundTasks | None = None  # None until `start`.
-        self.epochs = EpochFile(config, self._writer)
+        self.epoch_file = EpochFile(config, self._writer)
         clock_record = load_clock_record(directory)
         self.clock = ClusterClock(
-            clock_record, has_data=clock_record is None and not self.epochs.is_new
+            clock_record, has_data=clock_record is None and not self.epoch_file.is_new
         )
         startup_reserve = DiskReserve.for_startup(directory)
         startup_reserve.release()
@@ -77,9 +77,9 @@ class MainMemory:
         self.restored = self._restore_outcomes(logged)
         self.members_file = MembersFile.open(config, me, {row[0] for row in self.restored.applied})
         self.replication_file = ReplicationFile.open(
-            config, self.epochs.epoch, is_new=self.epochs.is_new
+            config, self.epoch_file.epoch, is_new=self.epoch_file.is_new
         )
-        self.epochs.save()  # This comes last, because the file marks the directory as used.
+        self.epoch_file.save()  # This comes last, because the file marks the directory as used.
         startup_reserve.allocate()
         if write_log is not None:
             write_log.reserve.allocate(MIN_FREE_BYTES)

@@ -29,16 +29,16 @@ MEMBERS_FILE = "members.json"
 class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `members.json`."""
 
-    me: str
+    me: str  # This member's name, which never changes.
     cluster: str  # Fingerprint of the initial members. Empty until the node has joined.
-    version: int
+    version: int  # This, `joined_at`, `previous` and `lost` are the fields of `Members`.
     addresses: dict[str, str] = msgspec.field(name="places")  # Member name -> most recent URL.
     joined_at: dict[str, str]  # Member name -> URL in the agreed list.
     previous: list[str] = msgspec.field(name="before", default_factory=list)
     lost: list[str] = []
     # Members that have finished handing over keys to this node under this list.
     received_from: list[str] = msgspec.field(name="taken", default_factory=list)
-    # Every peer that has connected -> its start counter (incarnation) at the first connection.
+    # Every peer that has connected -> its epoch at the first connection.
     known_peers: dict[str, int] = msgspec.field(name="met", default_factory=dict)
 
     @property

@@ -1,8 +1,7 @@
 """The contents of `replication.json` in the data directory.
 
 The file holds this member's views and votes (see `core/replication/`), and the evidence from which
-it detects an outdated data directory (see `node/directory_check.py`). A member's *start epoch* is
-the epoch in which its process started.
+it detects an outdated data directory (see `node/directory_check.py`).
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ class StoredReplication(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         copies: The latest value of `--copies`, or its default for this directory.
         views: The view and the votes of this member.
         data_since: No data in this directory is older than this epoch. It is 0 if unknown.
-        announced: For each peer, the latest start epoch of this directory that was sent to it.
-        peer_starts: For each peer, the latest start epoch that it has announced.
+        announced: For each peer, the latest incarnation of this directory that was sent to it.
+        peer_starts: For each peer, the latest incarnation that it has announced.
     """
 
     copies: int
@@ -50,12 +49,12 @@ class ReplicationFile:
         self.state = state
 
     @classmethod
-    def open(cls, config: Config, epoch: int, *, is_new: bool) -> ReplicationFile:
+    def open(cls, config: Config, incarnation: int, *, is_new: bool) -> ReplicationFile:
         """Read the file or create it, and store `--copies` if that was given.
 
         Args:
             config: The node's configuration.
-            epoch: The start epoch of this process.
+            incarnation: The incarnation of this process.
             is_new: Whether no node has run from this directory before.
 
         Raises:
@@ -68,7 +67,7 @@ class ReplicationFile:
         except FileNotFoundError:
             stored = None
             # An existing directory without this file is from a release that had no backups.
-            copies, data_since = (COPIES, epoch) if is_new else (1, 0)
+            copies, data_since = (COPIES, incarnation) if is_new else (1, 0)
             state = StoredReplication(copies, ViewState(is_blank=True), data_since)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as e:
             raise ConfigError(f"{path} is not readable: {e}") from e

@@ -5,9 +5,6 @@ there are more than `MAX_TOMBSTONES`, some are removed and summarized in *floors
 into 2^20 buckets, and a bucket's floor is the highest version that was removed from it. When a key
 without a record is written, it gets a version above the floor of its bucket.
 
-An *origin* is an external store (Redis or HTTP) that holds the values. A *handover* moves keys to
-their new *home*, the node that stores them after a membership change.
-
 A key's *last use* is the cluster time of its latest write or load, in microseconds. It is stored
 and copied with the key, so that the order of eviction survives restarts and handovers.
 """

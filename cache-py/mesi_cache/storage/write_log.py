@@ -42,12 +42,12 @@ class WriteLog:
     def __init__(self, directory: Path, segment_number: int) -> None:
         self._directory = directory
         self.reserve = DiskReserve.for_writes(directory)
-        self._segment_number = segment_number
+        self._segment_number = segment_number  # Of `_file`. It exceeds that of any older segment.
         self._file = self._create(segment_number)
-        self._next_file: FileIO | None = None
+        self._next_file: FileIO | None = None  # Created by `prepare`, and taken by `rotate`.
         self._unsynced: list[FileIO] = []  # Rotated segments that still need a final sync.
-        self._backlog = bytearray()  # Data that did not fit on the full disk.
-        self.size = 0  # Size of the current segment.
+        self._backlog = bytearray()  # Did not fit on the full disk. It may begin inside a frame.
+        self.size = 0  # Of the current segment, including the backlog.
 
     @classmethod
     def recover(cls, directory: Path, *, strict: bool) -> tuple[WriteLog, list[LogEntry]]:

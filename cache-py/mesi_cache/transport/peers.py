@@ -18,7 +18,7 @@ import msgspec
 from mesi_cache.core.messages import GetM, Relay
 from mesi_cache.core.records import IncrExisting
 from mesi_cache.core.replication.messages import ReplicationMessage
-from mesi_cache.transport.wire import NewIncarnation, StartAnnouncement, StartRecord, WireMessage
+from mesi_cache.transport.wire import NewEpoch, StartAnnouncement, StartRecord, WireMessage
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
@@ -48,9 +48,9 @@ class PeerHello(msgspec.Struct):
     name: str  # The member name.
     node_id: str
     cluster: str  # The cluster ID. Empty while the node is waiting to join.
-    incarnation: int  # Increases with every restart and membership change.
+    epoch: int = msgspec.field(name="incarnation")  # The latest epoch of the sender.
     url: str = msgspec.field(name="at")  # The URL at which the sender can be reached.
-    # In a response: the sender knows an earlier incarnation of the receiver.
+    # In a response: the sender knows an earlier epoch of the receiver.
     knows_receiver: bool = msgspec.field(name="known", default=False)
     hosted_by: str = ""  # For a stand-in, the URL of the member whose process it runs in.
 
@@ -83,7 +83,7 @@ class PeerListener(Protocol):
         """Handle a peer's rejection of this node's identity."""
 
     def latest_epoch(self, name: str) -> int:
-        """Return the latest known epoch (incarnation) of a member, or 0 if none is known."""
+        """Return the latest known epoch of a member, or 0 if none is known."""
 
 
 class Peers:
@@ -101,7 +101,7 @@ class Peers:
     ) -> None:
         self.me = me
         self.client_ssl = client_ssl
-        # Every peer that has ever connected -> its first incarnation.
+        # Every peer that has ever connected -> its first epoch.
         self.known_peers: dict[str, int] = {}
         self.addresses: dict[str, str] = {}
         self.replication_messages_sent = 0
@@ -175,13 +175,13 @@ class Peers:
         if link is not None and link.version >= MIN_REPLICATION_VERSION and link.send(message):
             self.replication_messages_sent += 1
 
-    def set_incarnation(self, incarnation: int) -> None:
-        """Announce a new incarnation on all open connections and in future handshakes."""
-        self.me.incarnation = incarnation
+    def set_epoch(self, epoch: int) -> None:
+        """Announce a new epoch on all open connections and in future handshakes."""
+        self.me.epoch = epoch
         for link in list(self.links.outgoing.values()):
-            if not link.send(NewIncarnation(incarnation)):
+            if not link.send(NewEpoch(epoch)):
                 # This message is not retried. Without it, the peer would attribute all later
-                # messages to the old incarnation, so use the handshake of a new connection.
+                # messages to the old epoch, so use the handshake of a new connection.
                 link.close()
 
     @property
@@ -231,8 +231,8 @@ class Peers:
 
         This also sets `me.knows_receiver` for the handshake response.
         """
-        first_incarnation = self.known_peers.get(hello.name, hello.incarnation)
-        self.me.knows_receiver = first_incarnation < hello.incarnation
+        first_epoch = self.known_peers.get(hello.name, hello.epoch)
+        self.me.knows_receiver = first_epoch < hello.epoch
         if not self.me.cluster and hello.cluster:
             return None  # This node is joining, so it accepts any cluster.
         if hello.cluster and hello.cluster != self.me.cluster:
@@ -246,14 +246,10 @@ class Peers:
             )
         address = self.addresses[hello.name]
         if hello.name in self._proxied or hello.url == address:
-            latest_incarnation = max(
+            latest_epoch = max(
                 self.known_peers.get(hello.name, 0), self._listener.latest_epoch(hello.name)
             )
-            return (
-                f"{hello.node_id} {REJECT_CLOCK_BEHIND}"
-                if hello.incarnation < latest_incarnation
-                else None
-            )
+            return f"{hello.node_id} {REJECT_CLOCK_BEHIND}" if hello.epoch < latest_epoch else None
         if hello.name in self.links.outgoing:  # Probably started from a copied data directory.
             return f"{hello.node_id} {REJECT_DUPLICATE} {address}"
         self._record_move(hello.name, hello.url)
@@ -284,8 +280,8 @@ class Peers:
         self._unreachable.pop(name, None)
         self.connection_counts[name] += 1
         if link.version >= MIN_REPLICATION_VERSION:
-            # The incarnation may have changed while the handshake was in progress.
-            link.send(NewIncarnation(self.me.incarnation))
+            # The epoch may have changed while the handshake was in progress.
+            link.send(NewEpoch(self.me.epoch))
         self._listener.on_up(link.hello)
 
     def _on_down(self, link: PeerLink) -> None:

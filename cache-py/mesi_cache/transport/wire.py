@@ -1,8 +1,5 @@
 """Everything that is sent between peers: the core's messages and administrative ones.
 
-A *line* is a node's copy of a key, and the key's *home* is the member that stores the key. A node's
-*incarnation*, or *epoch*, increases with each restart and membership change.
-
 Tags are part of the peer protocol, which is why some differ from their class names.
 """
 
@@ -29,10 +26,10 @@ class EntryResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellEntry
     entry: bytes
 
 
-class NewIncarnation(msgspec.Struct, frozen=True, array_like=True, tag="Anew"):
-    """A notice that all further messages on this connection belong to a new incarnation."""
+class NewEpoch(msgspec.Struct, frozen=True, array_like=True, tag="Anew"):
+    """A notice that all further messages on this connection belong to a new epoch."""
 
-    incarnation: int
+    epoch: int
 
 
 class MembershipRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskChange"):
@@ -155,20 +152,20 @@ class DeleteResponse(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class StartRecord(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The latest start of the receiver that the sender has recorded durably, or 0."""
 
-    start_epoch: int
+    incarnation: int
 
 
 class StartAnnouncement(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A request to record that the sender's process started in this epoch."""
+    """A request to record the incarnation number of the sender's process."""
 
-    start_epoch: int
+    incarnation: int
 
 
 WireMessage = (
     Message
     | EntryRequest
     | EntryResponse
-    | NewIncarnation
+    | NewEpoch
     | MembershipRequest
     | MembershipResponse
     | Watch

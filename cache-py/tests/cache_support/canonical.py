@@ -75,10 +75,10 @@ class Flattener:
         """Flatten the cache, directory and membership state of `machine`."""
         me, cache, home = machine.settings.me, machine.cache, machine.directory
         self.out += [self._renaming[me], machine.epoch]
-        for name, incarnation in sorted(
-            (self._renaming[n], incarnation) for n, incarnation in machine.incarnations.items()
+        for name, epoch in sorted(
+            (self._renaming[n], epoch) for n, epoch in machine.epochs.items()
         ):
-            self.out += [name, incarnation]
+            self.out += [name, epoch]
         self.out += ["lines", *cache.lines, "table"]
         for key in sorted(cache.table):
             self._add_line(me, cache.table[key])
@@ -236,14 +236,14 @@ class Flattener:
             self._renaming[source],
             self._tag(_SEQUENCE, me, copy.sequence),
             self._time_left(copy.until_ms),
-            copy.incarnation,
+            copy.epoch,
             self._tag(_REQUEST, source, copy.request_id),
             copy.state,
         ]
         self._add_unknown_fields(copy, _COPY_FIELDS)
 
     def _add_queued_request(self, request: QueuedRequest) -> None:
-        self.out += [self._renaming[request.source], request.incarnation, repr(request.result)]
+        self.out += [self._renaming[request.source], request.epoch, repr(request.result)]
         self._add_message(request.source, "", request.message)
         self._add_unknown_fields(request, _QUEUED_REQUEST_FIELDS)
 
@@ -260,11 +260,9 @@ class Flattener:
 
     # --- Messages ---
 
-    def envelope(
-        self, home: str, source: str, target: str, incarnation: int, message: Any
-    ) -> FlatState:
+    def envelope(self, home: str, source: str, target: str, epoch: int, message: Any) -> FlatState:
         """Flatten a message in flight. `home` is the home of the message's key."""
-        self.out += [self._renaming[source], self._renaming[target], incarnation]
+        self.out += [self._renaming[source], self._renaming[target], epoch]
         self._add_message(source, target, message, home)
         return self.out
 

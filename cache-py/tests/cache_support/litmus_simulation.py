@@ -79,7 +79,7 @@ class LitmusRun:
             settings = Settings(name, capacity, lease_ms, resend_ms=150, call_timeout_ms=50_000)
             self.machines[name] = Machine(settings, placement, 1)
         for machine in self.machines.values():
-            machine.incarnations.update(dict.fromkeys(names, 1))
+            machine.epochs.update(dict.fromkeys(names, 1))
         self._forces_evictions = capacity < 8
         self._memory = {key + self._suffix: Record(b"0", 1) for key in (*self.keys, _FILLER_KEY)}
         # Periodic ticks are cheaper than exact timers and have the same effect.

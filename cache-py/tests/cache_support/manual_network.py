@@ -86,7 +86,7 @@ class ManualNetwork:
         """Give every machine the current epoch of every other machine."""
         for machine in self.machines.values():
             for name, peer in self.machines.items():
-                machine.incarnations[name] = peer.epoch
+                machine.epochs[name] = peer.epoch
 
     def key_with_home(self, home: str, index: int = 0) -> str:
         """Return the key at position `index` among those whose home (storing node) is `home`."""

@@ -43,7 +43,7 @@ LEASE_MS = 1_000
 RESEND_MS = 700
 MAX_SETTLE_ROUNDS = 40  # Clock jumps within which every call must complete.
 
-Envelope = tuple[str, str, int, Message]  # Source, target, the source's incarnation, message.
+Envelope = tuple[str, str, int, Message]  # Source, target, the source's epoch, message.
 # (kind, subject). The subject is a node name or an index into `World.in_flight`. For a "time"
 # move, it is the paused node, or "" if no node is paused.
 Move = tuple[str, Any]
@@ -140,7 +140,7 @@ class World:
             world.members[name], world.received_from[name] = case.first_members(name), ()
             world.machines[name] = world._create_machine(name, 1)
         for machine in world.machines.values():
-            machine.incarnations.update(dict.fromkeys(case.scripts, 1))
+            machine.epochs.update(dict.fromkeys(case.scripts, 1))
         return world
 
     def pack(self) -> World:
@@ -289,9 +289,9 @@ class World:
                 self._advance(budget.time[0], subject)
 
     def _deliver(self, index: int) -> None:
-        source, target, incarnation, message = self.in_flight.pop(index)
+        source, target, epoch, message = self.in_flight.pop(index)
         step = self._new_step()
-        self._mutable_machine(target).receive(step, source, incarnation, message)
+        self._mutable_machine(target).receive(step, source, epoch, message)
         self._execute(target, step)
 
     def _advance(self, ms: float, paused: str = "") -> None:
@@ -490,9 +490,9 @@ class World:
         in_order = sorted(names, key=renaming.__getitem__)
         machines = [flattener().machine(self.machines[name]) for name in in_order]
         messages = []
-        for source, target, incarnation, message in self.in_flight:
+        for source, target, epoch, message in self.in_flight:
             home = source if isinstance(message, ToCache) else target
-            messages.append(flattener().envelope(home, source, target, incarnation, message))
+            messages.append(flattener().envelope(home, source, target, epoch, message))
         return fingerprint(machines, messages, self._flatten_globals(renaming, in_order))
 
     def _flatten_globals(self, renaming: dict[str, str], in_order: list[str]) -> FlatState:

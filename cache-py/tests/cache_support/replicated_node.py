@@ -109,14 +109,14 @@ class ReplicatedNode:
         self._execute(step)
         return result
 
-    def receive(self, source: str, incarnation: int, message: Message) -> None:
-        self.run(self.machine.receive, source, incarnation, message)
+    def receive(self, source: str, epoch: int, message: Message) -> None:
+        self.run(self.machine.receive, source, epoch, message)
 
     def receive_frame(self, source: str, messages: Iterable[tuple[int, Message]]) -> None:
-        """Handle several messages in one step, each with its sender's incarnation."""
+        """Handle several messages in one step, each with its sender's epoch."""
         step = Step(self.now_ms, self.cluster_ms)
-        for incarnation, message in messages:
-            self.machine.receive(step, source, incarnation, message)
+        for epoch, message in messages:
+            self.machine.receive(step, source, epoch, message)
         self._execute(step)
 
     def tick(self) -> None:

@@ -19,6 +19,7 @@ from mesi_cache.core.step import Found, Unavailable, WriteResult
 from testkit.sim import Disk, Host, World
 
 FIVE_NODES = (*NODES, "d", "e")
+SLOW_JOB_PROBABILITY = 0.05
 SHARED_FRAME_PROBABILITY = 0.3  # That a message waits to be handled in one step with later ones.
 
 
@@ -107,19 +108,10 @@ class FailoverNode:
             self._replies[result] = reply
         self._flush()
 
-    def leave(self) -> None:
-        """Start to hand over this node's keys, as SIGTERM does."""
-        self.node.run(self.machine.replication.leave)
-        self._flush()
-
     def change_members(self, kind: str, name: str) -> None:
         self.machine.replication.successor = None  # The previous request has timed out.
         self.node.change_members(kind, name)
         self._flush()
-
-    @property
-    def has_calls(self) -> bool:
-        return bool(self._replies)
 
     def _flush(self) -> None:
         """Send the node's messages and responses, and schedule its jobs and its next tick."""
@@ -132,7 +124,7 @@ class FailoverNode:
         for lane, jobs in node.jobs.items():
             if jobs and lane not in self._busy_lanes:
                 self._busy_lanes.add(lane)
-                is_slow = host.rng.random() < self._harness.slow_job_probability
+                is_slow = host.rng.random() < SLOW_JOB_PROBABILITY
                 host.set_timer(lane, host.rng.uniform(0.05, 150.0 if is_slow else 3.0))
         self._harness.world.coverage.update(node.coverage)
         node.coverage.clear()
@@ -145,7 +137,6 @@ class FailoverHarness(CacheHarness):
     """Random clients under overlapping faults. Afterward, every key must have its backup again."""
 
     keys = (*KEYS, "k0", "k1", "k5")
-    slow_job_probability = 0.05
 
     def __init__(self, world: World[Any]) -> None:
         super().__init__(world)

@@ -30,7 +30,7 @@ from mesi_cache import (
     NotAnInteger,
     VersionMismatch,
 )
-from mesi_cache.transport.wire import NewIncarnation
+from mesi_cache.transport.wire import NewEpoch
 from mesi_cache.vendor.nodekit.peers.connections import Link
 
 
@@ -303,7 +303,7 @@ async def test_writes_resume_after_a_takeover_on_a_congested_link(
     congested_links: list[object] = []
 
     def send_unless_congested(link: Any, message: object) -> bool:
-        is_dropped = link in congested_links and isinstance(message, NewIncarnation)
+        is_dropped = link in congested_links and isinstance(message, NewEpoch)
         return not is_dropped and send(link, message)
 
     def is_in_sync(node: Any) -> bool:

@@ -28,6 +28,11 @@ HERE = Path(__file__).resolve().parent
 Scenario = dict[str, Any]
 
 
+def _class_name(kind: str) -> str:
+    """Return the class of a message type, which a scenario may also name by its serialized tag."""
+    return kind.replace("Backup", "OwnerWrite")
+
+
 class InvalidFileError(Exception):
     """The file is not a valid scenario file."""
 
@@ -123,7 +128,7 @@ class Player:
         """Remove and return the oldest message of type `kind` from `source` to `target`."""
         queue = self._net.in_flight.get((source, target), [])
         for index, message in enumerate(queue):
-            if kind in ("", type(message).__name__):
+            if _class_name(kind) in ("", type(message).__name__):
                 return queue.pop(index)
         raise AssertionError(f"no {kind or 'message'} in flight from {source} to {target}: {queue}")
 
@@ -155,7 +160,7 @@ class Player:
     def _on_its_way(self, source: str, target: str, *kinds: str) -> None:
         """Assert that the messages from `source` to `target` have exactly the types `kinds`."""
         queue = [type(m).__name__ for m in self._net.in_flight.get((source, target), [])]
-        assert queue == list(kinds), f"from {source} to {target}: {queue}"
+        assert queue == list(map(_class_name, kinds)), f"from {source} to {target}: {queue}"
 
     def _logged(self, home: str, key: str, *values: Any) -> None:
         """Assert that node `home` has logged exactly `values` for `key`.

@@ -24,7 +24,7 @@ VALUE = "x" * 1_000
 @pytest.mark.parametrize("flag", ["--fsync=always", "--write_policy=through", "--fsync=interval"])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_power_failures_lose_no_promised_write(tmp_path: Path, flag: str, seed: int) -> None:
-    """With `--fsync=interval`, only the writes before the last `--flush_ms` are promised."""
+    """The test waits for the periodic sync if `--fsync=interval` promises nothing before it."""
 
     async def script(cluster: Servers) -> None:
         (host,) = await cluster.start(1, flag)

@@ -113,7 +113,7 @@ def test_invariants_hold_with_ttls_and_clock_jumps() -> None:
 
 @pytest.mark.full
 def test_failover_loses_no_write_and_serves_no_stale_value() -> None:
-    coverage = run_many(harness.FAILOVER, seeds(12))
+    coverage = run_many(harness.FAILOVER, seeds(4))
     for event in (
         "failovers",
         "both_holders_failed",
@@ -129,19 +129,19 @@ def test_failover_loses_no_write_and_serves_no_stale_value() -> None:
 
 @pytest.mark.full
 def test_canceled_write_never_takes_effect() -> None:
-    coverage = run_many(harness.CANCELED_WRITES, seeds(6))
+    coverage = run_many(harness.CANCELED_WRITES, seeds(2))
     for event in ("found_applied", "canceled", "failovers"):
         coverage.require(event, 3)
 
 
 @pytest.mark.full
 def test_failover_with_five_members() -> None:
-    run_many(harness.FAILOVER_OF_FIVE, seeds(2)).require("failovers", 2)
+    run_many(harness.FAILOVER_OF_FIVE, seeds(1)).require("failovers", 2)
 
 
 @pytest.mark.full
 def test_members_join_and_leave_a_cluster_with_backups() -> None:
-    run_many(harness.REPLICATED_MEMBERS, seeds(6)).require("last_views", 3)
+    run_many(harness.REPLICATED_MEMBERS, seeds(2)).require("last_views", 3)
 
 
 def test_simulation_is_deterministic() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from mesi_cache import explain
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import Backup, Fetch, GetM, Grant, Hello, Renew, RenewAck
+from mesi_cache.core.messages import Fetch, GetM, Grant, Hello, OwnerWrite, Renew, RenewAck
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
@@ -78,7 +78,7 @@ def described(source: str, target: str, payload: Any, keys: Mapping[str, str]) -
     match payload:
         case Grant():
             detail = f"{key} = {_format_value(payload.value)} in state {payload.state}"
-        case Backup():
+        case OwnerWrite():
             detail = f"{key} = {_format_value(payload.value)}"
         case GetM():
             detail = f"{key}, to {type(payload.operation).__name__.lower()}"
@@ -93,5 +93,5 @@ def described(source: str, target: str, payload: Any, keys: Mapping[str, str]) -
 
 
 def message(source: str, target: str, sent: tuple[int, Any]) -> Message:
-    """Render a message of the simulation, which is paired with its sender's incarnation."""
+    """Render a message of the simulation, which is paired with its sender's epoch."""
     return described(source, target, sent[1], {})

@@ -145,8 +145,8 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
         own_keys = [key for key in (*expected["keys"], *claim_keys) if placement.home(key) == me]
         memory, records_by_key = await _load_records(settings, own_keys)
         # New sequence numbers must exceed all those that the old release issued.
-        assert first_sequence(memory.epochs.epoch) > 3 << 40
-        assert memory.epochs.lease_wait_ms == 2000
+        assert first_sequence(memory.epoch_file.epoch) > 3 << 40
+        assert memory.epoch_file.lease_wait_ms == 2000
         outcomes |= {
             name: (fingerprint, outcome)
             for name, fingerprint, _, outcome in memory.restored.idempotency_rows

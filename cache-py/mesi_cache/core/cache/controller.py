@@ -1,8 +1,5 @@
 """The cache controller, which serves clients from local lines and sends misses to the home.
 
-A *line* is this node's state for one key. The key's *home* is the member that stores the key and
-grants copies of it. A copy can be served only until its *lease* expires.
-
 Every client call joins the queue of its line. `_process_waiting` responds to the calls that the
 line's state allows, and starts at most one request to the home for the rest. Each incoming message
 is classified into an event, mainly by comparing its sequence number with the line's. The transition
@@ -19,8 +16,6 @@ from mesi_cache.core.cache.requester import Requester, usable_ms
 from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.cache.table import MESI_LETTER, OWNING, PUTTING, READABLE, TABLE, Event, State
 from mesi_cache.core.messages import (
-    BackupAck,
-    BackupRefused,
     Fetch,
     FetchAck,
     Grant,
@@ -28,6 +23,8 @@ from mesi_cache.core.messages import (
     InvAck,
     Message,
     NoData,
+    OwnerWriteAck,
+    OwnerWriteRefused,
     PutAck,
     Renew,
     RenewAck,
@@ -223,7 +220,7 @@ class CacheController(Requester):
         if line is not None and line.state in PUTTING and line.sequence == ack.sequence:
             self._handle_event(step, line, Event.PUT_ACK, ack)
 
-    def on_backup_ack(self, step: Step, home: str, ack: BackupAck) -> None:
+    def on_owner_write_ack(self, step: Step, home: str, ack: OwnerWriteAck) -> None:
         """Commit the pending writes that the home has logged."""
         line = self.table.get(ack.key)
         if line is not None and line.state in OWNING and line.sequence == ack.sequence:
@@ -235,7 +232,7 @@ class CacheController(Requester):
             self._resolve(step, call, ack.outcome)
         if line is not None:
             if call is not None and line.request is not None and line.request.call is call:
-                # The write was resubmitted as a GetM, but the original Backup succeeded after all.
+                # The write was resubmitted as a GetM, but its OwnerWrite succeeded after all.
                 # The home may still send a grant, which is no longer needed.
                 self._fire(step, line, Event.GIVE_UP, None)
             self._process_waiting(step, line)
@@ -252,7 +249,7 @@ class CacheController(Requester):
             self._fire(step, line, Event.ERASED, None)
         self._trim(step)
 
-    def on_backup_refused(self, step: Step, home: str, refused: BackupRefused) -> None:
+    def on_owner_write_refused(self, step: Step, home: str, refused: OwnerWriteRefused) -> None:
         """Drop the line and resubmit its pending writes, which the home did not log."""
         line = self.table.get(refused.key)
         if line is None or line.state not in OWNING or line.sequence != refused.sequence:
@@ -400,7 +397,7 @@ class CacheController(Requester):
 
         `event` identifies the kind of message. With LOAD, `message_id` is the request ID of a GetS
         or GetM. With EVICT, it is the sequence number of a Put. With COMMIT, it is the operation ID
-        of a Backup.
+        of an OwnerWrite.
         """
         match event:
             case Event.LOAD if line.request is not None and line.request.id == message_id:
@@ -415,7 +412,7 @@ class CacheController(Requester):
                 line.pending_writes and line.pending_writes[0].call.operation_id == message_id
             ):
                 for write in line.pending_writes:
-                    self._send_backup(step, line, write)
+                    self._send_owner_write(step, line, write)
                 self._schedule_resend(step, line, Event.COMMIT, message_id)
             case Event.COMMIT if line.pending_writes:
                 # The timer's write has been logged. Restart the timer for the oldest pending write.
@@ -528,7 +525,7 @@ class CacheController(Requester):
         write = PendingWrite(call, outcome, record, ttl_deadline_ms)
         call.sent = True
         line.pending_writes.append(write)
-        self._send_backup(step, line, write)
+        self._send_owner_write(step, line, write)
         if previous_write is None:
             self._schedule_resend(step, line, Event.COMMIT, call.operation_id)
 

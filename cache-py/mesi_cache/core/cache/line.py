@@ -1,8 +1,4 @@
-"""Per-key, per-call and per-home state of the cache controller.
-
-A key's *home* is the member that stores the key and grants copies of it. A copy can be served only
-until its *lease* expires. The *owner* is the node that holds the only copy, in state E or M.
-"""
+"""Per-key, per-call and per-home state of the cache controller."""
 
 from mesi_cache.core.cache.table import State
 from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record, WriteId
@@ -41,14 +37,14 @@ class ClientCall:
         self.token = token  # Identifies the response. Tokens increase in order of submission.
         self.key = key
         self.operation = operation
-        self.operation_id = operation_id
+        self.operation_id = operation_id  # Stays the same when the write is resubmitted.
         self.submitted_ms = submitted_ms
         self.deadline_ms = deadline_ms
         self.idempotency_key = idempotency_key  # If set, only the home can detect a retry.
         self.write_id = write_id
         self.missed = False  # The call had to wait for a message, so it counts as a miss.
         self.sent = False  # The home may have received the write, so a timeout is not definite.
-        self.done = False
+        self.done = False  # The call has its response, and must not get another one.
 
 
 class HomeRequest:
@@ -70,7 +66,7 @@ class HomeRequest:
         self.call = call  # The write that a GetM carries.
         self.first_sent_ms = first_sent_ms  # The lease starts here, even if the request is resent.
         self.first_token = first_token  # Calls with lower tokens predate the request.
-        self.invalidated_sequence = 0  # Grants up to this sequence number are revoked.
+        self.invalidated_sequence = 0  # Grants up to this number are revoked. 0 for none.
         self.cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
 
 
@@ -109,10 +105,10 @@ class Session:
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch  # The home's epoch. A restart of the home starts a new session.
-        self.until_ms = 0.0
+        self.until_ms = 0.0  # The end of the renewed lease, or 0 before the first renewal.
         self.line_count = 0  # Number of cached lines that share this lease.
         self.renewals_in_flight: dict[int, float] = {}  # Request ID -> send time.
-        self.renew_sent_ms = -NEVER
+        self.renew_sent_ms = -NEVER  # When the latest `Renew` was sent, if there was one.
         self.waiting: dict[str, None] = {}  # Keys whose calls are waiting for a renewal.
 
 
@@ -154,8 +150,8 @@ class Line:
         # These queues are lists because an empty deque takes 760 bytes, which is more than the rest
         # of the line.
         self.pending_writes: list[PendingWrite] = []  # The home logs these in order.
-        self.request: HomeRequest | None = None
-        self.waiting: list[ClientCall] = []
+        self.request: HomeRequest | None = None  # The GetS or GetM in flight, if any.
+        self.waiting: list[ClientCall] = []  # Calls that the current state cannot serve.
 
     def pending_calls(self) -> list[ClientCall]:
         """Return all calls that are attached to this line, oldest first."""

@@ -1,8 +1,7 @@
 """The actions of the cache's transition table, and the state that they modify.
 
-`controller.py` decides which event has occurred. This module applies the event to a *line*, which
-is this node's state for one key. The key's *home* is the member that stores the key and grants
-copies of it. `table.py` describes the states and actions.
+`controller.py` decides which event has occurred. This module applies the event to a line.
+`table.py` describes the states and actions.
 """
 
 from collections import OrderedDict, deque
@@ -13,7 +12,6 @@ from mesi_cache.core.cache.slots import Slots, create_slots
 from mesi_cache.core.cache.table import READABLE, TABLE, Action, Event, State
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.messages import (
-    Backup,
     Fetch,
     FetchAck,
     GetM,
@@ -22,6 +20,7 @@ from mesi_cache.core.messages import (
     Inv,
     InvAck,
     Message,
+    OwnerWrite,
     Put,
 )
 from mesi_cache.core.placement import Placement
@@ -53,10 +52,10 @@ class Requester:
         placement: Placement,
         epoch: int,
         counts: Counters,
-        incarnations: dict[str, int],
+        epochs: dict[str, int],
     ) -> None:
-        """Initialize an empty cache. `incarnations` is shared with `Machine`, which updates it."""
-        self._incarnations = incarnations
+        """Initialize an empty cache. `epochs` is shared with `Machine`, which updates it."""
+        self._epochs = epochs
         self._settings = settings
         self.placement = placement
         self._counts = counts
@@ -65,7 +64,7 @@ class Requester:
         self.bytes = 0  # Total size of the values in `lines`.
         self.owned = {"M": 0, "E": 0}  # Number of lines in each owning state.
         self.table: dict[str, Line] = {}  # All lines that are not in state I.
-        self.sessions: dict[str, Session] = {}
+        self.sessions: dict[str, Session] = {}  # By home, for its latest known epoch.
         # No copy may be served after this time, when this node's member lease ends. The limit is
         # applied whenever a lease is set or extended, so that a hit does not have to check it.
         self.lease_limit_ms = NEVER
@@ -154,7 +153,7 @@ class Requester:
             message = GetM(
                 line.key,
                 request.id,
-                self._incarnations.get(line.home, 0),
+                self._epochs.get(line.home, 0),
                 call.operation_id,
                 self._operation_floor(),
                 call.operation,
@@ -166,12 +165,12 @@ class Requester:
     def _do_resend(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         self._send_request(step, line)  # The existing resend timer keeps running.
 
-    def _send_backup(self, step: Step, line: Line, write: PendingWrite) -> None:
+    def _send_owner_write(self, step: Step, line: Line, write: PendingWrite) -> None:
         record = write.record
         step.send.append(
             (
                 line.home,
-                Backup(
+                OwnerWrite(
                     line.key,
                     line.sequence,
                     write.call.operation_id,
@@ -213,7 +212,7 @@ class Requester:
         """Drop the copy and free its slot.
 
         Pending writes return to the front of the queue. They are resubmitted under the same
-        operation IDs, so each is applied once even if its Backup also reaches the home.
+        operation IDs, so each is applied once even if its OwnerWrite also reaches the home.
         """
         if isinstance(message, Inv | Fetch):
             self._counts.invalidations_received += 1
@@ -342,7 +341,7 @@ class Requester:
         """Return the lease state that all lines from `home` share, and create it if necessary."""
         session = self.sessions.get(home)
         if session is None:
-            session = self.sessions[home] = Session(self._incarnations.get(home, 0))
+            session = self.sessions[home] = Session(self._epochs.get(home, 0))
         return session
 
 

@@ -1,7 +1,5 @@
 """Eviction policies: containers for the cached lines that choose which line to evict.
 
-A *line* is this node's cached copy of one key, and each line occupies one *slot*.
-
 Both policies are dicts from key to line, so a hit is a single lookup. Every operation takes O(1)
 time. For S3-FIFO this is amortized, because skipping a line during eviction consumes one of its
 recorded accesses. Only `touch` raises a line's priority, and only client calls use it.

@@ -1,8 +1,7 @@
 """The transition table of a cache line.
 
-A *line* is this node's state for one key. The key's *home* is the member that stores the key and
-grants copies of it. A grant is *dead* if it was revoked or had expired before it arrived.
-`core/messages.py` describes the messages.
+A grant is *dead* if it was revoked or had expired before it arrived. `core/messages.py` describes
+the messages.
 
 The state names follow gem5's directory protocols:
 
@@ -46,7 +45,7 @@ class Event(StrEnum):
     EVICT = "evict"  # The slot is needed for another line.
     ERASED = "erased"  # The home has logged the owner's delete.
     COMMIT = "commit"  # The home has logged the owner's write.
-    REFUSED = "refused"  # The home rejected a Backup.
+    REFUSED = "refused"  # The home rejected an OwnerWrite.
     INV = "inv"
     FETCH_KEEP = "fetch_keep"  # A Fetch that lets the owner keep a shared copy.
     FETCH_DROP = "fetch_drop"  # A Fetch that makes the owner drop its copy.

@@ -14,9 +14,10 @@ class AppliedOperations:
     """Each member's floor, and the outcomes of its operations at or above that floor."""
 
     def __init__(self) -> None:
-        self._floors: dict[str, int] = {}
+        self._floors: dict[str, int] = {}  # By member. A floor starts at 0 and never decreases.
+        # By member and operation ID. Outcomes below the floor remain until the next sweep.
         self._outcomes: dict[str, dict[int, Outcome]] = {}
-        self._size_after_sweep: dict[str, int] = {}
+        self._size_after_sweep: dict[str, int] = {}  # The number of outcomes that it left.
 
     def outcome(self, source: str, operation_id: int) -> Outcome | None:
         """Return the outcome of an operation, or None if none is recorded."""

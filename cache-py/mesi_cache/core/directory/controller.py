@@ -1,12 +1,8 @@
 """The directory controller, which serializes all transactions on the keys of one home.
 
-A key's *home* is the member that stores the key and grants copies of it. A copy can be served only
-until its *lease* expires. Each restart or membership change starts a new *epoch* of the home, which
-other members see as its new *incarnation*. `core/messages.py` describes the messages.
-
 This is a blocking directory: while a key's transaction is in progress, further requests for that
-key are queued. Acknowledgments, puts, backups and renewals are never queued. Otherwise the home
-could deadlock by waiting for an owner whose messages are stuck in the queue.
+key are queued. Acknowledgments, puts, an owner's writes and renewals are never queued. Otherwise
+the home could deadlock by waiting for an owner whose messages are stuck in the queue.
 
 `_start` classifies an entry's next request into an event, and the transition table determines the
 new state and the actions. If other nodes hold conflicting copies, the home revokes them and waits
@@ -25,9 +21,6 @@ from mesi_cache.core.directory.outcomes import RecordedOutcomes
 from mesi_cache.core.directory.table import BUSY, STABLE, TABLE, Action, Event, State
 from mesi_cache.core.directory.write_sessions import CANCELED, marker_name, session_key
 from mesi_cache.core.messages import (
-    Backup,
-    BackupAck,
-    BackupRefused,
     Fetch,
     FetchAck,
     GetM,
@@ -36,6 +29,9 @@ from mesi_cache.core.messages import (
     Inv,
     InvAck,
     NoData,
+    OwnerWrite,
+    OwnerWriteAck,
+    OwnerWriteRefused,
     Put,
     PutAck,
     Recall,
@@ -64,14 +60,26 @@ NEVER = float("inf")
 
 
 class Directory:
-    """The directory entries of the keys that this member is the home of."""
+    """The directory entries of the keys that this member is the home of.
+
+    Attributes:
+        entries: The keys that have a copy or a request. Any other key is only in main memory.
+        grants_from_ms: No request starts before this time, because copies from an earlier epoch may
+            be valid. It is 0 if there are none, and `NEVER` while grants are paused.
+        unacked: The invalidations and fetches that each member has not acknowledged, by key. They
+            outlive their transaction, because a renewal must deliver them before it extends the
+            member's lease.
+        write_block_reason: Why this member cannot log writes, or "". The node sets it per step.
+        backup_block_reason: Returns why a key's backup cannot log writes, or "". It is None in view
+            0, where outcomes are also recorded without their key.
+    """
 
     def __init__(
         self,
         settings: Settings,
         epoch: int,
         counts: Counters,
-        incarnations: dict[str, int],
+        epochs: dict[str, int],
         names: dict[str, str],
         applied: AppliedOperations,
         idempotency: IdempotencyTable,
@@ -84,7 +92,7 @@ class Directory:
             settings: The node's settings.
             epoch: The home's current epoch.
             counts: The counters to increment.
-            incarnations: The latest known incarnation of each member. `Machine` updates it.
+            epochs: The latest known epoch of each member. `Machine` updates it.
             names: The node ID of each member, for log messages. `Machine` updates it.
             applied: Outcomes by operation ID.
             idempotency: Outcomes by idempotency key.
@@ -95,13 +103,12 @@ class Directory:
         """
         self._settings = settings
         self._counts = counts
-        self._incarnations = incarnations
+        self._epochs = epochs
         self._names = names
         self.applied = applied
         self.idempotency = idempotency
-        self.write_block_reason = ""  # Set by the node while it cannot log writes.
+        self.write_block_reason = ""
         self.outcomes = RecordedOutcomes(applied, idempotency)
-        # Set while keys have backups. It returns why a key's backup cannot log writes, or "".
         self.backup_block_reason: Callable[[str], str] | None = None
         self._init_epoch(epoch, grants_from_ms, possible_holders)
 
@@ -109,18 +116,19 @@ class Directory:
         self, epoch: int, grants_from_ms: float, possible_holders: Iterable[str]
     ) -> None:
         self._epoch = epoch
+        # The members that have not acknowledged the `Recall` of this epoch, as an ordered set. When
+        # the last one does, the wait for `grants_from_ms` ends early.
         self._possible_holders = dict.fromkeys(possible_holders) if grants_from_ms else {}
         self.grants_from_ms = grants_from_ms if self._possible_holders else 0.0
-        self._recall_at_ms = 0.0
+        self._recall_at_ms = 0.0  # When to send the next `Recall` to those members.
         self.entries: dict[str, DirectoryEntry] = {}
-        self._last_sequence = first_sequence(epoch)
+        self._last_sequence = first_sequence(epoch)  # Increases with each grant and revocation.
         self._session_until: dict[str, float] = {}  # Member -> end of its renewed lease.
-        # Invalidations and fetches that each member has not acknowledged. They outlive their
-        # transaction, because a renewal must deliver them before it extends the member's lease.
         self.unacked: dict[str, dict[str, Inv | Fetch]] = {}
         # Requests that wait until `grants_from_ms`, by member and key.
         self._deferred: OrderedDict[tuple[str, str], QueuedRequest] = OrderedDict()
-        # A heap of (due time, sequence number, key).
+        # A heap of (due time, sequence number, key). An item is obsolete once the key's entry has
+        # another sequence number or is no longer busy.
         self._timers: list[tuple[float, int, str]] = []
 
     def pause_grants(self) -> None:
@@ -166,9 +174,9 @@ class Directory:
 
     # --- Requests ---
 
-    def on_request(self, step: Step, source: str, incarnation: int, message: GetS | GetM) -> None:
+    def on_request(self, step: Step, source: str, epoch: int, message: GetS | GetM) -> None:
         """Handle a GetS or GetM, or defer it while leases of an earlier epoch may be valid."""
-        request = QueuedRequest(source, incarnation, message)
+        request = QueuedRequest(source, epoch, message)
         if step.now_ms < self.grants_from_ms:
             deferred = self._deferred.get((source, message.key))
             if deferred is not None and deferred.message.request_id > message.request_id:
@@ -180,7 +188,7 @@ class Directory:
 
     def _enqueue(self, step: Step, request: QueuedRequest) -> None:
         source, message = request.source, request.message
-        if request.incarnation != self._incarnations.get(source):
+        if request.epoch != self._epochs.get(source):
             return  # The sender has restarted since it sent the request.
         if isinstance(message, GetM):
             self.applied.raise_floor(source, message.floor)
@@ -188,7 +196,7 @@ class Directory:
         if entry is None:
             entry = self.entries[message.key] = DirectoryEntry(message.key)
         copy = entry.copies.get(source)
-        if copy is not None and copy.incarnation == request.incarnation:
+        if copy is not None and copy.epoch == request.epoch:
             if message.request_id < copy.request_id:
                 return  # A delayed message: a newer request has already been granted.
             if message.request_id == copy.request_id:
@@ -330,35 +338,35 @@ class Directory:
                 self._discard_if_idle(entry)
         step.send.append((source, PutAck(put.key, put.sequence)))
 
-    def on_backup(self, step: Step, source: str, backup: Backup) -> None:
+    def on_owner_write(self, step: Step, source: str, write: OwnerWrite) -> None:
         """Log an owner's write if its grant is current and its version is the next one."""
-        self.applied.raise_floor(source, backup.floor)
-        key, sequence, operation_id = backup.key, backup.sequence, backup.operation_id
+        self.applied.raise_floor(source, write.floor)
+        key, sequence, operation_id = write.key, write.sequence, write.operation_id
         outcome = self.applied.outcome(source, operation_id)
         if outcome is not None:
-            step.send.append((source, BackupAck(key, sequence, operation_id, outcome)))
+            step.send.append((source, OwnerWriteAck(key, sequence, operation_id, outcome)))
             return
         entry = self.entries.get(key)
         copy = entry.copies.get(source) if entry is not None else None
-        accepts_backup = entry is not None and (entry.state, Event.BACKUP) in TABLE
+        accepts_write = entry is not None and (entry.state, Event.OWNER_WRITE) in TABLE
         if (
             entry is None
-            or not accepts_backup
+            or not accepts_write
             or copy is None
             or copy.sequence != sequence
             or self.applied.is_below_floor(source, operation_id)
-            or backup.version <= entry.record.version
-            or self._block_reason(key, backup.write_id)
+            or write.version <= entry.record.version
+            or self._block_reason(key, write.write_id)
         ):
-            step.send.append((source, BackupRefused(key, sequence, operation_id)))
+            step.send.append((source, OwnerWriteRefused(key, sequence, operation_id)))
             return
-        if backup.version != entry.record.version + 1:
+        if write.version != entry.record.version + 1:
             return  # An earlier write is still in flight, or was lost and will be resent.
-        entry.record = Record(backup.value, backup.version, backup.expires_ms)
-        outcome = self._record_outcome(key, source, operation_id, backup.outcome)
-        session = session_key(backup.write_id) if backup.write_id else None
-        self._append(step, source, backup, entry.record, outcome, session)
-        step.send.append((source, BackupAck(key, sequence, operation_id, backup.outcome)))
+        entry.record = Record(write.value, write.version, write.expires_ms)
+        outcome = self._record_outcome(key, source, operation_id, write.outcome)
+        session = session_key(write.write_id) if write.write_id else None
+        self._append(step, source, write, entry.record, outcome, session)
+        step.send.append((source, OwnerWriteAck(key, sequence, operation_id, write.outcome)))
 
     def on_renew(self, step: Step, source: str, renew: Renew) -> None:
         """Extend the lease of `source`, and list the revocations that it must apply first."""
@@ -532,7 +540,7 @@ class Directory:
         self,
         step: Step,
         source: str,
-        write: GetM | Backup,
+        write: GetM | OwnerWrite,
         record: Record | None,
         outcome: Outcome,
         idempotency_key: IdempotencyKey | None,
@@ -564,7 +572,7 @@ class Directory:
             )
         until_ms = step.now_ms + self._settings.lease_ms
         copy = Copy(
-            self._next_sequence(), until_ms, request.incarnation, request.message.request_id, state
+            self._next_sequence(), until_ms, request.epoch, request.message.request_id, state
         )
         entry.copies[request.source] = copy
         self._send_grant(step, entry, request, copy)
@@ -705,7 +713,7 @@ class Directory:
     def _remove_restarted_holders(self, step: Step, entry: DirectoryEntry) -> None:
         """Remove the copies of members that have restarted since the grant."""
         for source, copy in list(entry.copies.items()):
-            if copy.incarnation != self._incarnations.get(source):
+            if copy.epoch != self._epochs.get(source):
                 self._remove_copy(step, entry, source)
 
     def _remove_copy(self, step: Step, entry: DirectoryEntry, source: str) -> None:

@@ -1,7 +1,4 @@
-"""The directory's state for a key that is cached or being requested.
-
-The directory runs on the key's *home*, the member that stores the key and grants copies of it.
-"""
+"""The directory's state for a key that is cached or being requested."""
 
 from mesi_cache.core.directory.table import State
 from mesi_cache.core.messages import GetM, GetS
@@ -11,14 +8,14 @@ from mesi_cache.core.records import ABSENT, Outcome, Record
 class Copy:
     """The home's record of the latest copy that it granted to one member."""
 
-    __slots__ = ("incarnation", "request_id", "sequence", "state", "until_ms")
+    __slots__ = ("epoch", "request_id", "sequence", "state", "until_ms")
 
     def __init__(
-        self, sequence: int, until_ms: float, incarnation: int, request_id: int, state: str
+        self, sequence: int, until_ms: float, epoch: int, request_id: int, state: str
     ) -> None:
         self.sequence = sequence
         self.until_ms = until_ms  # End of the grant's lease. A renewal may extend it.
-        self.incarnation = incarnation  # The holder's start counter. A restart drops the copy.
+        self.epoch = epoch  # The holder's epoch. The copy is gone once that has changed.
         self.request_id = request_id  # The request that was granted.
         self.state = state  # The granted state: S, E or M.
 
@@ -26,11 +23,11 @@ class Copy:
 class QueuedRequest:
     """A request for a read (GetS) or a write (GetM) that is queued or in progress."""
 
-    __slots__ = ("incarnation", "message", "result", "source")
+    __slots__ = ("epoch", "message", "result", "source")
 
-    def __init__(self, source: str, incarnation: int, message: GetS | GetM) -> None:
+    def __init__(self, source: str, epoch: int, message: GetS | GetM) -> None:
         self.source = source
-        self.incarnation = incarnation
+        self.epoch = epoch
         self.message = message
         # Set when a GetM is evaluated: the outcome, and the new record (None if unchanged).
         self.result: tuple[Outcome, Record | None] | None = None
@@ -53,9 +50,9 @@ class DirectoryEntry:
         self.key = key
         self.state = State.N
         self.record: Record = ABSENT  # The latest logged record. Not set in N and BUSY_LOAD.
-        self.copies: dict[str, Copy] = {}
-        self.current: QueuedRequest | None = None
+        self.copies: dict[str, Copy] = {}  # By holder. It includes copies whose lease has expired.
+        self.current: QueuedRequest | None = None  # The request in progress. None while idle.
         self.queue: dict[str, QueuedRequest] = {}  # In order of arrival.
-        self.sequence = 0  # Sequence number of the revocation in progress.
+        self.sequence = 0  # Of the latest revocation, or 0 if there was none.
         # Member that has not acknowledged the revocation -> end of its lease.
         self.awaiting_ack: dict[str, float] = {}

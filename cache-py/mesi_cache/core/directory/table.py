@@ -1,7 +1,6 @@
 """The transition table of a directory entry.
 
-The directory runs on a key's *home*, the member that stores the key in its *main memory* and grants
-copies of it. GetS requests a copy for reading, and GetM requests a write.
+GetS requests a copy for reading, and GetM requests a write.
 
 The states are:
 
@@ -51,7 +50,7 @@ class Event(StrEnum):
     SHARED = "shared"  # The revocation is complete, and a shared copy remains.
     FREE = "free"  # The revocation is complete, and no copy remains.
     GONE = "gone"  # The last copy was evicted.
-    BACKUP = "backup"  # The owner sends a write for the home to log.
+    OWNER_WRITE = "owner_write"  # The owner sends a write for the home to log.
 
 
 class Action(StrEnum):
@@ -100,7 +99,7 @@ _ROWS: dict[State, dict[Event, Row]] = {
         E.EXPIRED: (S.BUSY_FETCH, (A.FETCH_DROP,)),
         E.RETURN: (S.U, (A.FORGET, A.RESUME)),
         E.GONE: (S.U, ()),
-        E.BACKUP: (S.EM, ()),
+        E.OWNER_WRITE: (S.EM, ()),
     },
     S.BUSY_INV: {
         E.SHARED: (S.S, (A.RESUME,)),
@@ -109,8 +108,8 @@ _ROWS: dict[State, dict[Event, Row]] = {
     S.BUSY_FETCH: {
         E.SHARED: (S.S, (A.RESUME,)),
         E.FREE: (S.U, (A.RESUME,)),
-        # Backups are handled immediately, because the transaction is waiting for their sender.
-        E.BACKUP: (S.BUSY_FETCH, ()),
+        # An owner's write is handled immediately, because the transaction waits for that owner.
+        E.OWNER_WRITE: (S.BUSY_FETCH, ()),
     },
 }
 

@@ -39,6 +39,14 @@ def cancel_operation(write_id: WriteId) -> tuple[Cancel, IdempotencyKey]:
     return Cancel(write_id), IdempotencyKey(marker_name(write_id), "")
 
 
+def _numeric_order(number: str) -> tuple[int, str]:
+    """Return the sort key of a write number, which is stored as a fingerprint and so as text.
+
+    A decimal number with more digits is larger. `int` would raise for a malformed row from a peer.
+    """
+    return len(number), number
+
+
 class WriteSessions:
     """The outcome of each session's latest write that changed a record."""
 
@@ -57,7 +65,7 @@ class WriteSessions:
         entries = self.entries
         latest = entries.get(name)
         if latest is not None:
-            if (len(latest[0]), latest[0]) > (len(number), number):
+            if _numeric_order(latest[0]) > _numeric_order(number):
                 return False
             entries.move_to_end(name)
         else:

@@ -1,7 +1,6 @@
 """One node's part in a membership change.
 
-A key's *home* is the member that stores it. The *coordinator* is the member that decides the next
-member list. A change has these steps:
+A change has these steps:
 
 1. The coordinator decides the next member list and sends it to every node.
 2. Each node stores the list durably and resets itself as if it had restarted (see `machine.py`).
@@ -47,7 +46,13 @@ ChangeResult = Literal["begun", "done", "busy", "elsewhere", "last"]
 
 
 class Membership:
-    """One node's view of the member list and of the handover in progress."""
+    """One node's view of the member list and of the handover in progress.
+
+    Attributes:
+        members: The adopted member list. It is durable, and its version only increases. Version 0
+            means that this node has not joined yet.
+        outcomes: The progress of the outcomes that are being sent and received in pages.
+    """
 
     def __init__(
         self, me: str, members: Members, resend_ms: float, received_from: Iterable[str] = ()
@@ -58,11 +63,12 @@ class Membership:
         """
         self.me = me
         self._resend_ms = resend_ms
-        self._retry_at_ms = 0.0
+        self._retry_at_ms = 0.0  # When to repeat the requests and reports of a handover.
         self._set_members(members, received_from)
 
     def _set_members(self, members: Members, received_from: Iterable[str]) -> None:
         self.members = members
+        # The homes before the change, or None if no change is in progress.
         self._old_placement = Placement(list(members.previous)) if members.previous else None
         # Old homes that still have keys for this node, each with the cursor of its next page. The
         # cursor is None until the old home's outcomes have arrived, and "" for the first page.

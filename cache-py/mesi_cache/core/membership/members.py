@@ -1,8 +1,4 @@
-"""The versioned member list that the whole cluster agrees on.
-
-A key's *home* is the member that stores it. When the list changes, old homes *hand over* the keys
-that have moved to their new homes.
-"""
+"""The versioned member list that the whole cluster agrees on."""
 
 from functools import cached_property
 

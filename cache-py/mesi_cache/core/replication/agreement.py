@@ -42,6 +42,10 @@ class Agreement:
 
     A change of `state` is requested through `Step.save_view`. Votes are sent only after
     `on_saved` has reported that they are durable.
+
+    Attributes:
+        state: The latest state, which may not be durable yet. Its view number never decreases, and
+            its promise decreases only when a later view is chosen.
     """
 
     def __init__(self, me: str, members: Members, state: ViewState, resend_ms: float) -> None:
@@ -50,12 +54,13 @@ class Agreement:
         self._resend_ms = resend_ms
         self._majority = len(members.names) // 2 + 1
         self.state = state
-        self._saved_state = state
-        self._is_saving = False
+        self._saved_state = state  # The state that a restart would find.
+        self._is_saving = False  # At most one save is in progress, so saves cannot be reordered.
         # Votes that wait for the save in progress, and for the one after it.
         self._votes_in_save: list[tuple[str, AnyReplicationMessage]] = []
         self._votes_after_save: list[tuple[str, AnyReplicationMessage]] = []
-        self._round: _Round | None = None
+        self._round: _Round | None = None  # None while this member is not proposing.
+        # The highest round number in any ballot for the next view. A new round must exceed it.
         self._highest_round = state.promised[0]
 
     @property
@@ -82,6 +87,11 @@ class Agreement:
         self._start_save(step)
 
     def _start_save(self, step: Step) -> None:
+        """Send the waiting votes if `state` is durable, and otherwise request a save for them.
+
+        Each vote depends on the state at the time it was cast. A save that is already in progress
+        may lack that state, so the vote waits for the next one, which `on_saved` starts.
+        """
         if self._is_saving:
             return
         votes, self._votes_after_save = self._votes_after_save, []
@@ -126,6 +136,8 @@ class Agreement:
             )
             vote = Accepted(version, number, ballot)
         else:
+            # There is no separate message for a rejection. A `Prepare` or `Accept` whose ballot is
+            # too low gets a `Promise` with the higher one, which ends the proposer's round.
             state = replace(state, promised=max(ballot, state.promised))
             vote = Promise(
                 version, number, state.promised, state.accepted_ballot, state.accepted_view

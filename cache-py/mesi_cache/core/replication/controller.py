@@ -60,18 +60,24 @@ class Replication:
     """The replication state of one process under one member list.
 
     Attributes:
-        view: The installed view.
+        view: The installed view. It is durable, and its number never decreases. `agreement` may
+            already know a later one.
         placement: The roles of the members in that view.
-        successor: A member list that this member should get agreed. The caller sets it.
+        successor: A member list that this member should get agreed, or None. The caller sets it.
+        is_running: Whether messages are handled. It is false before `start`, after `stop`, and
+            always for a non-member or a cluster that is too small for backups.
         is_retired: Whether the member list is being replaced. See `retire`.
         is_leaving: Whether the other members should take over this member's keys.
+        may_have_missed_views: Whether this member is in view 0 but cannot rule out that the
+            cluster has a later view. It serves no key meanwhile. It is false in every other view.
+        next_tick_ms: When `advance` must run next, or `NEVER` if no timer is needed.
     """
 
     def __init__(
         self,
         settings: Settings,
         members: Members,
-        start_epoch: int,
+        incarnation: int,
         state: ViewState,
         directory: Directory,
     ) -> None:
@@ -81,7 +87,7 @@ class Replication:
         me = self._me = settings.me
         self._settings = settings
         self._members = members
-        self._start_epoch = start_epoch
+        self._incarnation = incarnation
         self._directory = directory
         self._peers = [name for name in members.names if name != me]
         self.view = state.view or first_view(members)
@@ -90,7 +96,7 @@ class Replication:
         self.detector = FailureDetector(me, self._peers, settings.member_lease_ms)
         self.leases = MemberLeases(self._peers, self.view.term, settings.member_lease_ms)
         self.shipper = LogShipper(
-            me, members.version, first_sequence(start_epoch), settings.resend_ms
+            me, members.version, first_sequence(incarnation), settings.resend_ms
         )
         self.copy = self._new_copy()
         self.successor: Members | None = None
@@ -102,16 +108,24 @@ class Replication:
         self.may_have_missed_views = (
             self._is_eligible and not self.view.number and (self._wants_backups or state.is_blank)
         )
+        # The peers that were connected at `start`. Each must report its view or fall silent before
+        # `may_have_missed_views` is cleared.
         self._awaited_peers: set[str] = set()
-        self._peers_in_term: dict[str, int] = {}  # Peer -> its incarnation in the current term.
-        self._logged_index: dict[str, int] = {}  # Home -> its last batch that is logged here.
-        self._stage = CopyStage.COPYING
+        # The epoch of each peer that has reported the current term. Coherence messages from any
+        # other peer or epoch are ignored. A new term empties it.
+        self._peers_in_term: dict[str, int] = {}
+        # The last batch of each home that is logged here, or no entry for none. It never decreases.
+        self._logged_index: dict[str, int] = {}
+        self._stage = CopyStage.COPYING  # This home's progress. Each view starts it again.
+        # Whether this home starts no requests because keys are about to move. It is set only from
+        # the stage COPIED on, and stays set until the next view.
         self._is_draining = False
+        # Whether any heartbeat has a `write_block_reason`. It saves a lookup for each write.
         self._is_any_peer_blocked = False
-        self._last_heartbeat: Heartbeat | None = None
-        self._relays: dict[str, str] = {}
-        self._propose_at_ms = NEVER
-        self._heartbeat_at_ms = 0.0
+        self._last_heartbeat: Heartbeat | None = None  # The latest one sent to all peers, if any.
+        self._relays: dict[str, str] = {}  # Peer without a direct link -> the member in between.
+        self._propose_at_ms = NEVER  # When to start a round. `NEVER` while no view is needed.
+        self._heartbeat_at_ms = 0.0  # When a heartbeat is due even if the status is unchanged.
         self.next_tick_ms = NEVER
 
     def _new_copy(self) -> KeyCopy:
@@ -195,7 +209,7 @@ class Replication:
     @property
     def is_in_view(self) -> bool:
         """Whether the view lists this process, as opposed to an earlier one of this member."""
-        return self.view.running.get(self._me) == self._start_epoch
+        return self.view.running.get(self._me) == self._incarnation
 
     @property
     def lease_until_ms(self) -> float:
@@ -222,13 +236,13 @@ class Replication:
         """
         return bool(self.view.number) and self.detector.is_after_long_pause(now_ms)
 
-    def shares_term_with(self, source: str, incarnation: int) -> bool:
-        """Return whether coherence messages from that incarnation belong to the current term."""
+    def shares_term_with(self, source: str, epoch: int) -> bool:
+        """Return whether coherence messages from that epoch belong to the current term."""
         return (
             not self.view.term
             or source == self._me
             or self.is_retired
-            or self._peers_in_term.get(source) == incarnation
+            or self._peers_in_term.get(source) == epoch
         )
 
     def expects_first_view(self, now_ms: float) -> bool:
@@ -280,7 +294,7 @@ class Replication:
             self._members.version,
             self.view.number,
             self.view.term,
-            self._start_epoch,
+            self._incarnation,
             now_ms,
             self._settings.copies,
             self._stage,
@@ -294,7 +308,7 @@ class Replication:
 
     # --- Messages ---
 
-    def on_replicate(self, step: Step, home: str, incarnation: int, batch: Replicate) -> None:
+    def on_replicate(self, step: Step, home: str, home_epoch: int, batch: Replicate) -> None:
         """Log a home's writes if all of its earlier ones are logged, and confirm them."""
         if not (self._is_for_this_view(batch) and self.is_in_view):
             return  # The home resends its batches once both sides are in the same view.
@@ -304,7 +318,7 @@ class Replication:
             self._directory.outcomes.record(step, batch.entries)
             step.replicated += batch.entries
             for target, response in batch.responses:
-                step.send.append((target, Relay(home, incarnation, target, response)))
+                step.send.append((target, Relay(home, home_epoch, target, response)))
         step.send.append((home, Replicated(batch.members_version, batch.view_number, logged_index)))
 
     def on_replicated(self, step: Step, follower: str, confirmation: Replicated) -> None:
@@ -325,7 +339,7 @@ class Replication:
         self,
         step: Step,
         source: str,
-        incarnation: int,
+        epoch: int,
         message: AnyReplicationMessage,
         *,
         is_direct: bool,
@@ -337,8 +351,8 @@ class Replication:
         self.detector.note_contact(source, step.now_ms)
         match message:
             case Heartbeat():
-                self._on_heartbeat(step, source, incarnation, message, is_direct=is_direct)
-            case LeaseGrant() if message.start_epoch == self._start_epoch:
+                self._on_heartbeat(step, source, epoch, message, is_direct=is_direct)
+            case LeaseGrant() if message.incarnation == self._incarnation:
                 self.leases.on_grant(source, message)
             case ViewChosen(_, view):
                 self.agreement.learn(step, view)
@@ -352,18 +366,18 @@ class Replication:
         self.advance(step)
 
     def _on_heartbeat(
-        self, step: Step, source: str, incarnation: int, heartbeat: Heartbeat, *, is_direct: bool
+        self, step: Step, source: str, epoch: int, heartbeat: Heartbeat, *, is_direct: bool
     ) -> None:
         previous = self.detector.heartbeats.get(source)
         if not self.detector.on_heartbeat(source, heartbeat, step.now_ms, is_direct=is_direct):
             return
-        is_new_process = previous is None or previous.start_epoch != heartbeat.start_epoch
+        is_new_process = previous is None or previous.incarnation != heartbeat.incarnation
         if is_new_process:
             self.agreement.abandon_round()  # The peer may have lost its vote with its disk.
         if heartbeat.view_number > 1 and not self.view.number:
             self.may_have_missed_views = True
         if heartbeat.term == self.view.term:
-            self._peers_in_term[source] = incarnation
+            self._peers_in_term[source] = epoch
         self.leases.on_heartbeat(source, heartbeat)
         statuses = self.detector.heartbeats.values()
         self._is_any_peer_blocked = any(status.write_block_reason for status in statuses)
@@ -383,7 +397,7 @@ class Replication:
             case CopyRequest(version, number, None, after):
                 self.shipper.learners.add(source)
                 export = partial(self._directory.outcomes.export, self.keys_for(source))
-                page = self.copy.outcomes.read_page(source, after, self._start_epoch, export)
+                page = self.copy.outcomes.read_page(source, after, self._incarnation, export)
                 step.send.append((source, CopyOutcomes(version, number, *page)))
             case CopyRequest():
                 step.copy_out.append((source, message))
@@ -563,7 +577,7 @@ class Replication:
 
     # --- Output ---
 
-    def finish(self, step: Step, incarnation: int) -> None:
+    def finish(self, step: Step, epoch: int) -> None:
         """Replicate the writes of `step`, and route its messages around broken links."""
         if (step.log or (step.send and self.shipper.unconfirmed)) and not self.is_retired:
             self.shipper.ship(step, self.placement)
@@ -575,6 +589,6 @@ class Replication:
         for target, message in messages:
             relay = None if isinstance(message, Relay) else self._relays.get(target)
             if relay is not None:
-                step.send.append((relay, Relay(self._me, incarnation, target, message)))
+                step.send.append((relay, Relay(self._me, epoch, target, message)))
             if relay is None or isinstance(message, Heartbeat):  # Heartbeats probe the direct link.
                 step.send.append((target, message))

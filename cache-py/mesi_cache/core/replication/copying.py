@@ -31,7 +31,7 @@ class KeyCopy:
         self._cursors: dict[str, str | None] = {}
         self._resend_at_ms: dict[str, float] = {}  # By home. Absent while a page is being stored.
         self._completed: dict[str, int] = {}  # Learner -> the last batch that it must confirm.
-        self.pages_stored = 0
+        self.pages_stored = 0  # In this view, from all homes. Only `/readyz` uses it.
         self.outcomes = OutcomeTransfers()
 
     # --- As a learner ---

@@ -20,12 +20,13 @@ class FailureDetector:
         self._peers = peers
         self._lease_ms = lease_ms
         self.interval_ms = lease_ms / HEARTBEATS_PER_LEASE
-        self.heartbeats: dict[str, Heartbeat] = {}
+        self.heartbeats: dict[str, Heartbeat] = {}  # The latest of each peer, however old it is.
         self._contact_ms: dict[str, float] = {}  # When a message last arrived, by any route.
         self._direct_ms: dict[str, float] = {}  # When a heartbeat last arrived without a relay.
+        # When this process started or last resumed from a pause. Silence counts only from then.
         self._listening_since_ms = 0.0
-        self._checked_ms = float("-inf")
-        self._long_pause_ended_ms = float("-inf")
+        self._checked_ms = float("-inf")  # The latest call of `note_running`, if there was one.
+        self._long_pause_ended_ms = float("-inf")  # The latest pause above `LONG_PAUSE_MS`, if any.
 
     def note_running(self, now_ms: float) -> None:
         """Record that this process is running. Time for which it was paused is not silence."""
@@ -109,4 +110,4 @@ class FailureDetector:
 
 
 def _order(heartbeat: Heartbeat) -> tuple[int, int, float]:
-    return heartbeat.start_epoch, heartbeat.view_number, heartbeat.sent_ms
+    return heartbeat.incarnation, heartbeat.view_number, heartbeat.sent_ms

@@ -23,11 +23,16 @@ class MemberLeases:
         self._lease_ms = lease_ms
         self._grants_needed = (len(peers) + 1) // 2  # From peers, to make a majority.
         self._term = term
-        self._granted_until: dict[str, float] = {}  # For the current term, by peer.
-        self._earlier_until: dict[str, float] = {}  # For earlier terms, by peer.
+        # The end of the latest lease that each peer was granted for the current term.
+        self._granted_until: dict[str, float] = {}
+        # The same for earlier terms. An entry is removed when it expires or its peer reaches the
+        # current term. No lease is granted, and `until_ms` is not extended, while any remains.
+        self._earlier_until: dict[str, float] = {}
         self._requests: dict[str, Heartbeat] = {}  # Heartbeats that have not got a grant yet.
         self._held_until: dict[str, float] = {}  # The grants that this member holds, by peer.
-        self.until_ms = 0.0  # The end of this member's lease.
+        # The end of this member's lease: the time until which a majority's grants for the current
+        # term last. It is 0 until there is such a majority, and a new term resets it.
+        self.until_ms = 0.0
 
     def assume_granted(self, until_ms: float) -> None:
         """Account for the leases that this member may have granted before it restarted."""
@@ -64,7 +69,7 @@ class MemberLeases:
             grant = LeaseGrant(
                 request.members_version,
                 self._term,
-                request.start_epoch,
+                request.incarnation,
                 request.sent_ms,
                 self._lease_ms,
             )

@@ -35,7 +35,7 @@ class Heartbeat(ReplicationMessage, frozen=True):
 
     view_number: int
     term: int
-    start_epoch: int  # Identifies the sender's process.
+    incarnation: int  # Identifies the sender's process.
     sent_ms: float  # On the sender's clock. A `LeaseGrant` echoes it.
     copies: int  # The number of copies that the sender is configured for.
     stage: CopyStage
@@ -51,7 +51,7 @@ class LeaseGrant(ReplicationMessage, frozen=True):
     """Response to a heartbeat: the sender grants no lease for a later term for `lease_ms`."""
 
     term: int
-    start_epoch: int  # This and `sent_ms` are copied from the heartbeat.
+    incarnation: int  # This and `sent_ms` are copied from the heartbeat.
     sent_ms: float
     lease_ms: int
 

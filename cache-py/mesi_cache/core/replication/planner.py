@@ -23,7 +23,7 @@ def plan_view(members: Members, view: View, statuses: Statuses) -> View | None:
     for name in {*members.names} - {*statuses}:
         if sum(name in status.silent for status in statuses.values()) < majority:
             return None  # The member may still be running.
-    running = {name: status.start_epoch for name, status in sorted(statuses.items())}
+    running = {name: status.incarnation for name, status in sorted(statuses.items())}
     for name, status in sorted(statuses.items()):
         if status.is_leaving and len(running) > majority and _can_spare(view, running, name):
             del running[name]
@@ -49,7 +49,7 @@ def plan_last_view(
         if (
             status is None
             or name not in view.intact
-            or (status.view_number, status.start_epoch) != (view.number, view.running.get(name))
+            or (status.view_number, status.incarnation) != (view.number, view.running.get(name))
         ):
             return None
     return replace(view, number=view.number + 1, successor=successor)
@@ -61,7 +61,7 @@ def _plan_first_view(members: Members, view: View, statuses: Statuses) -> View |
         return None
     if any(status.copies != COPIES or status.is_leaving for status in statuses.values()):
         return None
-    running = {name: status.start_epoch for name, status in sorted(statuses.items())}
+    running = {name: status.incarnation for name, status in sorted(statuses.items())}
     return replace(view, number=1, running=running)
 
 

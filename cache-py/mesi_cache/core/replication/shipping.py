@@ -12,7 +12,7 @@ if the follower is the requester.
 from collections import deque
 from collections.abc import Iterator
 
-from mesi_cache.core.messages import BackupAck, Grant, Message, Replicate
+from mesi_cache.core.messages import Grant, Message, OwnerWriteAck, Replicate
 from mesi_cache.core.records import LogEntry
 from mesi_cache.core.replication.view import ViewPlacement
 from mesi_cache.core.step import Step
@@ -22,7 +22,7 @@ MAX_BATCH_BYTES = 1 << 20  # A batch ends at this size, because links drop overs
 MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with each confirmation.
 MAX_HELD_MESSAGES = 10_000  # Per batch. Further messages are dropped, and the requesters retry.
 ENTRY_OVERHEAD_BYTES = 100
-_RESPONSES = (BackupAck, Grant)  # The only messages that reveal a write.
+_RESPONSES = (OwnerWriteAck, Grant)  # The only messages that reveal a write.
 
 
 class _Batch:
@@ -34,8 +34,8 @@ class _Batch:
         self.index = index
         self.entries = entries
         self.waiting = len(followers)  # The number of followers that have not confirmed it.
-        self.held: list[tuple[str, Message]] = []
-        self.forwarded: list[tuple[str, Grant | BackupAck]] = []  # Sent along with the entries.
+        self.held: list[tuple[str, Message]] = []  # Sent by the home once `waiting` is 0.
+        self.forwarded: list[tuple[str, Grant | OwnerWriteAck]] = []  # Sent along with the entries.
 
     def take_back_forwarded(self) -> None:
         """Send the forwarded responses from the home too, because they may have been lost."""
@@ -51,12 +51,22 @@ class _Stream:
     def __init__(self) -> None:
         # Each batch, oldest first, with those of its entries that the follower must still get.
         self.batches: deque[tuple[_Batch, list[LogEntry]]] = deque()
-        self.resend_at_ms = NEVER
+        self.resend_at_ms = NEVER  # `NEVER` exactly while there is no batch.
         self.resent_index = 0  # Where a resend was cut short, or 0.
 
 
 class LogShipper:
-    """The sending side of log shipping."""
+    """The sending side of log shipping.
+
+    Attributes:
+        last_index: The index of the latest batch. It starts from the incarnation number, so it
+            increases across restarts.
+        learners: The learners that have started to copy in this view. The others get no batches,
+            because their pages will include the writes.
+        may_forward: Whether followers may deliver responses.
+        unconfirmed: For each key with an unconfirmed write, the batch with its latest write. No
+            message that reveals such a key is sent before that batch is confirmed.
+    """
 
     def __init__(self, me: str, members_version: int, first_index: int, resend_ms: float) -> None:
         self._me = me
@@ -64,10 +74,10 @@ class LogShipper:
         self._resend_ms = resend_ms
         self._view_number = 0
         self.last_index = first_index
-        self.learners: set[str] = set()  # The learners that have started to copy in this view.
-        self.may_forward = False  # Whether followers may deliver responses.
-        self._streams: dict[str, _Stream] = {}
-        self.unconfirmed: dict[str, _Batch] = {}  # Key -> the batch with its latest write.
+        self.learners: set[str] = set()
+        self.may_forward = False
+        self._streams: dict[str, _Stream] = {}  # By follower.
+        self.unconfirmed: dict[str, _Batch] = {}
 
     def ship(self, step: Step, placement: ViewPlacement) -> None:
         """Send the writes of `step` to their followers, and hold back what reveals them."""

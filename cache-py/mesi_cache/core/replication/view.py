@@ -31,9 +31,9 @@ class View(msgspec.Struct, frozen=True, array_like=True, dict=True):
         copies: How many members of `base` store each key. This is 1 until the first view settles.
         failed: The members of `base` that have stopped or restarted, in the order in which they
             did. If both members of a key have failed, the later one remains its only holder.
-        running: The members that take part in this view, each with the epoch in which its process
-            started. A member that restarts does not act as a home or backup until a later view
-            lists its new process.
+        running: The members that take part in this view, each with its incarnation number. A
+            member that restarts does not act as a home or backup until a later view lists its new
+            incarnation.
         successor: The next member list. A view that has one is the last view of its own list.
     """
 

@@ -88,11 +88,16 @@ def test_new_home_deduplicates_operation_of_old_home() -> None:
     assert ("a", OutcomesRequest(2, FIRST_CURSOR)) in step.send
     key = next(k for k in (f"k{i}" for i in range(99)) if Placement(["a", "b"]).home(k) == "b")
     outcome = Outcome("done", 4, b"7")
-    # The old home reports the outcome of a's operation 5: (member, lowest pending operation ID,
-    # operation ID, outcome).
-    logged = _receive(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, outcome),), ())).log
-    assert logged == [LogEntry("", None, "a", 5, 5, outcome)]  # Logged to survive a restart.
-    step = _receive(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))
+    operation_id, floor = 5, 4
+    response = OutcomesResponse(
+        members.version, applied=(("a", floor, operation_id, outcome),), idempotency_rows=()
+    )
+    # The new home logs the old home's outcome without a record, so that it survives a restart.
+    assert _receive(net, "b", "a", response).log == [
+        LogEntry("", None, source="a", operation_id=operation_id, floor=floor, outcome=outcome)
+    ]
+    retry = GetM(key, 1, machine.epoch, operation_id=operation_id, floor=floor, operation=Incr(1))
+    step = _receive(net, "b", "a", retry)
     (grant,) = [message for _, message in step.send if isinstance(message, Grant)]
     assert (grant.outcome, step.log, step.load) == (outcome, [], [])
 

@@ -50,7 +50,7 @@ def test_owner_commits_pending_writes_before_idempotent_write() -> None:
     key = net.key_with_home("a")
     net.submit("b", key, Incr(1))
     net.deliver_all()
-    # The Backup message that sends this write to the home is now in flight.
+    # The OwnerWrite message that sends this write to the home is now in flight.
     first = net.submit("b", key, Incr(10))
     second = net.submit("b", key, Incr(100), once="request-1")
     retry = net.submit("b", key, Incr(100), once="request-1")

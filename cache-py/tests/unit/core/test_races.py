@@ -11,9 +11,6 @@ from __future__ import annotations
 
 from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache.core.messages import (
-    Backup,
-    BackupAck,
-    BackupRefused,
     Fetch,
     FetchAck,
     GetM,
@@ -21,6 +18,9 @@ from mesi_cache.core.messages import (
     Grant,
     Inv,
     InvAck,
+    OwnerWrite,
+    OwnerWriteAck,
+    OwnerWriteRefused,
     Put,
     PutAck,
     Recall,
@@ -59,7 +59,7 @@ def test_first_reader_gets_exclusive_and_writes_without_upgrade() -> None:
     net.deliver_all()
     assert net.state("b", key) == "E"
     net.submit("b", key, Write(b"2"))
-    assert [type(m) for m in net.in_flight["b", "a"]] == [Backup]
+    assert [type(m) for m in net.in_flight["b", "a"]] == [OwnerWrite]
     net.deliver_all()
     assert net.state("b", key) == "M"
 
@@ -73,10 +73,10 @@ def test_write_is_invisible_until_home_has_logged_it() -> None:
     reader = net.submit("b", key)
     assert second_write not in net.responses
     assert net.responses[reader] == Found(b"1", 1, "M", True)
-    net.deliver("b", "a", Backup)
+    net.deliver("b", "a", OwnerWrite)
     assert net.log["a"][-1].record.value == b"2"
     assert second_write not in net.responses
-    net.deliver("a", "b", BackupAck)
+    net.deliver("a", "b", OwnerWriteAck)
     assert net.responses[second_write] == WriteResult(Outcome("done", 2))
     later_read = net.submit("b", key)
     assert net.responses[later_read] == Found(b"2", 2, "M", True)
@@ -179,14 +179,14 @@ def test_backup_after_revocation_is_rejected_and_resubmitted() -> None:
     key = net.key_with_home("a")
     net.submit("b", key, Incr(1))
     net.deliver_all()
-    write = net.submit("b", key, Incr(10))  # Sends a Backup.
+    write = net.submit("b", key, Incr(10))  # Sends an OwnerWrite.
     backup = net.in_flight["b", "a"].pop()
     competing_write = net.submit("c", key, Incr(100))
     net.deliver("c", "a", GetM)
     net.deliver("a", "b", Fetch)
     net.deliver("b", "a", FetchAck)
     net.receive("b", "a", backup)  # Arrives after the grant was revoked.
-    assert any(isinstance(m, BackupRefused) for m in net.in_flight["a", "b"])
+    assert any(isinstance(m, OwnerWriteRefused) for m in net.in_flight["a", "b"])
     net.deliver_all()
     assert net.responses[competing_write] == WriteResult(Outcome("done", 2, b"101"))
     assert net.responses[write] == WriteResult(Outcome("done", 3, b"111"))
@@ -201,7 +201,9 @@ def test_resubmitted_write_is_not_applied_twice() -> None:
     net.submit("c", key, Incr(100))
     net.deliver("c", "a", GetM)
     net.deliver("a", "b", Fetch)  # b drops the line and resubmits its write.
-    net.deliver("b", "a", Backup)  # The home still logs the Backup, because it has no FetchAck yet.
+    net.deliver(
+        "b", "a", OwnerWrite
+    )  # The home still logs the OwnerWrite, because it has no FetchAck yet.
     net.deliver_all()
     assert net.responses[write] == WriteResult(Outcome("done", 2, b"11"))
     assert net.memory["a"][key].value == b"111"

@@ -53,7 +53,7 @@ def test_pending_calls_have_unknown_outcome_only_if_sent() -> None:
     owned, uncached = net.key_with_home("a"), net.key_with_home("a", 1)
     net.submit("b", owned, Write(b"1"))
     net.deliver_all()
-    # The Backup message that sends this write to the home is in flight.
+    # The OwnerWrite message that sends this write to the home is in flight.
     sent = net.submit("b", owned, Write(b"2"))
     requested, read, queued = (
         net.submit("b", uncached, operation) for operation in (Write(b"1"), None, Write(b"3"))

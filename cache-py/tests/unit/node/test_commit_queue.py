@@ -8,11 +8,11 @@ failure is *definite* if the call is known to have had no effect.
 from __future__ import annotations
 
 from mesi_cache.core.messages import (
-    BackupAck,
     Grant,
     HandoverComplete,
     Hello,
     Message,
+    OwnerWriteAck,
     RenewAck,
     Replicate,
 )
@@ -94,7 +94,7 @@ def test_only_effects_revealing_uncommitted_writes_wait() -> None:
     dependent_messages: list[Message] = [
         grant("k"),
         grant("new"),
-        BackupAck("k", 1, 1, Outcome("done", 1)),
+        OwnerWriteAck("k", 1, 1, Outcome("done", 1)),
         HandoverComplete(1),
     ]
     later = make_step(1.0, Missing())
@@ -117,7 +117,7 @@ def test_backup_gets_no_response_to_deliver_before_the_home_has_committed() -> N
     entries = [LogEntry("k", None)]
     plain = Replicate(1, 2, 0, 1, entries, [])
     with_response = Replicate(
-        1, 2, 1, 2, entries, [("c", BackupAck("k", 1, 1, Outcome("done", 1)))]
+        1, 2, 1, 2, entries, [("c", OwnerWriteAck("k", 1, 1, Outcome("done", 1)))]
     )
     step = Step(0.0, 0.0)
     step.log, step.send = entries, [("b", plain), ("b", with_response)]

@@ -127,7 +127,7 @@ async def test_unsynced_entries_survive_process_crash(tmp_path: Path) -> None:
     assert first.memory.append([_entry(1), _entry(2)]) <= first.memory.log.committed
     await first.crash()
     second = RunningMemory(settings)
-    assert second.memory.epochs.epoch > first.memory.epochs.epoch
+    assert second.memory.epoch_file.epoch > first.memory.epoch_file.epoch
     assert await second.load("k") == Record(b"2", 2)
     assert ("a", 0, 2, Outcome("done", 2)) in second.memory.restored.applied
     await second.crash()
@@ -245,15 +245,15 @@ async def test_memory_store_is_lost_on_restart(tmp_path: Path) -> None:
 def test_longest_lease_is_kept_until_reset(tmp_path: Path) -> None:
     MainMemory.open(_config(tmp_path, "--lease_ms=5000")).close()
     second = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
-    assert second.epochs.lease_wait_ms == 5000
+    assert second.epoch_file.lease_wait_ms == 5000
     second.close()
     third = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
     # The second run may have ended before the first run's leases expired.
-    assert third.epochs.lease_wait_ms == 5000
-    asyncio.run(third.epochs.reset_longest_lease())
+    assert third.epoch_file.lease_wait_ms == 5000
+    asyncio.run(third.epoch_file.reset_longest_lease())
     third.close()
     fourth = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
-    assert fourth.epochs.lease_wait_ms == 1000
+    assert fourth.epoch_file.lease_wait_ms == 1000
     fourth.close()
 
 
