@@ -224,6 +224,10 @@ def _read_segment(
             case Damage(start, end):
                 recovered.damaged.setdefault(number, []).append((start, end))
                 checkpointed.clear()
+    if is_last:
+        # If the process died between a write and its sync, those records came from the page cache.
+        # The node will acknowledge them as durable, so they must survive a power failure.
+        segments.sync_file(path)
     recovered.sizes[number] = len(data)
 
 

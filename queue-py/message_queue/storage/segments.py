@@ -188,6 +188,12 @@ def truncate_file(path: Path, size: int) -> None:
         sync_data(file.fileno())
 
 
+def sync_file(path: Path) -> None:
+    """Sync a file that is not open."""
+    with path.open("r+b") as file:  # Windows syncs only files that are open for writing.
+        sync_data(file.fileno())
+
+
 READ_BYTES = 1 << 20
 _MAX_GAP_BYTES = 16 << 10
 
