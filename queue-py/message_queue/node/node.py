@@ -67,6 +67,7 @@ from message_queue.node.bootstrap import RingAssignment
 from message_queue.node.events import EventReporter
 from message_queue.node.explain import ReplicationExplainer, with_classroom_timings
 from message_queue.node.forwarding import ForwardHandler
+from message_queue.node.halting import HaltingReplicator
 from message_queue.node.listing import list_share
 from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
@@ -238,11 +239,12 @@ class QueueNode:
                 recovered.clock, now_ms, wall_ms(), alone=len(assignment.ring.members) == 1
             ),
         )
-        node.replicator = Replicator(
+        node.replicator = HaltingReplicator(
             with_classroom_timings(replication) if config.classroom else replication,
             node.store.states,
             recovered.clock.cluster_ms,
             now_ms,
+            node.store.log.halt,
         )
         node._peer_log_ends = PeerLogEnds(data_dir.path, node.replicator.peers)
         node.store.on_damage = node.report_damage

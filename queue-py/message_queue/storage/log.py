@@ -352,7 +352,7 @@ class SegmentLog(Generic[T]):
     def _on_write_failed(self, batch: list[tuple[bytes, T]], error: BaseException) -> None:
         """Pass a disk error to the writer task for a retry. Halt on any other error."""
         if not isinstance(error, OSError | _SyncError):
-            self._halt(f"a write failed: {error!r}")
+            self.halt(f"a write failed: {error!r}")
             raise error
         self._waiting = batch + self._waiting
         self._failure = error
@@ -389,7 +389,7 @@ class SegmentLog(Generic[T]):
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._halt(f"the log's {task.get_name()} failed: {error!r}")
+            self.halt(f"the log's {task.get_name()} failed: {error!r}")
 
     def _take_batch(self) -> list[tuple[bytes, T]]:
         """Remove and return as many waiting records as fit into one write."""
@@ -422,14 +422,14 @@ class SegmentLog(Generic[T]):
             except _SyncError as error:
                 failed_syncs += 1
                 if failed_syncs > 1 or self._fsync is not ALWAYS:
-                    self._halt(f"fdatasync failed ({error}); unsynced records cannot be trusted")
+                    self.halt(f"fdatasync failed ({error}); unsynced records cannot be trusted")
                     return False
                 await self._abandon_segment()
             except OSError as error:
                 await self._abandon_segment()
                 await self._reserve.on_write_failed(error)
                 if self._closing:
-                    self._halt(f"stopped with unwritten records: {error}")
+                    self.halt(f"stopped with unwritten records: {error}")
                     return False
                 await asyncio.sleep(retry_s)
                 retry_s = min(retry_s * 2, _MAX_RETRY_S)
@@ -452,7 +452,7 @@ class SegmentLog(Generic[T]):
         try:
             self._on_durable(written)
         except Exception as error:
-            self._halt(f"the on_durable callback failed: {error!r}")
+            self.halt(f"the on_durable callback failed: {error!r}")
             raise
 
     def _would_overflow(self, extra_bytes: int) -> bool:
@@ -520,13 +520,14 @@ class SegmentLog(Generic[T]):
         try:
             await sync_data(self._file.fileno(), executor=self._write_thread)
         except OSError as error:
-            self._halt(f"fdatasync failed ({error}); records already confirmed may be lost")
+            self.halt(f"fdatasync failed ({error}); records already confirmed may be lost")
             return
         self.syncs += 1
         if segment == self._segment:
             self._synced_size = size
 
-    def _halt(self, reason: str) -> None:
+    def halt(self, reason: str) -> None:
+        """Stop writing, and call `on_halt` unless the log has already halted."""
         if not self._halted:
             self._halted = True
             self._on_halt(reason)

@@ -50,6 +50,7 @@ from message_queue.storage.records import (
 )
 from message_queue.storage.recovery import RecoveryResult, recover
 from message_queue.storage.segments import HEADER, span_of
+from message_queue.vendor.nodekit.invariants import InvariantViolation
 
 log = logging.getLogger(__name__)
 
@@ -134,6 +135,8 @@ class Store:
         self._frames = _FrameCache(_FRAME_CACHE_BYTES)
         self._appended_cost = 0
         """The replay cost of all records appended since startup."""
+        self._last_batch = 0
+        """The number of the last batch that was appended, or 0. It only grows."""
         self._compactor_task: asyncio.Task[None] | None = None
         self.position: int | None = None
         """This node's position, which distinguishes its own records from those of other leaders.
@@ -228,7 +231,17 @@ class Store:
     # Records
 
     def persist(self, batch: int, records: Sequence[LogRecord]) -> None:
-        """Append records to the log. `on_durable(batch)` is called once they are durable."""
+        """Append records to the log. `on_durable(batch)` is called once they are durable.
+
+        The core infers from that call that all lower batches are durable too, so the log halts if a
+        batch is out of order. Records that the core does not wait for have the batch number 0.
+        """
+        if batch:
+            if batch <= self._last_batch:
+                rule = f"batches reach the log in order, but {batch} follows {self._last_batch}"
+                self.log.halt(str(InvariantViolation(rule)))
+                return
+            self._last_batch = batch
         remaining = len(records)
         for record in records:
             remaining -= 1

@@ -49,6 +49,7 @@ from message_queue.core.replication.step import (
     RunDraft,
     Step,
 )
+from message_queue.vendor.nodekit.invariants import InvariantViolation
 
 MAX_UNACKED_RECORDS = 16_384
 """The limit on records sent to a follower and not yet acknowledged.
@@ -218,10 +219,19 @@ class Leadership:
 
     def _append(self, batch: tuple[LogEntry, ...], size: int) -> int:
         """Persist a batch, send it to followers that are not behind, and return its first seq."""
-        step, partition = self._step, self._state.partition
+        step, state = self._step, self._state
+        partition = state.partition
+        if not self.epoch == state.sealed == state.current_epoch:
+            raise InvariantViolation(
+                "a leader appends only in its current, sealed epoch, but the leader of epoch "
+                f"{self.epoch} of partition {partition} has epoch {state.current_epoch} with seal "
+                f"{state.sealed}"
+            )
+        if self.committed > self.last:
+            raise self._unappended_commit(self.committed)
         first, seq = self.last + 1, last_seq(batch[-1])
         append = Append(partition, self.epoch, batch)
-        step.persist(AppendRecord(partition, self.epoch, batch), self._state)
+        step.persist(AppendRecord(partition, self.epoch, batch), state)
         step.defer(OwnWrite(partition, self.epoch, seq))
         self.last = seq
         if self.followers:
@@ -352,6 +362,8 @@ class Leadership:
         for peer, follower in self.followers.items():
             stored_seqs[peer] = follower.match
         majority_seq = self.quorum.majority_seq(stored_seqs)
+        if majority_seq > self.last:
+            raise self._unappended_commit(majority_seq)
         if majority_seq < 0:
             return
         effects, partition = self._step.effects, self._state.partition
@@ -370,6 +382,12 @@ class Leadership:
                 )
                 step.spare_until_ms = step.now_ms + BUSY_INTERVAL_MS
             effects.committed.append(Committed(partition, self.epoch, majority_seq))
+
+    def _unappended_commit(self, seq: int) -> InvariantViolation:
+        return InvariantViolation(
+            f"committed records have been appended, but partition {self._state.partition} commits "
+            f"record {seq} of {self.last} in epoch {self.epoch}"
+        )
 
     def can_commit_without(self, peers: tuple[int, ...]) -> bool:
         """Return whether the replicas other than `peers` form a majority."""

@@ -318,6 +318,7 @@ class Replica:
             step.persist(release, state)
             self.epoch_batch = step.batch
             self.catch_up = None
+            self.abandon_old_epochs()
             step.emit("dismissed", state.partition, message.epoch)
 
     # Recovery

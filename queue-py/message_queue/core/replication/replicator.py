@@ -68,6 +68,7 @@ from message_queue.core.replication.step import (
     Step,
 )
 from message_queue.core.sequence_sets import Spans
+from message_queue.vendor.nodekit.invariants import InvariantViolation
 
 CLOCK_RECORD_INTERVAL_MS = 1_000
 NO_ANNOUNCEMENTS: Final[Mapping[int, Member]] = MappingProxyType({})
@@ -305,6 +306,11 @@ class Replicator:
     def on_durable(self, batch: int, now_ms: int) -> Effects:
         """Record that batches up to `batch` are synced, and run the deferred actions."""
         effects = self._begin(now_ms)
+        if batch > self._step.batch:
+            raise InvariantViolation(
+                f"a durable batch has been written, but batch {batch} of {self._step.batch} is "
+                "reported as durable"
+            )
         if batch > self._step.durable_batch:
             self._step.durable_batch = batch
         return self._end(effects)

@@ -49,6 +49,7 @@ from message_queue.core.placement.membership import (
 from message_queue.core.replication.clock import ClusterClock
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.sequence_sets import Spans
+from message_queue.vendor.nodekit.invariants import InvariantViolation
 
 NEVER_MS: Final = 1 << 40
 UINT64_MASK: Final = (1 << 64) - 1
@@ -530,7 +531,16 @@ class Step:
             effects.batch = self.batch
         effects.persist.append(record)
         if state is not None:
+            old_epoch, old_sealed = state.current_epoch, state.sealed
             removed = state.apply(record)
+            if state.current_epoch < old_epoch or not (
+                old_sealed <= state.sealed <= state.current_epoch
+            ):
+                raise InvariantViolation(
+                    "epochs never fall and a seal never exceeds the current epoch, but partition "
+                    f"{state.partition} went from epoch {old_epoch} with seal {old_sealed} to "
+                    f"epoch {state.current_epoch} with seal {state.sealed}"
+                )
             if removed:
                 effects.forget.append((state.partition, removed))
 

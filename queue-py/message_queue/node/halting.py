@@ -1,0 +1,99 @@
+"""The boundary at which a violated invariant of the replication core stops the node.
+
+Steps of the core run inside request handlers, peer connections, timers and the log's callbacks.
+Each of these would handle an exception differently, for example with a 500 response. The node
+therefore catches `InvariantViolation` around the step itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Concatenate, ParamSpec
+
+from message_queue.core.messages import Member
+from message_queue.core.replication import (
+    Draft,
+    Effects,
+    Join,
+    Leave,
+    NotLeader,
+    PartitionState,
+    ReplicationConfig,
+    Replicator,
+)
+from message_queue.core.replication.membership import ChangeOutcome
+from message_queue.core.replication.replicator import NO_ANNOUNCEMENTS
+from message_queue.vendor.nodekit.invariants import InvariantViolation
+
+P = ParamSpec("P")
+
+
+def _guard(
+    step: Callable[Concatenate[Replicator, P], Effects],
+) -> Callable[Concatenate[HaltingReplicator, P], Effects]:
+    def guarded(core: HaltingReplicator, /, *args: P.args, **kwargs: P.kwargs) -> Effects:
+        if not core.is_halted:
+            try:
+                return step(core, *args, **kwargs)
+            except InvariantViolation as violation:
+                core.halt(violation)
+        return Effects()
+
+    return guarded
+
+
+class HaltingReplicator(Replicator):
+    """A `Replicator` that discards the effects of a step that violates an invariant.
+
+    It then calls `on_halt` with the reason, leads no partition, and ignores all later steps.
+    """
+
+    def __init__(
+        self,
+        config: ReplicationConfig,
+        states: dict[int, PartitionState],
+        restored_ms: int,
+        now_ms: int,
+        on_halt: Callable[[str], None],
+    ) -> None:
+        super().__init__(config, states, restored_ms, now_ms)
+        self.is_halted = False
+        self._on_halt = on_halt
+
+    def halt(self, violation: InvariantViolation) -> None:
+        """Stop serving and voting, without sending or storing anything."""
+        self.is_halted = True
+        for replica in self.replicas.values():
+            replica.leadership = replica.election = None
+        self._on_halt(str(violation))
+
+    tick = _guard(Replicator.tick)
+    receive_all = _guard(Replicator.receive_all)
+    on_peer_connected = _guard(Replicator.on_peer_connected)
+    on_peer_disconnected = _guard(Replicator.on_peer_disconnected)
+    on_durable = _guard(Replicator.on_durable)
+    on_bodies_read = _guard(Replicator.on_bodies_read)
+    on_damage = _guard(Replicator.on_damage)
+    on_paused = _guard(Replicator.on_paused)
+    transfer_all = _guard(Replicator.transfer_all)
+
+    def propose_all(
+        self, batches: Sequence[tuple[int, tuple[Draft, ...]]], now_ms: int
+    ) -> tuple[list[int], Effects]:
+        """Replicate batches like `Replicator.propose_all`. After a violation, reject them all."""
+        if not self.is_halted:
+            try:
+                return super().propose_all(batches, now_ms)
+            except InvariantViolation as violation:
+                self.halt(violation)
+        return [0] * len(batches), Effects()
+
+    def change_ring(
+        self, request: Join | Leave, now_ms: int, announced: Mapping[int, Member] = NO_ANNOUNCEMENTS
+    ) -> ChangeOutcome:
+        """Propose a change like `Replicator.change_ring`. After a violation, reject it."""
+        try:
+            return super().change_ring(request, now_ms, announced)
+        except InvariantViolation as violation:
+            self.halt(violation)
+            return NotLeader(None)
