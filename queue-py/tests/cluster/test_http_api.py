@@ -1,6 +1,6 @@
 """Black-box tests of the behavior described in docs/http.md, against three real nodes.
 
-See `test_walkthrough.py` for end-to-end flows and `test_faults.py` for failures.
+See `test_walkthrough.py` for end-to-end flows and `test_server_faults.py` for failures.
 """
 
 from __future__ import annotations

@@ -34,14 +34,10 @@ QUEUES = tuple(f"jobs{n}" for n in range(10))
 
 
 class Workload:
-    """Producers and consumers that send requests to the nodes whose indexes are in `targets`.
+    """Producers and consumers that send requests to the nodes whose indexes are in `targets`."""
 
-    `planned` means that the test changes the ring but no node fails, so every ack must succeed.
-    """
-
-    def __init__(self, cluster: Cluster, *, planned: bool = True) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.planned = planned
         self.history = History()
         self.targets = list(range(INITIAL_NODES))
         self._stop = asyncio.Event()
@@ -91,7 +87,7 @@ class Workload:
             await asyncio.sleep(rng.uniform(0, 0.2))
             for message in messages:
                 acked = await recorder.ack(queue, message)
-                assert acked or not self.planned, "the lease did not survive the move"
+                assert acked, "the lease did not survive the move"
         recorder.close()
 
     async def check(self, via: int) -> Verdict:
@@ -99,11 +95,9 @@ class Workload:
         remaining: set[str] = set()
         for queue in QUEUES:
             remaining |= await lease_ready_ids(self.cluster, queue, via)
-        # After a failure, a new owner may deliver a message again. After a planned change, it must
-        # not.
-        causes = {total_queue.LEASE} if self.planned else {total_queue.LEASE, total_queue.OWNER}
+        # No node fails, so a new owner must not deliver a message again.
         return total_queue.check(
-            self.history, leftovers=remaining, exclusive=self.planned, causes=causes
+            self.history, leftovers=remaining, exclusive=True, causes={total_queue.LEASE}
         )
 
 
@@ -180,92 +174,3 @@ async def wait_until_departed(cluster: Cluster, index: int) -> None:
         )
 
     await until("the node knows that it has left", has_departed)
-
-
-async def test_ring_change_survives_crash_of_all_nodes(
-    tmp_path: Path,
-) -> None:
-    async with bootstrapped(tmp_path) as cluster:
-        with Workload(cluster, planned=False) as load:
-            await load.run_for_a_while()
-            cluster.start(3)
-
-            async def join_has_started() -> bool:
-                return (await get_ring(cluster, 0))["version"] >= 2
-
-            await until("the join was accepted", join_has_started)
-            cluster.power_cut()
-            await load.stop()
-        await cluster.start_all()
-        await wait_for_members(cluster, 2, 3, {0, 1, 2, 3})
-        # Restart the new node with the same --join, although it is already a member.
-        cluster.kill(3)
-        cluster.start(3)
-        await cluster.ready(3)
-        # Kill a leaving node before it has handed over its partitions. The leave must finish after
-        # the restart.
-        leave_body = {"addr": cluster.views[0].bind()}
-        assert (await post_with_retry(cluster, 1, "/admin/leave", leave_body)).status == 202
-        cluster.kill(0)
-        cluster.start(0)
-        await wait_for_members(cluster, 2, 5, {1, 2, 3})
-        verdict = await load.check(3)
-        print(verdict)
-        verdict.require()
-
-
-async def test_cancel_join_invalid_changes_and_node_replacement(
-    tmp_path: Path,
-) -> None:
-    async with bootstrapped(tmp_path) as cluster:
-        absent_node = {"addr": cluster.views[3].bind()}
-        accepted = await post_with_retry(cluster, 1, "/admin/join", absent_node)
-        assert accepted.status == 202
-        # The node that accepted the change must already show it in /ring.
-        ring = await get_ring(cluster, 1)
-        assert (ring["version"], ring["change"]["kind"]) == (accepted.json["version"], "join")
-        assert accepted.json["status"] == "joining"
-        assert accepted.json["position"] == 3
-        conflicting = await post_with_retry(cluster, 0, "/admin/join", {"addr": "127.0.0.1:9"})
-        assert conflicting.status == 409
-        assert conflicting.json["error"] == "Another ring change is in progress"
-        assert conflicting.json["change"]["addr"] == absent_node["addr"]
-        repeated = await post_with_retry(cluster, 2, "/admin/join", absent_node)
-        assert repeated.status == 202
-        # A leave request for the joining node cancels the join.
-        assert (await post_with_retry(cluster, 2, "/admin/leave", absent_node)).status == 202
-        await wait_for_members(cluster, 0, 4, {0, 1, 2})
-
-        assert (await post_with_retry(cluster, 0, "/admin/leave", absent_node)).status == 404
-        invalid = await post_with_retry(cluster, 0, "/admin/join", {"addr": "nonsense"})
-        assert invalid.status == 400
-        assert invalid.json["field"] == "addr"
-        assert (await post_with_retry(cluster, 0, "/admin/join", {})).status == 400
-
-        # Stop the first node and replace it.
-        address = cluster.views[0].bind()
-        stopping = asyncio.create_task(cluster.nodes[0].terminate())
-
-        async def handed_over() -> bool:
-            ring = await get_ring(cluster, 1)
-            return all(
-                partition["owner"] not in (None, address) for partition in ring["partitions"]
-            )
-
-        await until("all partitions have other owners", handed_over)
-        assert await stopping == 0
-
-        assert (await post_with_retry(cluster, 1, "/admin/leave", {"addr": address})).status == 202
-        await wait_for_members(cluster, 1, 6, {1, 2})
-        last_leave = await post_with_retry(
-            cluster, 1, "/admin/leave", {"addr": cluster.views[1].bind()}
-        )
-        assert last_leave.status == 409
-        assert last_leave.json["error"] == "Too few nodes would be left"
-        cluster.start(3)
-        # The canceled join used position 3, so the new node gets position 4.
-        await wait_for_members(cluster, 2, 8, {1, 2, 4})
-        await cluster.ready(3)
-        # When the replaced node restarts, it learns that it is no longer a member.
-        cluster.start(0)
-        await wait_until_departed(cluster, 0)

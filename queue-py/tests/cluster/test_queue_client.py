@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import signal
 import sys
 from asyncio.subprocess import PIPE
-from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import aclosing, suppress
-from pathlib import Path
+from contextlib import aclosing
 from typing import Any
 
 import pytest
@@ -22,18 +19,15 @@ from message_queue.cli import main
 from message_queue.client import (
     LeaseLost,
     Message,
-    OutcomeUnknown,
     QueueClient,
     Refused,
     Unavailable,
     connection,
     link,
 )
-from queue_support.http_calls import get
 from queue_support.nodes import (
     MAIN,
     lease_ready_ids,
-    owner_of,
     queue_cluster,
     until,
 )
@@ -312,100 +306,3 @@ async def test_send_command_handles_long_lines_and_invalid_arguments(cluster: Cl
     assert await send("--lines", text=("x" * 20_000 + "\n") * 60) == 0
     assert (await queue_stats(cluster, "lines"))["ready"] == 60
     assert (await send("caf\udce9"), await send("x", "--ttl=nan")) == (2, 2)
-
-
-async def test_client_stores_and_processes_everything_across_node_failures(tmp_path: Path) -> None:
-    async with queue_cluster(tmp_path) as cluster, QueueClient(cluster.urls) as q:
-        # On a slow machine, expired leases could create dead letters.
-        async with cluster.client(0) as admin:
-            reply = await admin.request("PUT", "/queues/jobs", body=b'{"max_deliveries":null}')
-            assert isinstance(reply, Reply)
-            assert reply.status == 200
-        numbers = itertools.count()
-        produced: dict[int, str] = {}
-        ids_by_number: dict[int, set[str]] = {}
-        stop = asyncio.Event()
-
-        async def producer() -> None:
-            while not stop.is_set():
-                n = next(numbers)
-                produced[n] = await q.produce("jobs", n)
-                await asyncio.sleep(0.02)  # Do not outrun the consumer on a slow machine.
-
-        async def work_on(message: Message) -> None:
-            with suppress(LeaseLost):
-                async with message:
-                    ids_by_number.setdefault(message.body, set()).add(message.id)
-
-        async def consumer() -> None:
-            async with asyncio.TaskGroup() as group:
-                async for message in q.consume("jobs", prefetch=20, visibility_ms=1500):
-                    group.create_task(work_on(message))
-
-        async def wait_for_fifty_more(description: str) -> None:
-            target_count = len(produced) + 50
-
-            async def has_grown() -> bool:
-                return len(produced) >= target_count
-
-            await until(description, has_grown)
-
-        async def count_forwarded() -> int:
-            total = 0
-            for index in range(cluster.size):
-                async with cluster.client(index) as client:
-                    total += (await get(client, "/metrics")).json["operations_forwarded"]
-            return total
-
-        async def produces_directly() -> bool:
-            """Return whether the client has followed the queue to its current owner."""
-            before = await count_forwarded()
-            await wait_for_fifty_more("producing continues")
-            return await count_forwarded() == before
-
-        producers = [asyncio.create_task(producer()) for _ in range(6)]
-        consuming = asyncio.create_task(consumer())
-        await wait_for_fifty_more("producing has started")
-        for round_number in range(2):
-            victim = await owner_of(cluster, "jobs", via=0)
-            if round_number == 0:
-                await until("the client is connected to the owner", produces_directly)
-                cluster.kill(victim)
-            else:
-                assert await cluster.nodes[victim].terminate() == 0
-            await wait_for_fifty_more("producing continues without the node")
-            cluster.start(victim)
-            await cluster.ready(victim)
-            await wait_for_fifty_more("producing continues after the restart")
-        stop.set()
-        await asyncio.gather(*producers)
-
-        async def all_seen() -> bool:
-            return ids_by_number.keys() >= produced.keys()
-
-        await until("all messages are consumed", all_seen)
-        consuming.cancel()
-        await asyncio.gather(consuming, return_exceptions=True)
-        id_counts = Counter({n: len(ids) for n, ids in ids_by_number.items()})
-        assert id_counts.most_common(1)[0][1] == 1, "a retried produce was stored twice"
-        assert all(ids_by_number[n] == {message_id} for n, message_id in produced.items())
-        assert q.connections >= 2
-
-
-async def test_produce_without_dedupe_id_raises_outcome_unknown(tmp_path: Path) -> None:
-    async with queue_cluster(tmp_path) as cluster, QueueClient(cluster.urls[:1]) as q:
-        await q.produce("once", 0)
-        for index in range(3):
-            cluster.pause(index)
-        frames_before = q.frames
-        producing = asyncio.create_task(q.produce("once", 1, once=False))
-
-        async def is_sent() -> bool:
-            return q.frames > frames_before
-
-        await until("the produce is sent", is_sent)
-        cluster.kill(0)
-        with pytest.raises(OutcomeUnknown):
-            await producing
-        for index in (1, 2):
-            cluster.resume(index)

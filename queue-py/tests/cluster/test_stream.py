@@ -6,9 +6,7 @@ A frame carries one or more items, each of which is a request. The response to a
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Any
 
 import aiohttp
@@ -338,20 +336,3 @@ async def test_foreign_origin_and_plain_get_are_rejected(cluster: Cluster) -> No
         reply = await client.get("/stream")
     assert isinstance(reply, Reply)
     assert (reply.status, reply.json["error"]) == (426, "WebSocket upgrade required")
-
-
-async def test_server_stops_reading_from_client_that_does_not_read(cluster: Cluster) -> None:
-    """A client that only sends must not make the node buffer responses without limit."""
-    async with StreamClient(cluster, 0) as stalled:
-        item = '{"op":"ack","cid":"' + "c" * 60 + '","message_id":"never-issued"}'
-        frame = "[" + ",".join([item] * 1000) + "]"
-        with suppress(TimeoutError):
-            async with asyncio.timeout(4):
-                for _ in range(5000):  # Blocks once all buffers are full.
-                    await stalled.ws.send_str(frame)
-                pytest.fail("the node accepted 500 MB from a client that reads nothing")
-        async with StreamClient(cluster, 0) as other_stream:
-            assert (await other_stream.request("produce", queue="unaffected", body=1))[
-                "status"
-            ] == 201
-        stalled.ws._response.close()  # Skip the close handshake, which would block.

@@ -1,7 +1,7 @@
 """Complete queue nodes that run in virtual time, with only sockets and clocks simulated.
 
 Unlike the core simulations, these use the real router, forwarding, dead letter moves, pipelined
-batches and log files.
+batches and log files. `servers.py` also runs the real server and peer links, but is slower.
 
 A link behaves like a TCP connection: it preserves order, and frames in transit are lost when it
 breaks. A disk keeps everything that was written if its process dies, and only what was synced if
