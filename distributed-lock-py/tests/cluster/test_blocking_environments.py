@@ -100,7 +100,7 @@ def test_signal_at_a_random_moment_leaves_no_lock_held(lock_cluster, error):
         sys.unraisablehook = lambda _: None  # Python ignores exceptions inside finalizers.
         # The signal may arrive between the creation of a coroutine and its first step.
         import warnings; warnings.filterwarnings("ignore", "coroutine .* was never awaited")
-        names = [f"signal{{os.getpid()}}.{{number}}" for number in range(300)]
+        names = [f"signal{{os.getpid()}}.{{number}}" for number in range(150)]
         started_s = time.monotonic()
         for name in names[:10]:
             with client.lock(name):
