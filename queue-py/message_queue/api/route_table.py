@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from message_queue.api.frames import STREAM_PROTOCOL
+from message_queue.api.handlers import Handlers
 from message_queue.api.response_schemas import (
     Acknowledged,
     Configured,
@@ -41,9 +40,6 @@ from message_queue.api.schemas import (
     SettingsBody,
 )
 from message_queue.vendor.nodekit.http.routes import Route
-
-if TYPE_CHECKING:
-    from message_queue.api.routes import Handlers
 
 _QUEUE_PARAMETER = {"queue": 'The name of the queue. Example: "jobs"'}
 _SETTLE_STATUSES = {

@@ -1,289 +1,31 @@
-"""The handlers of the HTTP routes, and the assembly of the node's API."""
+"""The assembly of the node's HTTP API from its routes and their handlers."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine, Sequence
-from functools import lru_cache, partial
-from typing import Any
-
-import msgspec
-from aiohttp import web
+from collections.abc import Callable, Sequence
 
 from message_queue import __version__
-from message_queue.api.access import UNLIMITED, Access, Scope
-from message_queue.api.acks import PendingAck, settle
+from message_queue.api.access import Access
 from message_queue.api.backup import BackupHandlers, backup_routes
+from message_queue.api.handlers import Handlers
 from message_queue.api.overview import OverviewHandler
-from message_queue.api.polling import poll
-from message_queue.api.rendering import encode_json_list
 from message_queue.api.route_table import route_table
-from message_queue.api.schemas import (
-    ConsumeQuery,
-    NoQuery,
-    PeekQuery,
-    QueuesQuery,
-    RedriveBody,
-    RedriveQuery,
-    RingBody,
-    RingQuery,
-    SettingsBody,
-    check_name,
-    decode_json,
-    parse_ack,
-    parse_consume,
-    parse_extend,
-    parse_nack,
-    parse_produce,
-    path_name,
-    read_forward,
-    read_query,
-    respond,
-    respond_safely,
-    select_page,
-)
-from message_queue.api.service import Delivered, Service
+from message_queue.api.service import Service
 from message_queue.api.status_schemas import NodeMetrics, NodeStatus
 from message_queue.api.stream import Streams
 from message_queue.api.topics import TopicHandlers, topic_routes
 from message_queue.config import Config
-from message_queue.core.operations import Consume, Operation, Peek, Purge, Response
 from message_queue.metrics import Metrics
-from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http import health
-from message_queue.vendor.nodekit.http.application import Api, run_handler
-from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Tokens
-from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.application import Api
+from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.origins import Origins
-from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.static import StaticFiles
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy
 
-_settings_decoder = msgspec.json.Decoder(SettingsBody)
-_redrive_decoder: msgspec.json.Decoder[RedriveBody | None] = msgspec.json.Decoder(
-    RedriveBody | None
-)
-_ring_decoder = msgspec.json.Decoder(RingBody)
-_encode = msgspec.json.Encoder().encode
 NAME = "message-queue"
-MAX_CACHED_QUERY_BYTES = 512
-"""Longest consume query that is cached after parsing, since consumers repeat their queries."""
-
-
-class Handlers:
-    """The request handlers. Their names are the operation IDs in `/openapi.json`.
-
-    The handlers of frequent requests respond from a callback, in the event loop iteration in which
-    the partition's leader completes the operation, and need no task. A handler returns a coroutine
-    only if it may have to wait or to contact several nodes.
-    """
-
-    def __init__(
-        self, service: Service, metrics: Metrics, streams: Streams, access: Access
-    ) -> None:
-        self._access = access
-        self._service = service
-        self._metrics = metrics
-        self._streams = streams
-        self._loop = asyncio.get_running_loop()
-
-    # --- Messages ---------------------------------------------------------------------------------
-
-    def produce(self, request: Request) -> None:
-        """Handle `POST /produce`."""
-        operation = parse_produce(request)
-        self._access.scope(request.headers).require(operation.queue)
-        self._service.begin(operation, partial(respond_safely, request), read_forward(request))
-
-    def nack(self, request: Request) -> None:
-        """Handle `POST /nack`."""
-        operation = parse_nack(request.body, self._access.scope(request.headers).patterns)
-        self._service.begin(operation, partial(respond_safely, request), read_forward(request))
-
-    def extend(self, request: Request) -> None:
-        """Handle `POST /extend`."""
-        operation = parse_extend(request.body, self._access.scope(request.headers).patterns)
-        self._service.begin(operation, partial(respond_safely, request), read_forward(request))
-
-    def _queue_name(self, request: Request) -> str:
-        """Return the queue in the request's path, if it is valid and the caller may use it."""
-        return self._access.scope(request.headers).require(path_name(request, "queue"))
-
-    async def _execute(self, operation: Operation, request: Request, *, forward: bool) -> None:
-        respond(await self._service.execute(operation, forward), request)
-
-    def consume(self, request: Request) -> Coroutine[Any, Any, None] | None:
-        """Handle `GET /consume`."""
-        cacheable = len(request.target) <= MAX_CACHED_QUERY_BYTES
-        parse = _parse_consume if cacheable else _parse_consume.__wrapped__
-        operation, forward = parse(request.target)
-        self._access.scope(request.headers).require(operation.queue)
-        self._mark_waiting(request, operation.queue)
-        return self._deliver_or_wait(operation, forward, request)
-
-    def _mark_waiting(self, request: Request, queue: str) -> None:
-        request.check_access = partial(self._access.check_consumer, request.headers, queue)
-
-    def _deliver_or_wait(
-        self, operation: Consume, forward: bool, request: Request
-    ) -> Coroutine[Any, Any, None] | None:
-        """Deliver immediately if a message is ready on this node, or else return a coroutine."""
-        if not request.is_open:
-            return None
-        delivered = self._service.consume_now(operation) if forward else None
-        if delivered is None:
-            return self._wait_and_deliver(operation, forward, request)
-        _deliver(delivered, request)
-        return None
-
-    async def _wait_and_deliver(self, operation: Consume, forward: bool, request: Request) -> None:
-        _deliver(await poll(self._service, operation, forward), request)
-
-    def ack(self, request: Request) -> None:
-        """Handle `POST /ack`, and then consume if the request has a `next` field."""
-        body, ids = parse_ack(request.body)
-        forward = read_forward(request)
-        scope = self._access.scope(request.headers)
-        if body.next is not None:
-            self._mark_waiting(request, scope.require(body.next.queue))
-        statuses: dict[int, int] = {}
-
-        def on_acked(response: Response) -> None:
-            if body.next is not None and set(statuses.values()) == {200}:
-                # Defer the consume, because the leader is still completing its batch.
-                consume_next = partial(self._deliver_or_wait, parse_consume(body.next), forward)
-                self._loop.call_soon(run_handler, consume_next, request)
-            else:
-                respond_safely(request, response)
-
-        is_batch = body.message_ids is not None
-        pending = PendingAck(
-            ids,
-            [body.receipt] * len(ids),
-            is_batch,
-            on_acked,
-            statuses,
-            request.request_id,
-            scope.patterns,
-        )
-        settle([pending], self._service, self._metrics, forward)
-
-    async def stream(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Handle `GET /stream`."""
-        read_query(request.raw_path, NoQuery)
-        return await self._streams.serve(request, self._access)
-
-    # --- Queues -----------------------------------------------------------------------------------
-
-    async def queues(self, request: Request) -> None:
-        """Handle `GET /queues`."""
-        query = read_query(request.target, QueuesQuery)
-        scope = self._access.scope(request.headers)
-        if scope is UNLIMITED:
-            page = await self._service.queues(query.after, query.most)
-        else:
-            listing = await self._service.queues(query.after)
-            rows = [row for row in listing["queues"] if scope.covers(row["queue"])]
-            page = listing | select_page(rows, "queue", query)
-        request.respond(
-            _encode(page | {"queues": msgspec.Raw(await encode_json_list(page["queues"]))})
-        )
-
-    async def queue(self, request: Request) -> None:
-        """Handle `GET /queues/{queue}`."""
-        read_query(request.target, NoQuery)
-        respond(await self._service.describe_queue(self._queue_name(request)), request)
-
-    async def configure(self, request: Request) -> None:
-        """Handle `PUT /queues/{queue}`."""
-        body = decode_json(request.body, _settings_decoder)
-        forward = read_forward(request)
-        name = self._queue_name(request)
-        if isinstance(body.dead_letter, str):
-            self._access.scope(request.headers).require(check_name(body.dead_letter, "dead_letter"))
-        respond(await self._service.configure(name, _encode(body), forward), request)
-
-    async def peek(self, request: Request) -> None:
-        """Handle `GET /queues/{queue}/peek`."""
-        self._access.check_reader(request.headers)
-        query = read_query(request.target, PeekQuery)
-        await self._execute(
-            Peek(self._queue_name(request), query.max, query.state), request, forward=query.forward
-        )
-
-    async def purge(self, request: Request) -> None:
-        """Handle `DELETE /queues/{queue}/messages`."""
-        operation = Purge(self._queue_name(request), delete=False)
-        await self._execute(operation, request, forward=read_forward(request))
-
-    async def delete(self, request: Request) -> None:
-        """Handle `DELETE /queues/{queue}`."""
-        operation = Purge(self._queue_name(request), delete=True)
-        await self._execute(operation, request, forward=read_forward(request))
-
-    async def redrive(self, request: Request) -> None:
-        """Handle `POST /queues/{queue}/redrive`."""
-        query = read_query(request.target, RedriveQuery)
-        body = decode_json(request.body, _redrive_decoder) if request.body else None
-        limit = body.max if body is not None and query.max is None else query.max
-        name, scope = self._queue_name(request), self._access.scope(request.headers)
-        if scope is not UNLIMITED:
-            await self._check_sources(name, scope)
-        respond(await self._service.redrive(name, limit, query.forward, scope.patterns), request)
-
-    async def _check_sources(self, queue: str, scope: Scope) -> None:
-        """Raise `ApiError` if `queue` is the dead-letter queue of a queue outside `scope`.
-
-        This only gives the caller a clear error. The redrive itself checks each message's source.
-        """
-        listing = await self._service.queues()
-        if not listing["complete"]:
-            raise ApiError(503, "No quorum", headers={"Retry-After": "1"}, definite=True)
-        for row in listing["queues"]:
-            if row["settings"]["dead_letter"] == queue and not scope.covers(row["queue"]):
-                detail = f"The token has no access to some source queues of {queue}"
-                raise ApiError(403, FORBIDDEN, detail=detail)
-
-    # --- Ring -------------------------------------------------------------------------------------
-
-    def ring(self, request: Request) -> None:
-        """Handle `GET /ring`."""
-        query = read_query(request.target, RingQuery)
-        if query.queue is not None:
-            self._access.scope(request.headers).require(query.queue)
-        request.respond(_encode(self._service.ring(query.queue)))
-
-    async def join(self, request: Request) -> None:
-        """Handle `POST /admin/join`."""
-        await self._change_ring(request, join=True)
-
-    async def leave(self, request: Request) -> None:
-        """Handle `POST /admin/leave`."""
-        await self._change_ring(request, join=False)
-
-    async def _change_ring(self, request: Request, *, join: bool) -> None:
-        body = decode_json(request.body, _ring_decoder)
-        read_query(request.target, NoQuery)
-        try:
-            addr = str(parse_address(body.addr))
-        except ValueError as error:
-            raise ApiError(400, "Invalid address", field="addr", detail=str(error)) from error
-        respond(await self._service.change_ring(join, addr), request)
-
-
-@lru_cache(maxsize=1024)
-def _parse_consume(target: str) -> tuple[Consume, bool]:
-    """Return the operation and the `forward` flag of a consume query, or raise `ApiError`."""
-    query = read_query(target, ConsumeQuery)
-    return parse_consume(query), query.forward
-
-
-def _deliver(delivered: Delivered, request: Request) -> None:
-    """Send a delivery, and undo its leases if the client has already disconnected."""
-    request.on_disconnect = delivered.undo
-    respond(delivered.response, request)
 
 
 def build_api(

@@ -98,7 +98,8 @@ class StreamConnection:
 
     Attributes:
         group: The client for HTTP requests, which shares the health of the nodes with the links.
-        connections: 1 after the first link has opened, plus the number of failovers since.
+        has_connected: Whether any link has ever opened.
+        failovers: The number of late or lost links that a route has left.
     """
 
     def __init__(
@@ -106,14 +107,15 @@ class StreamConnection:
     ) -> None:
         self.group = NodeGroup(settings, AsyncioTransport())
         self.closed = False
-        self.connections = 0
+        self.has_connected = False
+        self.failovers = 0
         self._on_stray_delivery = on_stray_delivery
         self._loop = asyncio.get_running_loop()
         self._generation = forking.generation()
         self._dialer = Dialer(self.group, self, self._on_link, self._on_dial_failure)
         self._links: list[Link] = []
         self._abandoned_links: set[Link] = set()
-        """The late and lost links that already count as a failover in `connections`."""
+        """The late and lost links that already count in `failovers`."""
         self._closed_link_frames = 0
         self._routes: dict[int, _Route] = {}
         self._blocked: dict[_Route, None] = {}
@@ -182,6 +184,8 @@ class StreamConnection:
         deadline_s = self._loop.time() + timeout_s
         # A timeout of 0 allows no retries, but the first attempt still needs time.
         response_deadline_s = deadline_s if timeout_s else deadline_s + SINGLE_ROUND_TIMEOUT_S
+        # This becomes true once an attempt may have taken effect: it was sent and got no response,
+        # or its error was not definite. A later rejection then no longer proves a failure.
         in_doubt = False
         last_reply: Reply | None = None
         pause_s = MIN_RETRY_DELAY_S
@@ -310,6 +314,8 @@ class StreamConnection:
         """Move a route to its best link if that is possible now, and send what has been waiting."""
         if self.closed or self._generation != forking.generation():
             return
+        # Reset the route's status. The code below marks it as open or blocked, or as neither if
+        # there is no responsive link.
         route.open_link = None
         self._blocked.pop(route, None)
         best, is_better_imminent = self._choose_link(route)
@@ -351,7 +357,10 @@ class StreamConnection:
             self._dialer.dial_any()
             return best, False
         owner = best.owners[route.partition] if best.owners is not None else None
-        return best, owner is not None and owner != best.address and self._dialer.dial(owner)
+        if owner is None or owner == best.address:
+            return best, False
+        is_owner_link_imminent = self._dialer.dial(owner)
+        return best, is_owner_link_imminent
 
     def _take_back(self, link: Link) -> None:
         """Return the repeatable requests of a late or lost link to the front of their routes."""
@@ -366,7 +375,7 @@ class StreamConnection:
         if link not in self._abandoned_links:
             in_use = {route.link for route in self._routes.values()}
             self._abandoned_links = (self._abandoned_links & in_use) | {link}
-            self.connections += 1
+            self.failovers += 1
 
     # --- Events of the links ----------------------------------------------------------------------
 
@@ -375,7 +384,7 @@ class StreamConnection:
         if self.closed or link.is_lost:
             link.close()
             return
-        self.connections = self.connections or 1
+        self.has_connected = True
         self._links.append(link)
         if replaced in self._links and all(item.repeatable for item in replaced.pending.values()):
             replaced.close()

@@ -8,16 +8,14 @@ use a delivery through its `Message`.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Coroutine
+from typing import Any, Protocol
 
 import msgspec
 
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
-
-if TYPE_CHECKING:
-    from message_queue.client.subscription import Subscription
 
 
 class DeliveryFields(msgspec.Struct, frozen=True):
@@ -40,6 +38,42 @@ class DeliveryFields(msgspec.Struct, frozen=True):
 delivered_decoder = msgspec.json.Decoder(DeliveryFields)
 
 
+class DeliverySession(Protocol):
+    """The part of `Session` that a delivery uses."""
+
+    held: dict[str, Delivery]
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the session belongs to a parent process."""
+
+    def request(self, partition: int, item: dict[str, Any]) -> Coroutine[Any, Any, Reply]:
+        """Send an item, and return its response."""
+
+    def mark_finished(self, delivery: Delivery) -> None:
+        """Record that the client no longer holds a message."""
+
+    def settle_in_background(self, op: str, delivery: Delivery) -> None:
+        """Settle a message without waiting for the response."""
+
+    def handle_cancellation(self, delivery: Delivery) -> None:
+        """Give a message back to its queue after its processing was canceled."""
+
+
+class DeliverySource(Protocol):
+    """The part of `Subscription` that a delivery uses."""
+
+    partition: int
+    visibility_ms: int
+
+    @property
+    def session(self) -> DeliverySession:
+        """The session that the subscription belongs to."""
+
+    def free_slot(self) -> None:
+        """Record that a message was settled, which frees one credit."""
+
+
 class DeliveryBatch:
     """Messages that were delivered together, with one receipt for all of them.
 
@@ -47,7 +81,7 @@ class DeliveryBatch:
     ack. Otherwise, it acks each message separately.
     """
 
-    def __init__(self, subscription: Subscription, receipt: str, count: int) -> None:
+    def __init__(self, subscription: DeliverySource, receipt: str, count: int) -> None:
         self._subscription = subscription
         self._receipt = receipt
         self._count = count
@@ -85,7 +119,7 @@ class Delivery:
     def __init__(
         self,
         fields: DeliveryFields,
-        subscription: Subscription,
+        subscription: DeliverySource,
         batch: DeliveryBatch | None,
         leased_ms: int,
     ) -> None:

@@ -204,9 +204,11 @@ class LeaseKeeper:
                 self._client_loop.call_soon_threadsafe(self._on_probe, context=self._client_context)
 
     def _on_probe(self) -> None:
-        # Data that arrived before this callback may still be unread, so only the previous probe is
-        # a safe lower bound.
-        self.awake_ms, self._last_probe_ms = self._last_probe_ms, monotonic_ms()
+        # The loop may run this callback before it reads data that arrived while it was blocked, so
+        # the current time is no lower bound for that data. The loop has polled its sockets since
+        # the previous probe, so all unread data arrived after that one.
+        self.awake_ms = self._last_probe_ms
+        self._last_probe_ms = monotonic_ms()
         self._probe_pending = False
 
     def _settle_all(self) -> None:

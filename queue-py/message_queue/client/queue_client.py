@@ -20,6 +20,7 @@ from message_queue.client.requests import (
     quote_name,
 )
 from message_queue.client.session import Session
+from message_queue.client.subscription import Subscription
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client.arguments import (
     Duration,
@@ -173,7 +174,9 @@ class QueueClient:
 
         More than one means that the client has failed over.
         """
-        return self._session.connection.connections if self._session is not None else 0
+        if self._session is None or not self._session.connection.has_connected:
+            return 0
+        return 1 + self._session.connection.failovers
 
     @property
     def frames(self) -> int:
@@ -359,7 +362,9 @@ class QueueClient:
         if visibility_ms is not None and visibility_ms < MIN_VISIBILITY_MS:
             raise ValueError(f"the visibility must be at least {MIN_VISIBILITY_MS} ms")
         check_name(queue, "queue")
-        subscription = self._current_session().subscribe(queue, prefetch, visibility_ms)
+        session = self._current_session()
+        subscription = Subscription(session, queue, prefetch, visibility_ms)
+        session.add_subscription(subscription)
         try:
             while (delivery := await subscription.next()) is not None:
                 yield Message(delivery)

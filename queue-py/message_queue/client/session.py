@@ -8,14 +8,13 @@ import secrets
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from typing import Any, Protocol
 
-from message_queue.client.connection import StreamConnection
+from message_queue.client.connection import RoutedSubscription, StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
 from message_queue.client.items import Reply
 from message_queue.client.leases import LeaseKeeper
-from message_queue.client.subscription import Subscription
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.settings import Settings
@@ -28,6 +27,15 @@ UNSUBSCRIBE_TIMEOUT_S = 3.0
 """How long `close` waits for the deliveries in transit to be returned."""
 MAX_INTERRUPTED_IDS = 10_000
 """Maximum number of IDs of canceled messages to remember."""
+
+
+class OpenSubscription(RoutedSubscription, Protocol):
+    """The part of `Subscription` that the session uses."""
+
+    visibility_ms: int
+
+    def close(self) -> None:
+        """Unsubscribe, and return the buffered messages to the queue."""
 
 
 class Session:
@@ -46,7 +54,7 @@ class Session:
         self.suspect: Delivery | None = None
         self._settings = settings
         self._generation = forking.generation()
-        self._subscriptions: list[Subscription] = []
+        self._subscriptions: list[OpenSubscription] = []
         self._has_subscribed = False
         self._tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
         self._in_progress: set[Delivery] = set()
@@ -145,19 +153,17 @@ class Session:
 
     # --- Subscriptions ----------------------------------------------------------------------------
 
-    def subscribe(self, queue: str, prefetch: int, visibility_ms: int | None) -> Subscription:
+    def add_subscription(self, subscription: OpenSubscription) -> None:
         """Start a subscription."""
         self.check_usable()
         if self._closing is not None:
             raise QueueError("this client is closed")
-        subscription = Subscription(self, queue, prefetch, visibility_ms)
         self.lease_keeper.expect_lease(subscription.visibility_ms)
         self._has_subscribed = True
         self._subscriptions.append(subscription)
         self.connection.add_subscription(subscription)
-        return subscription
 
-    def remove_subscription(self, subscription: Subscription) -> None:
+    def remove_subscription(self, subscription: OpenSubscription) -> None:
         """Stop tracking a closed subscription."""
         self._subscriptions.remove(subscription)
         self.connection.remove_subscription(subscription)

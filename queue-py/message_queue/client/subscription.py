@@ -14,17 +14,14 @@ import asyncio
 import logging
 import secrets
 from collections import deque
-from typing import TYPE_CHECKING
 
 from message_queue.client.delivery import Delivery, DeliveryBatch, delivered_decoder
 from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
 from message_queue.client.items import Reply
 from message_queue.client.link import Link
+from message_queue.client.session import Session
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.formats.json_codec import encode
-
-if TYPE_CHECKING:
-    from message_queue.client.session import Session
 
 log = logging.getLogger(__name__)
 
