@@ -11,5 +11,5 @@ monotonic_ms = clock.milliseconds
 
 
 def wall_ms() -> int:
-    """Return the milliseconds since the Unix epoch."""
+    """Return the Unix time in milliseconds."""
     return time.time_ns() // 1_000_000

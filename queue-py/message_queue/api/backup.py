@@ -115,7 +115,7 @@ class _Cursor(Struct, array_like=True):
     after_queue: str = ""
 
 
-class _Origin(Struct, forbid_unknown_fields=True):
+class _Provenance(Struct, forbid_unknown_fields=True):
     """The fields that a delivery can have in addition to the usual ones."""
 
     source_id: str = ""
@@ -132,7 +132,7 @@ _page_decoder = msgspec.msgpack.Decoder(ExportPage)
 _TEXT_DECODERS: Final[dict[str, msgspec.json.Decoder[Any]]] = {
     "body": msgspec.json.Decoder(msgspec.Raw),
     "headers": msgspec.json.Decoder(dict[str, msgspec.Raw]),
-    "origin": msgspec.json.Decoder(_Origin),
+    "origin": msgspec.json.Decoder(_Provenance),
 }
 
 

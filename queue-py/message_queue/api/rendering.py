@@ -28,7 +28,7 @@ def _format_second(second: int) -> bytes:
 
 @lru_cache(maxsize=1024)
 def format_timestamp(wall_ms: int) -> bytes:
-    """Format a time as ISO 8601 with milliseconds. An out-of-range time becomes the Unix epoch."""
+    """Format a time as ISO 8601 with milliseconds. An out-of-range time becomes 1970-01-01."""
     seconds, ms = divmod(wall_ms, 1000)
     if not 0 <= seconds < _YEAR_10000_S:
         return b"1970-01-01T00:00:00.000Z"
@@ -48,7 +48,7 @@ class Slice(msgspec.Struct, gc=False):
     """The attempt count that is shown to consumers."""
     wall_ms: int
     headers: bytes | None
-    origin: bytes | None
+    provenance: bytes | None
     """For a dead letter, the JSON fields that describe its source."""
     bodies: Sequence[bytes]
     suspect: bool = False
@@ -65,7 +65,7 @@ def slice_of(entry: MessageEntry, body: bytes) -> Slice:
         entry.counted_attempts,
         entry.wall_ms,
         entry.headers,
-        entry.origin,
+        entry.provenance,
         (body,),
         entry.suspect,
         entry.group,
@@ -158,8 +158,8 @@ def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
     extra_fields = b',"suspect":true' if with_receipt and message_slice.suspect else b""
     if message_slice.group is not None:
         extra_fields += b',"group_id":' + _json.encode(message_slice.group)
-    if message_slice.origin is not None:
-        extra_fields += b"," + message_slice.origin
+    if message_slice.provenance is not None:
+        extra_fields += b"," + message_slice.provenance
     values = (
         message_slice.headers or b"{}",
         message_slice.counted_attempts,

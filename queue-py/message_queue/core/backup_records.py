@@ -1,6 +1,6 @@
 """The records of a backup, which describe queues, topics and messages independently of any cluster.
 
-The JSON form of these records is a stored format. Times are milliseconds since the Unix epoch, so
+The JSON form of these records is a stored format. Times are Unix times in milliseconds, so
 that a delay ends at the same moment after a restore. Bodies and headers are strings that contain
 JSON, because they must be restored byte for byte and may contain line breaks.
 """
@@ -93,7 +93,7 @@ class MessageRecord(_Record, frozen=True, tag="message"):
             queue,
             message.body.decode(),
             None if message.headers is None else message.headers.decode(),
-            None if message.origin is None else f"{{{message.origin.decode()}}}",
+            None if message.provenance is None else f"{{{message.provenance.decode()}}}",
             message.group_id,
             message.priority,
             message.wall_ms,
@@ -106,7 +106,7 @@ class MessageRecord(_Record, frozen=True, tag="message"):
         """Return the message to store at the time `wall_ms`, or None if it has expired."""
         if 0 < self.expires_ms <= wall_ms:
             return None
-        origin = (self.origin or "").strip()[1:-1].strip()  # The fields without the braces.
+        provenance = (self.origin or "").strip()[1:-1].strip()  # The fields without the braces.
         return NewMessage(
             self.body.encode(),
             None if self.headers is None else self.headers.encode(),
@@ -114,7 +114,7 @@ class MessageRecord(_Record, frozen=True, tag="message"):
             priority=self.priority,
             ttl_ms=min(max(0, self.expires_ms - wall_ms), MAX_LIFETIME_MS),
             group_id=self.group_id,
-            origin=origin.encode() or None,
+            provenance=provenance.encode() or None,
             wall_ms=self.enqueued_ms,
             age_ms=0 if self.pending else None,
         )

@@ -3,8 +3,6 @@
 The `check_*` functions inspect the current state of one node or of all nodes. `CommitHistory`
 records everything that was ever committed, including records that the nodes have since discarded,
 and checks each new leader against that history.
-
-The `messages` module defines the terms, such as epoch, seal, put, span and context.
 """
 
 from __future__ import annotations

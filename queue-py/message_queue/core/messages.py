@@ -74,14 +74,28 @@ class Member(Struct, frozen=True, array_like=True):
 class Membership(Struct, frozen=True, array_like=True):
     """One version of the ring's configuration. `placement.membership` defines the transitions."""
 
-    version: Count  # Version 1 is the initial ring from --peers.
-    founders: Position  # Positions 0 to founders - 1 bootstrapped the cluster.
+    version: Count
+    """1 for the initial ring from `--peers`. Starting, reversing or finishing a change adds 1."""
+    founders: Position
+    """The number of initial members. They have the positions below it. It never changes."""
     virtual_nodes: Annotated[int, Meta(ge=1, le=4096)]
-    copies: Annotated[int, Meta(ge=1, le=1 << 20)]  # The replication factor.
-    members: tuple[tuple[Position, Member], ...]  # The nodes that should hold data.
-    joining: Position | None = None  # A member that is still receiving its partitions.
-    leaving: tuple[Position, Member] | None = None  # A former member that is handing over.
-    next_position: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 1  # Assigned at the next join.
+    """The number of points that each member has on the hash ring. It never changes."""
+    copies: Annotated[int, Meta(ge=1, le=1 << 20)]
+    """The replication factor. It never changes, and can exceed the number of members."""
+    members: tuple[tuple[Position, Member], ...]
+    """The nodes that should hold data, by ascending position. It includes `joining`."""
+    joining: Position | None = None
+    """The member that is still receiving its partitions, or None."""
+    leaving: tuple[Position, Member] | None = None
+    """The former member that is still handing over its partitions, or None.
+
+    It is not in `members`. At most one of `joining` and `leaving` is set.
+    """
+    next_position: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 1
+    """The position for the next new node. It only grows, so no position is used twice.
+
+    A lower position that is in neither `members` nor `leaving` belongs to a node that has left.
+    """
 
 
 class ReplicaStatus(IntEnum):
@@ -190,8 +204,8 @@ class Summary(Struct, frozen=True, array_like=True):
 
     sealed: Count  # The epoch of the leader that produced this state, or 0.
     # A random number chosen when the partition was bootstrapped, or 0. States with different
-    # origins are never merged.
-    origin: Count
+    # lineages are never merged.
+    lineage: Count
     context: Spans
     held: Chunks
     settings: tuple[Setting, ...]

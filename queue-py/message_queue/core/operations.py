@@ -54,7 +54,7 @@ class NewMessage(Struct, frozen=True, array_like=True):
     """0 means that the message has no time to live of its own."""
     dedupe_id: Name | None = None
     group_id: Name | None = None
-    origin: bytes | None = None
+    provenance: bytes | None = None
     """The history of a dead letter or redriven message, as JSON object members."""
     moved: bool = False
     """Whether the service itself is moving the message.
@@ -345,12 +345,12 @@ class Transfer(Struct, frozen=True, array_like=True, tag=22):
     The queue's leader stores the position of the last message that it accepted from the topic, and
     skips messages up to that position. The response body is the new position, encoded as msgpack.
     A queue that is almost full accepts only the leading messages. A restore uses this operation
-    too, with the number of its run as `origin`.
+    too, with the number of its run as `lineage`.
     """
 
     queue: Name
     topic: Name
-    origin: Count
+    lineage: Count
     """The random number that identifies the bootstrap of the topic's partition."""
     positions: tuple[WireLsn, ...]
     """The untagged LSN of each message in the topic's partition, in ascending order."""

@@ -78,7 +78,7 @@ class BodyReader:
                         1,
                         meta.wall_ms,
                         meta.headers,
-                        meta.origin,
+                        meta.provenance,
                         bodies,
                     )
                 )
@@ -285,7 +285,7 @@ def _batch_slices(batch: InFlightBatch, puts: StoredPuts) -> list[Slice]:
                 1,
                 meta.wall_ms,
                 meta.headers,
-                meta.origin,
+                meta.provenance,
                 bodies,
             )
         )

@@ -71,7 +71,7 @@ _STORED_STATUSES = (200, 201)
 _json = msgspec.json.Encoder()
 
 
-class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
+class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     """The source of a dead letter and the reason for its move, as shown to consumers."""
 
     source_id: str
@@ -85,7 +85,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     """The topic to which the original message was published, if any."""
 
 
-class _TopicOrigin(msgspec.Struct):
+class _TopicProvenance(msgspec.Struct):
     topic: str | None = None
 
 
@@ -125,8 +125,8 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
         return self.must_exist and queue != dead_letter_queue(source)
 
 
-_origin_decoder = msgspec.json.Decoder(Origin)
-_topic_decoder = msgspec.json.Decoder(_TopicOrigin)
+_provenance_decoder = msgspec.json.Decoder(Provenance)
+_topic_decoder = msgspec.json.Decoder(_TopicProvenance)
 _move_decoder = msgspec.msgpack.Decoder(DeadLetterMove)
 _redrive_decoder = msgspec.msgpack.Decoder(RedriveTask)
 _msgpack = msgspec.msgpack.Encoder()
@@ -281,8 +281,8 @@ class DeadLetterMover:
 
     def _dead_letter(self, entry: MessageEntry, body: bytes) -> NewMessage:
         source_id = self._id_of(entry)
-        topic = entry.origin and _topic_decoder.decode(b"{%b}" % entry.origin).topic
-        origin = Origin(
+        topic = entry.provenance and _topic_decoder.decode(b"{%b}" % entry.provenance).topic
+        provenance = Provenance(
             source_id,
             entry.queue,
             "max_deliveries",
@@ -295,7 +295,7 @@ class DeadLetterMover:
             entry.headers,
             dedupe_id=f"dead/{source_id}",
             group_id=entry.group,
-            origin=_json.encode(origin)[1:-1],  # The fields without the enclosing braces.
+            provenance=_json.encode(provenance)[1:-1],  # The fields without the enclosing braces.
             moved=True,
             wall_ms=entry.wall_ms,
         )
@@ -411,24 +411,26 @@ class DeadLetterMover:
             return False
         by_source: dict[str, list[tuple[MessageEntry, NewMessage]]] = {}
         for entry, body in zip(batch, bodies, strict=True):
-            origin = _decode_origin(entry)
+            provenance = _decode_provenance(entry)
             if (
-                origin is None
-                or not task.includes(origin.source)
-                or origin.source in progress.missing
+                provenance is None
+                or not task.includes(provenance.source)
+                or provenance.source in progress.missing
             ):
                 skipped.add(entry.lsn)
                 continue
             message = NewMessage(
                 body,
                 entry.headers,
-                priority=origin.priority,
+                priority=provenance.priority,
                 dedupe_id=f"redrive/{self._id_of(entry)}",
-                group_id=entry.group or origin.group_id,
-                origin=b'"topic":' + _json.encode(origin.topic) if origin.topic else None,
+                group_id=entry.group or provenance.group_id,
+                provenance=b'"topic":' + _json.encode(provenance.topic)
+                if provenance.topic
+                else None,
                 moved=True,
             )
-            by_source.setdefault(origin.source, []).append((entry, message))
+            by_source.setdefault(provenance.source, []).append((entry, message))
         # Try every source queue, so that a queue that rejects messages does not block the others.
         stored = [
             await self._send_back(source, letters, task.requires(source, queue), progress)
@@ -518,11 +520,11 @@ def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEn
     return batch
 
 
-def _decode_origin(entry: MessageEntry) -> Origin | None:
-    """Return the origin of a dead letter, or None if a client produced the message directly."""
-    if entry.origin is None:
+def _decode_provenance(entry: MessageEntry) -> Provenance | None:
+    """Return the provenance of a dead letter, or None if a client produced the message directly."""
+    if entry.provenance is None:
         return None
     try:
-        return _origin_decoder.decode(b"{" + entry.origin + b"}")
+        return _provenance_decoder.decode(b"{" + entry.provenance + b"}")
     except msgspec.MsgspecError:
         return None

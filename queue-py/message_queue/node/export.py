@@ -146,7 +146,7 @@ def _message_records(
         priority=meta.priority,
         ttl_ms=max(0, meta.expires_ms - now_ms),
         group_id=meta.group,
-        origin=meta.origin,
+        provenance=meta.provenance,
         wall_ms=meta.wall_ms,
     )
     yield MessageRecord.of(meta.queue, message, wall_ms)

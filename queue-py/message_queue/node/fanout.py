@@ -234,7 +234,7 @@ class Fanout:
                 Transfer(
                     subscriber.queue,
                     topic.name,
-                    leader.machine.origin,
+                    leader.machine.lineage,
                     tuple(map(lsn_to_wire, copies)),
                     tuple(copies.values()),
                     subscriber.options.must_exist and subscriber.is_kept,

@@ -1,8 +1,7 @@
 """The node's handling of ring changes.
 
-The *ring* is the versioned list of cluster members, and a *position* is the number that identifies
-a node in it. The replication core decides what the ring is. This module connects to the ring's
-members, stores the ring on disk, tracks address changes, and serves join and leave requests.
+The replication core decides what the ring is. This module connects to the ring's members, stores
+the ring on disk, tracks address changes, and serves join and leave requests.
 """
 
 from __future__ import annotations
@@ -106,7 +105,9 @@ class ClusterMembership:
         self._announced = {assignment.position: Member(str(config.public_addr), config.node_id)}
         """The address and ID that each node has announced, to be recorded in the next ring."""
         self._saved_ring = assignment.ring
+        """The ring that a restart would use. It can lag behind the committed one."""
         self._saving = False
+        """Whether a task is writing `ring.json`. At most one does at a time."""
 
     @property
     def ring(self) -> Membership:

@@ -420,7 +420,7 @@ class QueueNode:
             lambda lsn: context.has(*unpack_lsn(lsn)),
             index_view,
             tag=self._choose_tag(partition, epoch),
-            origin=state.origin,
+            lineage=state.lineage,
         )
         settings = {
             key: setting.value for key, setting in state.records.settings.items() if setting.value

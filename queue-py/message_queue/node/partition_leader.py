@@ -351,10 +351,10 @@ class PartitionLeader:
         if "end" not in description:  # The request failed, or went to an earlier release.
             return response
         pending = {item["queue"]: item["pending"] for item in description["subscriptions"]}
-        origin, lsn = description["end"]
+        lineage, lsn = description["end"]
         return await self._commit(
             lambda token: self._inbox.skip(
-                token, queue, topic, (origin, lsn), pending.get(queue, 0)
+                token, queue, topic, (lineage, lsn), pending.get(queue, 0)
             )
         )
 

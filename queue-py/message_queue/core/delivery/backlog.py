@@ -7,10 +7,6 @@ sequence number (LSN) determines a message's position and the remaining data is 
 
 A message leaves the backlog when it is about to be delivered or a request refers to its ID. It then
 gets an entry or becomes part of an in-flight batch.
-
-A chunk is an aligned range of 1,024 LSNs. A meta holds a message's stored fields other than its
-body, and a run consists of consecutive messages that share one meta. The package docstring defines
-the other terms.
 """
 
 from __future__ import annotations
@@ -102,7 +98,9 @@ class ReadyList:
 
     def __init__(self) -> None:
         self._fresh: list[deque[MessageEntry] | None] = [None] * PRIORITIES
+        """For each priority, the entries that arrived in LSN order, or None if not yet needed."""
         self._returned: list[list[tuple[int, MessageEntry]] | None] = [None] * PRIORITIES
+        """For each priority, a heap of the other entries by LSN, or None if not yet needed."""
         self._levels = 0
         """A bitmap in which bit p is set when priority p may have messages."""
 
@@ -216,6 +214,7 @@ class Backlog:
 
     def __init__(self) -> None:
         self._levels: list[SequenceSet | None] = [None] * PRIORITIES
+        """For each priority, the LSNs of the waiting messages, or None if not yet needed."""
         self._head: tuple[int, int] | None = None
         """The cached (priority, LSN) of the next message, or None if not computed."""
         self.count = 0
@@ -223,6 +222,7 @@ class Backlog:
         self.purging = 0
         """The number of purged messages whose removal has not committed yet."""
         self.purging_bytes = 0
+        """The total body size of those messages. Neither `count` nor `bytes` includes them."""
 
     @property
     def held(self) -> int:
@@ -615,7 +615,7 @@ class WaitingBatches:
                     meta.enqueued_ms,
                     meta.wall_ms,
                     meta.headers,
-                    meta.origin,
+                    meta.provenance,
                     None,
                     priority,
                 )
@@ -673,4 +673,4 @@ class WaitingBatches:
 
 def _shared_bytes(meta: MessageMeta) -> int:
     """Return the memory used by a batch itself and the meta that its messages share."""
-    return WAITING_BATCH_BYTES + len(meta.headers or b"") + len(meta.origin or b"")
+    return WAITING_BATCH_BYTES + len(meta.headers or b"") + len(meta.provenance or b"")

@@ -74,7 +74,7 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
             delay_ms=max(0, message.delay_ms - age_ms),
             ttl_ms=max(0, message.ttl_ms - age_ms),
             dedupe_id=None,
-            origin=b'"topic":' + _json.encode(topic),
+            provenance=b'"topic":' + _json.encode(topic),
             age_ms=age_ms - age_ms % AGE_STEP_MS,
         )
 

@@ -25,6 +25,7 @@ class Mark(Struct, eq=False, gc=False):
     """
     mark_lsn: int
     until_ms: int
+    """The cluster time at which the dedupe ID may be used again."""
 
 
 class DedupeWindow:

@@ -34,10 +34,18 @@ class EpochTags:
         self._tags: dict[int, int] = {}
         """The tags of the current epoch and of all earlier epochs that still hold a put."""
         self._offsets: dict[int, int] = {}
-        """The difference between an LSN and its tagged form, by the epoch field of those IDs."""
-        tag = tag or epoch >> _EPOCH_BITS  # Tag 0 is unambiguous only in the first cycle of epochs.
+        """For each epoch in `_tags`, the number to add to a tagged LSN to get the real one.
+
+        The key is the part of the tagged LSN above its sequence number, which consists of the tag
+        and the low bits of the epoch.
+        """
+        if not tag:
+            # Without a tag, two epochs with the same low bits would issue the same IDs. Use the
+            # epoch's high bits instead. They are 0 until the epoch outgrows its 24 bits in the ID.
+            tag = epoch >> _EPOCH_BITS
         self._add(epoch, tag)
         self._stored: dict[int, int] = {}
+        """The tags that the partition's settings held when this epoch began, by epoch."""
         self.is_proposed = not tag
         """Whether the current tag has been proposed, or does not need to be stored."""
 
@@ -79,9 +87,10 @@ class EpochTags:
         offset = self._offsets.get(tagged_lsn >> SEQ_BITS)
         if offset is not None:
             return tagged_lsn + offset
-        # Assume the latest epoch that ends in the same bits.
-        tagged_epoch, seq = unpack_lsn(tagged_lsn)
-        epoch = self._epoch - (self._epoch - tagged_epoch) % _EPOCH_CYCLE
+        # No epoch that holds a put has this tag. Assume the latest epoch with the same low bits.
+        tag_and_low_bits, seq = unpack_lsn(tagged_lsn)
+        epoch = self._epoch - (self._epoch - tag_and_low_bits) % _EPOCH_CYCLE
+        # If that epoch is in `_tags`, its tag differs, so another history issued the ID.
         if epoch < 0 or epoch in self._tags:
             return tagged_lsn + NEVER_ISSUED
         return pack_lsn(epoch, seq)

@@ -57,7 +57,9 @@ class InFlightBatch(Struct, eq=False, gc=False):
     """
 
     first: int
+    """The LSN of the first message."""
     count: int
+    """The number of messages, which is at least 1."""
     queue: str
     priority: int
     enqueued_ms: int
@@ -67,14 +69,21 @@ class InFlightBatch(Struct, eq=False, gc=False):
     body_bytes: int
     """The total size of the bodies."""
     epoch: int = 0
+    """The epoch of the delivery. With attempt 1, it forms the receipt of every message."""
     leased_ms: int = 0
+    """When the lease began."""
     due_ms: int = 0
+    """When the lease expires."""
     meta: MessageMeta | None = None
     """The stored fields that the messages share, or None if the messages are only on disk."""
     bodies: list[bytes] | None = None
+    """The body of each message, or None if the bodies are only on disk."""
     settling: bool = False
+    """Whether the messages are SETTLING instead of LEASED, so that none is delivered again."""
     prefetched: bool = False
+    """Whether the consumer prefetched the messages (see `MessageEntry.prefetched`)."""
     ticket: Ticket | None = None
+    """The label by which the delivery can be revoked, or None if it has none."""
 
     @property
     def last(self) -> int:
@@ -235,15 +244,23 @@ class Lease(Struct, frozen=True, array_like=True):
     """
 
     lsn: int
+    """The LSN of the first message."""
     epoch: int
+    """The epoch of the delivery. Together with `attempt`, it forms the receipt."""
     attempt: int
+    """The number of deliveries so far, including the `unseen` ones."""
     due_ms: int
     """When the lease expires, or 0 if it has already ended."""
     leased_ms: int
+    """When the lease began."""
     unseen: int = 0
+    """The number of deliveries in which no work began. It never exceeds `attempt`."""
     count: Annotated[int, Meta(ge=1, le=1024)] = 1
+    """The number of consecutive messages that the lease covers."""
     prefetched: bool = False
+    """Whether the consumer has not reported starting work (see `MessageEntry.prefetched`)."""
     ticket: Ticket | None = None
+    """The label by which the delivery can be revoked, or None if it has none."""
     high_bits: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     """In the encoded form, the bits of `lsn` that do not fit a MessagePack integer."""
     delayed_until_ms: int = 0

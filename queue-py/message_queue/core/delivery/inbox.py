@@ -27,7 +27,7 @@ from message_queue.core.replication import SetDraft
 POSITION_PREFIX: Final = "position/"
 """The key prefix of a queue's position in a topic, followed by queue, `SEPARATOR` and topic."""
 Position = tuple[int, int]
-"""The origin of a topic's partition, and the LSN up to which a queue has the topic's messages."""
+"""The lineage of a topic's partition, and the LSN up to which a queue has the topic's messages."""
 position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
 _stored_position_decoder = msgspec.msgpack.Decoder(tuple[int, WireLsn])
 _msgpack = msgspec.msgpack.Encoder()
@@ -51,8 +51,8 @@ class TopicInbox:
         for key, value in settings.items():
             if key.startswith(POSITION_PREFIX) and value:
                 try:
-                    origin, position = _stored_position_decoder.decode(value)
-                    self._positions[key] = origin, lsn_from_wire(position)
+                    lineage, position = _stored_position_decoder.decode(value)
+                    self._positions[key] = lineage, lsn_from_wire(position)
                 except msgspec.MsgspecError as error:
                     unreadable.append(f"the setting {key!r}: {error}")
         return unreadable
@@ -67,9 +67,9 @@ class TopicInbox:
             return error_response(400, "Invalid field", field="positions")
         if key in self._uncommitted:
             return definite_failure("An earlier transfer has not committed yet")
-        origin, position = self._positions.get(key, (op.origin, 0))
+        lineage, position = self._positions.get(key, (op.lineage, 0))
         positions = list(map(lsn_from_wire, op.positions))
-        start = bisect_right(positions, position) if origin == op.origin else 0
+        start = bisect_right(positions, position) if lineage == op.lineage else 0
         free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
         messages, end = self._admit_leading(op, start, free_slots, wall_ms)
         if end == start:
@@ -89,7 +89,7 @@ class TopicInbox:
         position = positions[end - 1]
         response = Response(201, _msgpack.encode(lsn_to_wire(position)), messages=len(messages))
         expired = Drop(DropReason.COPY_EXPIRED, op.queue, end - start - len(messages), op.topic)
-        self._store(token, response, key, (op.origin, position), expired)
+        self._store(token, response, key, (op.lineage, position), expired)
         return None
 
     def _admit_leading(
@@ -116,11 +116,11 @@ class TopicInbox:
     ) -> Response | None:
         """Advance a queue to a position, past `pending` copies that it then never receives."""
         key = _key(queue, topic)
-        origin, lsn = self._uncommitted.get(key) or self._positions.get(key, (position[0], 0))
+        lineage, lsn = self._uncommitted.get(key) or self._positions.get(key, (position[0], 0))
         if not pending:
             return Response(200)
-        if origin == position[0]:  # A transfer may have passed the position meanwhile.
-            position = origin, max(lsn, position[1])
+        if lineage == position[0]:  # A transfer may have passed the position meanwhile.
+            position = lineage, max(lsn, position[1])
         purged = Drop(DropReason.COPY_PURGED, queue, pending, topic)
         self._store(token, Response(200), key, position, purged)
         return None

@@ -1,9 +1,4 @@
-"""The consumer operations of a partition: leasing, long polls, acks, nacks and extensions.
-
-A message is identified by its log sequence number (LSN), and a span is an inclusive range of LSNs.
-To settle a message is to ack it. The `message` module defines the states, such as READY and
-SETTLING.
-"""
+"""The consumer operations of a partition: leasing, long polls, acks, nacks and extensions."""
 
 from __future__ import annotations
 

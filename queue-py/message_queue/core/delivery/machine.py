@@ -15,8 +15,7 @@ this node is no longer the leader and did nothing, so the caller can retry elsew
 means that no caller waits for a response.
 
 A change is batched until the node calls `take_batch`, and then proposed until it has committed.
-A draft is a log entry that has no sequence number yet. The package docstring defines LSN, span,
-meta, run and held.
+A draft is a log entry that has no sequence number yet.
 """
 
 from __future__ import annotations
@@ -106,7 +105,7 @@ class PartitionMachine:
         index_view: The index of the messages on disk, or None if all messages stay in memory.
         tag: The random number that the IDs of this epoch carry (see `core.ids`). It is 0 while
             the cluster has nodes of an earlier release.
-        origin: The random number that identifies the partition's bootstrap.
+        lineage: The random number that identifies the partition's bootstrap.
     """
 
     def __init__(
@@ -117,20 +116,23 @@ class PartitionMachine:
         index_view: IndexView | None = None,
         *,
         tag: int = 0,
-        origin: int = 0,
+        lineage: int = 0,
     ) -> None:
         self.partition = partition
         self.epoch = epoch
         self.queues = PartitionQueues(epoch, index_view)
-        self.origin = origin
+        self.lineage = lineage
         self._combines_marks = tag != 0
+        """Whether all nodes can decode `DedupeMarks`. A nonzero tag implies that."""
         self.tags = EpochTags(epoch, tag)
         self.changed_topics: set[str] = set()
         """The topics whose log or subscribers have changed. The node clears this set."""
         self.keep_bodies = True
         """Whether newly stored messages keep their bodies in memory."""
         self.finished: list[tuple[int, Response | None]] = []
+        """The (token, response) of each completed operation. The node clears this list."""
         self.grants: list[Grant] = []
+        """The deliveries to waiting consumers. The node clears this list."""
         self.drops: list[Drop] = []
         """The committed removals of messages that no consumer acked. The node clears this list."""
         self.dead_letters: list[MessageEntry] = []
@@ -150,10 +152,11 @@ class PartitionMachine:
         self.storing_bytes = 0
         """The total size of the bodies that are batched or proposed, used for backpressure."""
         self.last_seq = 0
-        """The last sequence number that was assigned to a batch."""
+        """The last sequence number that was assigned to a batch, or 0. It only grows."""
         self._acks = AckHandler(self.queues, self.tags, covers)
         self._metas = MetaCache()
         self._batched: list[Proposal] = []
+        """The changes that have no sequence number yet, in the order of their operations."""
         self._proposed: deque[tuple[int, Proposal]] = deque()
         """Uncommitted proposals in order, each with the sequence number that completes it."""
         self._storing: dict[str, int] = {}
@@ -164,7 +167,9 @@ class PartitionMachine:
         If such a purge is interrupted, its outcome must be reported as unknown.
         """
         self._committed_seq = 0
+        """The sequence number up to which this epoch is committed, or 0. It only grows."""
         self._leases_sent = 0
+        """The value of `queues.deliveries_changed` when the leases were last shared."""
 
     # Restoring state in a new leader
 

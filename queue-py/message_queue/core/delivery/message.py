@@ -166,30 +166,37 @@ def dead_letter_queue(queue: str) -> str:
 class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """The mutable delivery state of one held message, owned by one `PartitionQueues`.
 
-    `lsn` is the packed LSN of the message's put and determines the delivery order. `body` and
-    `headers` are encoded JSON, and `body` is None while it is only on disk. Times are cluster time
-    in milliseconds.
+    Times are cluster time in milliseconds.
     """
 
     lsn: int
+    """The packed LSN of the message's put, which determines the delivery order."""
     queue: str
     body: bytes | None
+    """The body as encoded JSON, or None while it is only on disk."""
     body_bytes: int
+    """The size of the body, even while `body` is None."""
     enqueued_ms: int
+    """When the message was enqueued. The queue's retention counts from this time."""
     wall_ms: int = 0
     """The leader's wall clock when the message was enqueued. It is used only for display."""
     headers: bytes | None = None
-    origin: bytes | None = None
-    """The history of a dead letter, as JSON object members."""
+    """The headers as encoded JSON, or None if there are none or they are only on disk."""
+    provenance: bytes | None = None
+    """The source of a dead letter or of a topic's message, as JSON object members, or None."""
     group: str | None = None
+    """The message group, whose messages are delivered in order, or None."""
     priority: int = 0
+    """From 0 to 9. A higher priority is delivered first."""
     ready_at_ms: int = 0
+    """When the delay that the producer requested ends, or 0 if there is none."""
     expires_ms: int = 0
     """When the message's TTL ends, or 0 if it has none. The queue's retention applies as well."""
 
     state: State = GONE
+    """The delivery state. It changes only as `TRANSITIONS` allows."""
     attempt: int = 0
-    """The number of deliveries so far."""
+    """The number of deliveries so far, including the `unseen` ones."""
     unseen: int = 0
     """The number of those deliveries in which no work began.
 
@@ -206,8 +213,9 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     Such a message may be what crashed its consumer, so a client processes it alone.
     """
     epoch: int = 0
-    """The epoch of the last delivery. Together with `attempt`, it forms the receipt."""
+    """The epoch of the last delivery, or 0. Together with `attempt`, it forms the receipt."""
     leased_ms: int = 0
+    """When the last lease began, or 0. The limit on extensions counts from this time."""
     due_ms: int = 0
     """When the current delay or lease ends.
 
@@ -215,10 +223,11 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     therefore cannot resume the lease.
     """
     ticket: Ticket | None = None
-    """The label of the last delivery."""
+    """The label by which the last delivery can be revoked, or None if it has none."""
     spent: bool = False
     """Whether the last allowed lease has expired, so that the next consume dead-letters it."""
     move: Move = Move.NONE
+    """The progress of a move to another queue, or NONE if the message is not being moved."""
 
     @property
     def counted_attempts(self) -> int:
@@ -325,7 +334,7 @@ class MessageMeta(Struct, frozen=True, array_like=True, tag=1):
     priority: int = 0
     ready_at_ms: int = 0
     expires_ms: int = 0
-    origin: bytes | None = None
+    provenance: bytes | None = None
 
 
 class DedupeMark(Struct, frozen=True, array_like=True, tag=2):
@@ -390,7 +399,7 @@ def reduce_meta(raw: bytes) -> PlainMeta | bytes:
     """Reduce a stored meta to the part that the index keeps in memory for each put.
 
     A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
-    origin, which stay on disk with the body.
+    provenance, which stay on disk with the body.
     """
     try:
         meta = _decoder.decode(raw)
@@ -401,9 +410,9 @@ def reduce_meta(raw: bytes) -> PlainMeta | bytes:
     if is_plain(meta):
         priority = meta.priority and min(max(meta.priority, 0), 9)
         return PlainMeta(meta.queue, priority, max(0, meta.enqueued_ms))
-    if meta.headers is None and meta.origin is None:
+    if meta.headers is None and meta.provenance is None:
         return raw
-    return _encoder.encode(msgspec.structs.replace(meta, headers=None, origin=None))
+    return _encoder.encode(msgspec.structs.replace(meta, headers=None, provenance=None))
 
 
 def is_plain(meta: MessageMeta) -> bool:
@@ -419,7 +428,7 @@ def have_same_meta(first: NewMessage, second: NewMessage) -> bool:
         and first.delay_ms == second.delay_ms
         and first.ttl_ms == second.ttl_ms
         and first.group_id == second.group_id
-        and first.origin == second.origin
+        and first.provenance == second.provenance
         and first.wall_ms == second.wall_ms
         and first.age_ms == second.age_ms
     )
@@ -437,7 +446,7 @@ def build_meta(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> Me
         priority=message.priority,
         ready_at_ms=now_ms + message.delay_ms if message.delay_ms else 0,
         expires_ms=now_ms + message.ttl_ms if message.ttl_ms else 0,
-        origin=message.origin,
+        provenance=message.provenance,
     )
 
 
@@ -448,7 +457,7 @@ def complete_entry(entry: MessageEntry, raw: bytes) -> None:
     """
     meta = _decoder.decode(raw)
     if isinstance(meta, MessageMeta):
-        entry.wall_ms, entry.headers, entry.origin = meta.wall_ms, meta.headers, meta.origin
+        entry.wall_ms, entry.headers, entry.provenance = meta.wall_ms, meta.headers, meta.provenance
 
 
 def build_entry(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> MessageEntry:
@@ -461,7 +470,7 @@ def build_entry(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int
         meta.enqueued_ms,
         meta.wall_ms,
         meta.headers,
-        meta.origin,
+        meta.provenance,
         meta.group,
         meta.priority and min(max(meta.priority, 0), 9),
         meta.ready_at_ms,

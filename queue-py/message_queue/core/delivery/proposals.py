@@ -4,9 +4,6 @@ Each proposal builds its drafts, which are log entries that have no sequence num
 the responses to send when those entries commit.
 
 Consecutive produce requests for one queue are combined, and so are consecutive removals.
-
-A meta holds a message's stored fields other than its body. A mark records that a dedupe ID is in
-use. An LSN is a log sequence number, which identifies a stored record.
 """
 
 from __future__ import annotations
@@ -213,6 +210,7 @@ class PurgeProgress(Struct, eq=False):
     keys: list[DedupeKey]
     """The dedupe keys that have not been examined yet."""
     messages: int = 0
+    """The number of messages that the purge has removed so far."""
 
 
 @final

@@ -27,8 +27,11 @@ class Waiter(NamedTuple):
     """A consumer in a long poll."""
 
     token: int
+    """The number that identifies the long poll in its `Grant`."""
     limit: int
+    """The maximum number of messages to deliver."""
     visibility_ms: int | None
+    """The length of the lease, or None for the queue's setting."""
     prefetch: bool
     ticket: Ticket | None
     whole_groups: bool
@@ -41,7 +44,9 @@ class Group:
 
     def __init__(self) -> None:
         self.head: MessageEntry | None = None
+        """The oldest held message, or None if the group is empty."""
         self.behind: deque[MessageEntry] = deque()
+        """The later messages in order. It may still list removed ones (see `gone`)."""
         self.gone = 0
         """The number of entries in `behind` that were removed before they became the head."""
         self.leased: list[MessageEntry] = []
@@ -101,7 +106,9 @@ class QueueState:
     def __init__(self, name: str) -> None:
         self.name = name
         self.settings = default_settings(name)
+        """The committed settings, or the defaults unless `configured` is set."""
         self.configured = False
+        """Whether the queue has stored settings. If so, it exists even without messages."""
         self.used = False
         """Whether the queue has held a message in this epoch. If so, it stays listed when empty."""
         self.purges = 0
@@ -115,7 +122,9 @@ class QueueState:
         self.arrived = 0
         """The number of messages added during this epoch."""
         self.groups: dict[str, Group] = {}
+        """The groups that hold a message, by group ID."""
         self.waiters: OrderedDict[int, Waiter] = OrderedDict()
+        """The consumers in a long poll by token, in the order in which they are served."""
         self.arrivals: deque[MessageEntry] = deque()
         """Entries that were created when their message was stored, roughly in LSN order."""
         self.activated: deque[MessageEntry] = deque()

@@ -77,7 +77,12 @@ class QueueTable:
         self.epoch = epoch
         self.index_view = index_view
         self.by_name: dict[str, QueueState] = {}
+        """The queues of the partition, including the internal logs of topics."""
         self.entries: dict[int, MessageEntry] = {}
+        """The messages that have an entry, by LSN.
+
+        A held message is in at most one of `entries`, `in_flight` and its queue's backlog.
+        """
         self.in_flight = InFlightBatches()
         self.waiting_batches = WaitingBatches(index_view)
         self.delivered: dict[int, MessageEntry] = {}
@@ -105,8 +110,11 @@ class QueueTable:
         The next `tick` serves their waiting consumers.
         """
         self._queue_by_token: dict[int, QueueState] = {}
+        """The queue in which each long poll waits."""
         self.removals: list[Removal] = []
+        """The expired and exhausted messages that `drain` has not returned yet."""
         self.grants: list[Grant] = []
+        """The deliveries to waiting consumers that `drain` has not returned yet."""
 
     # Statistics
 

@@ -86,10 +86,13 @@ class Subscriber(Struct, eq=False):
     queue: str
     options: Subscription
     filter: Filter | None
+    """The compiled filter, or None if the queue receives every message."""
     since: int
+    """The partition's last LSN when the subscription was created. Only later messages match."""
     position: int
-    """The queue is known to have all of its messages up to this LSN."""
+    """The queue is known to have all of its messages up to this LSN. It is at least `since`."""
     is_sending: bool = False
+    """Whether a task is transferring messages. At most one does, which preserves their order."""
     is_stalled: bool = False
     """Whether the last transfer failed, for example because the queue is full."""
 
@@ -305,7 +308,7 @@ class PartitionTopics:
             return no_such_topic(op.topic)
         description = self.describe(topic)
         if op.with_end:
-            description["end"] = self._machine.origin, self._machine.committed_lsn
+            description["end"] = self._machine.lineage, self._machine.committed_lsn
         return Response(200, _json.encode(description))
 
     def pending(self, topic: Topic, subscriber: Subscriber) -> int:

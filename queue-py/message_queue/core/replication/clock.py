@@ -48,6 +48,7 @@ class ClusterClock:
         self.ms = restored_ms
         """The current cluster time. It is 0 on a new node until a peer reports it."""
         self.missed_ms = missed_ms if restored_ms else 0
+        """The elapsed time that `ms` does not include yet. It is never negative."""
         self.last_ms = now_ms
         """The monotonic time at which `ms` was last advanced."""
         self.jumped_ms = 0

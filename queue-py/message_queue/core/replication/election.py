@@ -6,10 +6,10 @@ PRE_VOTE ── majority agrees ──▶ VOTE ── durable votes ──▶ FE
     └────────── retry later ◀────┴──── rejected or timed out (LOST)
 ```
 
-A seal is the state with which a leader starts its epoch (its term). Each vote carries the voter's
-stored state, and only the states with the latest seal count. That seal was built from a majority's
-votes, so it contains everything that was committed before it. An older record that the seal omits
-is permanently void, which prevents a failed produce from reappearing next to its retry.
+Each vote carries the voter's stored state, and only the states with the latest seal count. That
+seal was built from a majority's votes, so it contains everything that was committed before it. An
+older record that the seal omits is permanently void, which prevents a failed produce from
+reappearing next to its retry.
 
 The states with the latest seal are merged by union. Read and write quorums overlap, so the union
 contains every committed put and ack. This is the view change of Viewstamped Replication (Liskov and
@@ -114,28 +114,46 @@ class Election:
                 the whole cluster is starting.
         """
         self.phase = Phase.PRE_VOTE
+        """The current stage. It only moves forward, and can become LOST from any stage."""
         self.epoch = 0
         """The epoch that this node is running for, or 0 during the pre-vote."""
         self.seen_epoch = max(seen_epoch, state.current_epoch)
+        """The highest epoch that any node is known to have. `epoch` is chosen above it."""
         self.quorum = step.placement.quorum(state)
         """The nodes whose votes are needed, and the replicas that the new seal will name."""
-        self.origin = 0
+        self.lineage = 0
+        """The lineage of the new seal, or 0 until the votes are merged.
+
+        It is that of the voters, or a new random number if this election bootstraps the partition.
+        """
         self.records = RecordSet()
         """The merged state of the voters, which becomes the seal."""
         self._step = step
         self._state = state
         self._target = target
+        """The replicas to move the partition to. It is empty if this election moves nothing."""
         self._eager = eager
         self._latest_seal_epoch = 0
-        """The epoch of the latest seal that any node has reported."""
+        """The epoch of the latest seal that any node has reported, or 0. It determines `quorum`."""
         self._pre_vote_sent: set[int] = set()
+        """The peers that need no further pre-vote request."""
         self._pre_votes: dict[int, PreVoteReply] = {}
+        """The latest pre-vote reply of each peer, whether granted or not."""
         self._requested_ms: dict[int, int] = {}
+        """When each peer's vote was first requested, which is the earliest start of its lease."""
         self._votes: dict[int, tuple[ReplicaStatus, Summary]] = {}
+        """The status and state of each voter. This node is included once its vote is durable."""
         self._refusals: set[int] = set()
+        """The peers that have rejected a vote request for `epoch`."""
         self._unanimous = False
+        """Whether replicas that are not voters take part, because too few voters are left.
+
+        Every replica must then vote, unless `_bootstrapping` is set.
+        """
         self._bootstrapping = False
+        """Whether a majority of empty replicas suffices. It implies `_unanimous`."""
         self._fetch: Fetch | None = None
+        """The transfer of the missing bodies, or None before the FETCH stage."""
         self._phase_started_ms = self._last_request_ms = self._last_progress_ms = step.now_ms
         self._update_quorum(state.sealed, self.quorum)
 
@@ -325,12 +343,12 @@ class Election:
             for status, summary in self._votes.values()
             if self._unanimous or status is ReplicaStatus.VOTER
         ]
-        origins = {summary.origin for summary in summaries if summary.origin}
-        if len(origins) > 1:
-            step.emit("origin_conflict", state.partition, self.epoch, f"{sorted(origins)}")
+        lineages = {summary.lineage for summary in summaries if summary.lineage}
+        if len(lineages) > 1:
+            step.emit("origin_conflict", state.partition, self.epoch, f"{sorted(lineages)}")
             self.phase = Phase.LOST
             return
-        self.origin = origins.pop() if origins else step.random_bits() % 2**53 or 1
+        self.lineage = lineages.pop() if lineages else step.random_bits() % 2**53 or 1
         latest_seal_epoch = max(summary.sealed for summary in summaries)
         self.records = merge_records(
             [
@@ -428,16 +446,20 @@ class Fetch:
     asks for what is still missing. The puts are persisted before the seal, so they are durable
     whenever the seal is.
 
-    `remaining` only shrinks, and a source is asked only for puts that it may have.
+    A source receives requests only for puts that it may have.
     """
 
     def __init__(self, step: Step, state: PartitionState, epoch: int, lsns: SequenceSet) -> None:
         self.epoch = epoch
+        """The epoch of the seal that needs the puts. Replies for other epochs are ignored."""
         self.remaining = lsns
+        """The puts that have not arrived yet. It only shrinks."""
         self._step = step
         self._state = state
         self._sources: dict[int, SequenceSet] = {}
+        """The puts that each peer may have, in the order in which the peers are tried."""
         self._source: int | None = None
+        """The peer that received the last `Pull`, or None if no source has a remaining put."""
         self._last_request_ms = 0
 
     def add_source(self, peer: int, held: SequenceSet) -> None:

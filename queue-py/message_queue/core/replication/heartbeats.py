@@ -35,9 +35,11 @@ class Heartbeats:
         self._step = step
         self._replicas = replicas
         self._due_ms = 0
+        """When the next round is due. 0 means at the next tick."""
         self.log_end = 0
         """The value for `Heartbeat.log_end`."""
         self._is_rolled_back = False
+        """Whether this incarnation has withdrawn its partitions because of a rollback."""
         self.routes: dict[int, tuple[int, int]] = {}
         """The routing table, which determines where requests are forwarded.
 
@@ -233,13 +235,13 @@ class Heartbeats:
                 step.persist(EpochRecord(partition, epoch, ring, True), state)
                 step.emit("disk_lost", partition, epoch)
 
-    def _record_rollback(self, witness: int) -> None:
+    def _record_rollback(self, peer: int) -> None:
         """Stop counting toward majorities, because the log is shorter than a peer last saw it."""
         if self._is_rolled_back:
             return
         self._is_rolled_back = True
         detail = (
-            f"node {witness} knows a later state of this node's disk: the node does not vote until "
+            f"node {peer} knows a later state of this node's disk: the node does not vote until "
             "it has copied the missing records"
         )
         self._step.emit("rolled_back", 0, 0, detail)

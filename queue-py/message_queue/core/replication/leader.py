@@ -7,10 +7,9 @@ propose ─▶ assign seq ─▶ own log ─────────────
                             committed = highest seq that a majority has stored
 ```
 
-An epoch (one leader's term) begins with its seal, the state that the election produced. The leader
-starts serving once a majority has installed the seal. If the leader fails before that, the next
-candidate simply takes over. Followers acknowledge prefixes of the epoch, so an acknowledgment costs
-the same however many records it covers.
+The leader starts serving once a majority has installed its seal. If the leader fails before that,
+the next candidate simply takes over. Followers acknowledge prefixes of the epoch, so an
+acknowledgment costs the same however many records it covers.
 
 Under load, followers that the last commit did not need are called spare. The node may buffer
 messages to them for up to 50 ms, so that they sync once for many batches.
@@ -70,11 +69,18 @@ class Progress:
 
     def __init__(self, last_request_ms: int, renewed_ms: int) -> None:
         self.match = -1
-        """Records 1 to `match` are durable on the follower. 0 means only the seal, and -1 means
-        that the seal is not confirmed.
+        """Records 1 to `match` are durable on the follower.
+
+        0 means only the seal, and -1 means that the seal is not confirmed. It never exceeds
+        `Leadership.last`. It only grows, except that it returns to -1 if the follower reports that
+        it has lost the seal.
         """
         self.sent = 0
-        """The last sequence number that was sent to the follower."""
+        """The last sequence number that was sent to the follower, or covered by a seal sent to it.
+
+        It is at least `match`, and falls back to `match` to resend after a timeout or a gap. A new
+        batch is sent immediately only if it directly follows `sent`.
+        """
         self.last_request_ms = last_request_ms
         """When the resend timer was last restarted."""
         self.renewed_ms = renewed_ms
@@ -82,11 +88,7 @@ class Progress:
 
 
 class Leadership:
-    """The state of a partition's leader during one epoch.
-
-    `committed` never exceeds `last`. A follower's `match` only grows, unless the follower loses its
-    disk. The resend window has no gaps and ends at `last`.
-    """
+    """The state of a partition's leader during one epoch."""
 
     def __init__(
         self, step: Step, state: PartitionState, epoch: int, lease_starts: dict[int, int]
@@ -95,37 +97,57 @@ class Leadership:
         self._step = step
         self._state = state
         self.epoch = epoch
+        """The epoch that this node leads. It equals the stored `sealed` and `current_epoch`."""
         self.last = 0
-        """The sequence number of the last appended record."""
+        """The sequence number of the last appended record, or 0 if there is none. It only grows."""
         self.own_match = -1
-        """Records 1 to `own_match` are durable locally. -1 means that the seal is not yet durable.
+        """Records 1 to `own_match` are durable locally. It never exceeds `last`.
+
+        0 means only the seal, and -1 means that the seal is not yet durable.
         """
         self._highest_match = -1
-        """The highest `match` that any follower has reported."""
+        """The highest `match` that any follower has reported, or -1 if none has replied."""
         self.committed = 0
-        """Records 1 to `committed` are durable on a majority."""
+        """Records 1 to `committed` are durable on a majority, and only they are visible to clients.
+
+        It only grows and never exceeds `last`. It can exceed `own_match`, because the followers may
+        form a majority without the leader.
+        """
         self.serving = False
-        """Whether a majority has the seal, so that the leader may accept requests."""
+        """Whether a majority has the seal, so that the leader may accept requests. It stays true.
+        """
         self.quorum = step.placement.quorum(state)
+        """The nodes that count for commits and leases. It changes only to leave a joint quorum."""
         self.followers: dict[int, Progress] = {}
+        """The progress of every other node in `quorum`, and of the learners, by position."""
         for peer in self.quorum.others(step.me):
             self._add_follower(peer, lease_starts.get(peer))
         self.lease_until_ms = 0
         """A majority, including this node, will not vote for another node before this time."""
         self.update_lease()
         self._leave_joint_seq = 0
-        """The sequence number of this epoch's `LeaveJoint` entry, or 0."""
+        """The sequence number of this epoch's `LeaveJoint` entry, or 0 if there is none."""
         self._window: deque[tuple[int, Append, int]] = deque()
-        """The resend window: (last seq, message, bytes) for each batch that a follower may lack."""
+        """The resend window: (last seq, message, bytes) for each batch that a follower may lack.
+
+        It has no gaps, and ends at `last` unless it is empty. A follower that needs an earlier
+        record receives the seal instead.
+        """
         self._window_bytes = 0
+        """The total size of the batches in `_window`. It is at most `config.window_bytes`."""
         self.consumer_leases = b""
         """The encoded consumer leases: first the previous leader's, later this leader's own."""
         self.higher_epoch = 0
         """The epoch of a follower that has voted in a later election and rejects this leader, or 0.
         """
         self.transfer_to: int | None = None
-        """The successor, while a leadership transfer is in progress."""
+        """The successor during a leadership transfer, and otherwise None.
+
+        The leader does not serve while it is set. It can be this node itself, which then starts a
+        higher epoch.
+        """
         self.transfer_until_ms = 0
+        """When the transfer stops waiting for the successor. It applies only with `transfer_to`."""
         self.target: tuple[int, ...] = ()
         """The replica set for the successor's seal. If empty, the replica set does not change."""
         self.paused = False

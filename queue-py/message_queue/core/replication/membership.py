@@ -1,9 +1,8 @@
 """Membership changes: moving partitions between nodes, and nodes that join or leave the ring.
 
-The ring determines where a partition should be (`ReplicaPlacement`). The partition's latest seal,
-which is the state that a leader starts its epoch with, determines which nodes vote for the
-partition (`Quorum`). Because the two are separate, safety never depends on which ring version a
-node knows.
+The ring determines where a partition should be (`ReplicaPlacement`). The partition's latest seal
+determines which nodes vote for it (`Quorum`). Because the two are separate, safety never depends on
+which ring version a node knows.
 
 A partition moves in these steps:
 
@@ -72,7 +71,9 @@ class Rebalancer:
         self._step = step
         self._replicas = replicas
         self._leaders_due_ms = step.now_ms + step.config.prefer_ms
+        """When to check next whether a preferred replica should take over a partition."""
         self._release_due_ms = 0
+        """When to request again the release of copies that this node no longer needs."""
 
     def tick(self, routes: dict[int, tuple[int, int]]) -> None:
         """Start any transfers, moves and release requests that are due.
@@ -233,7 +234,7 @@ class RingCoordinator:
         self._replicas = replicas
         self._leader = leader
         self.pending: tuple[int, int, Membership] | None = None
-        """The (epoch, seq, ring) of a change that is proposed but not yet committed."""
+        """The (epoch, seq, ring) of a change that is proposed but not yet committed, or None."""
 
     # Requests
 

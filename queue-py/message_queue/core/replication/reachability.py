@@ -21,8 +21,11 @@ class Reachability:
         """Whether so many peers have stayed silent that the others form no majority."""
         self._last_tick_ms = step.now_ms
         self._awake_since_ms = step.now_ms
+        """When this process started, or last resumed from a pause longer than a lease."""
         self._connected_ms: dict[int, int] = {}
+        """When the link to each peer was last established."""
         self._minority_since_ms: int | None = None
+        """Since when the responsive nodes have formed no majority, or None while they form one."""
 
     def tick(self) -> None:
         """Update `silent` and `is_cut_off`."""

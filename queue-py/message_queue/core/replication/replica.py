@@ -13,15 +13,12 @@ the transitions between roles, and the follower. A follower accepts:
 
 * A `RequestVote`, if the epoch is not below the current one, no other node holds a lease, and
   either the replica is a voter or the election is unanimous. It replies when the epoch is durable.
-* A `Seal` with the same origin, if the epoch is not below the current one. It replies when the seal
-  and all of its held puts are durable (see `CatchUp`).
+* A `Seal` with the same lineage, if the epoch is not below the current one. It replies when the
+  seal and all of its held puts are durable (see `CatchUp`).
 * An `Append`, if the replica is a voter and the epoch is the current one and sealed. It replies
   when the batch is durable, and acknowledges only a prefix without gaps.
 
 No reply is sent before the state that it reports is durable (see `Step.defer`).
-
-An epoch is one leader's term, a seal is the state with which that leader starts, and a put is a
-record that stores a message. `core.messages` defines the other terms.
 """
 
 from __future__ import annotations
@@ -93,15 +90,23 @@ class Replica:
         self.state = state
         self.partition = state.partition
         self.election: Election | None = None
+        """The current attempt to become the leader, or None unless this node is a candidate."""
         self.leadership: Leadership | None = None
+        """The leader's state, or None unless this node has won the current epoch."""
         self.catch_up: CatchUp | None = None
-        """The seal that is being installed, if any."""
+        """The seal that is being installed, or None. Its epoch is never below the current one."""
         self.lease_epoch = 0
         """The epoch whose leader received this replica's last lease, or 0."""
         self.lease_until_ms = 0
-        """Until this local monotonic time, only the leader of `lease_epoch` can get a vote."""
+        """Until this local monotonic time, only the leader of `lease_epoch` can get a vote.
+
+        It is reset to 0 when that leader is known to have stopped serving.
+        """
         self.lease_beat = 0
-        """The leader's heartbeat round in which that lease was granted."""
+        """The leader's heartbeat round in which that lease was granted, or 0 after a restart.
+
+        Only a later round can end the lease early.
+        """
         self.epoch_batch = 0
         """The number of the write batch that persisted the current epoch.
 
@@ -109,13 +114,16 @@ class Replica:
         leader may hold its lease.
         """
         self.unanimous_vote_epoch = 0
-        """The last epoch of a unanimous election in which this incarnation voted."""
+        """The last epoch of a unanimous election in which this incarnation voted, or 0.
+
+        The seal of that epoch needs no confirmers (see `CatchUp`).
+        """
         self.seen_epoch = 0
         """The highest epoch that any node is known to have. A candidate must exceed it."""
         self.consumer_leases = b""
         """The encoded consumer leases that were last received from a leader."""
         self.consumer_leases_epoch = 0
-        """The epoch of the leader that sent `consumer_leases`."""
+        """The epoch of the leader that sent `consumer_leases`, or 0. It never decreases."""
         self._is_successor = False
         """Whether the previous leader chose this node as its successor."""
         self._target: tuple[int, ...] = ()
@@ -251,7 +259,7 @@ class Replica:
         if message.epoch < state.current_epoch or message.ring < state.ring:
             self._reject(sender, message.epoch)
             return
-        if state.origin and message.summary.origin != state.origin:
+        if state.lineage and message.summary.lineage != state.lineage:
             step.emit("origin_conflict", state.partition, message.epoch)
             return
         if message.epoch > state.current_epoch:
@@ -330,9 +338,9 @@ class Replica:
         self.step.defer(DeferredReply(sender, reply))
 
     def on_recovery_reply(self, sender: int, message: RecoveryReply) -> None:
-        """Count a witness for the pending seal, or abandon the seal if it is outdated."""
+        """Count a confirmer for the pending seal, or abandon the seal if it is outdated."""
         if self.catch_up is not None:
-            if self.catch_up.on_witness_reply(sender, message):
+            if self.catch_up.on_confirmation(sender, message):
                 self.catch_up = None
             else:
                 self.install_seal()
@@ -405,7 +413,7 @@ class Replica:
         step, state, epoch, quorum = self.step, self.state, election.epoch, election.quorum
         self.election = self.catch_up = None
         summary = election.records.summary(
-            epoch, election.origin, quorum.replicas, quorum.old_replicas
+            epoch, election.lineage, quorum.replicas, quorum.old_replicas
         )
         ring = step.placement.version(state)
         step.persist(SealRecord(state.partition, epoch, ring, summary), state)
@@ -644,8 +652,8 @@ class CatchUp:
     """The installation of a leader's seal, which first fetches the missing bodies.
 
     A replica that lost all or part of its disk has also forgotten its votes. Before it counts
-    again, enough other replicas must confirm, as witnesses, that they know no higher epoch. If the
-    lost vote helped to elect a later leader, at least one of them would know. No witnesses are
+    again, enough other replicas must confirm, as confirmers, that they know no higher epoch. If the
+    lost vote helped to elect a later leader, at least one of them would know. No confirmers are
     needed if the current incarnation voted in this epoch, because that vote is on the new disk.
 
     This is the recovery protocol of Viewstamped Replication (§4.3), extended to a node that may
@@ -660,12 +668,18 @@ class CatchUp:
         self._step = step
         self._state = state
         self._seal = seal
+        """The latest seal received for this epoch."""
         self._voted_in_epoch = voted_in_epoch
-        self._witnesses: set[int] = set()
+        """Whether this incarnation voted in the seal's epoch, so that it needs no confirmers."""
+        self._confirmers: set[int] = set()
+        """The peers that have replied to `_nonce` with an epoch no higher than the seal's."""
         self._nonce = step.random_bits() % 2**53
+        """A random number in each request, by which replies to earlier attempts are ignored.
+        """
         self._last_request_ms = step.now_ms
         self._fetch = self._start_fetch()
-        self._request_witnesses()
+        """The transfer of the puts that `_seal` holds and this node lacks."""
+        self._request_confirmations()
 
     @property
     def epoch(self) -> int:
@@ -692,17 +706,17 @@ class CatchUp:
             fetch.request_page()
         return fetch
 
-    def _request_witnesses(self) -> None:
+    def _request_confirmations(self) -> None:
         if self._is_confirmed:
             return
-        for peer in self._witness_quorum().others(self._step.me):
-            if peer not in self._witnesses:
+        for peer in self._confirmer_quorum().others(self._step.me):
+            if peer not in self._confirmers:
                 self._step.send(peer, RecoveryRequest(self._state.partition, self._nonce))
 
-    def _witness_quorum(self) -> Quorum:
-        """Return the replicas that the seal names, from which the witnesses are drawn.
+    def _confirmer_quorum(self) -> Quorum:
+        """Return the replicas that the seal names, from which the confirmers are drawn.
 
-        These witnesses suffice even if the partition has moved since, because the election that
+        These confirmers suffice even if the partition has moved since, because the election that
         moved it needed a majority of these replicas.
         """
         return self._step.placement.sealed_quorum(
@@ -711,20 +725,20 @@ class CatchUp:
 
     @property
     def _is_confirmed(self) -> bool:
-        """Whether this replica needs no witnesses, or enough of them have confirmed the epoch."""
+        """Whether this replica needs no confirmers, or enough of them have confirmed the epoch."""
         if self._voted_in_epoch or self._state.status is ReplicaStatus.VOTER:
             return True
-        quorum = self._witness_quorum()
-        confirmations = sum(node in self._witnesses for node in quorum.others(self._step.me))
-        return confirmations >= quorum.required_witnesses
+        quorum = self._confirmer_quorum()
+        confirmations = sum(node in self._confirmers for node in quorum.others(self._step.me))
+        return confirmations >= quorum.required_confirmers
 
-    def on_witness_reply(self, peer: int, message: RecoveryReply) -> bool:
-        """Count a witness's reply. Return True if it shows that the seal's epoch is outdated."""
+    def on_confirmation(self, peer: int, message: RecoveryReply) -> bool:
+        """Count a confirmer's reply. Return True if it shows that the seal's epoch is outdated."""
         if message.nonce != self._nonce:
             return False
         if message.current_epoch > self._seal.epoch:
             return True
-        self._witnesses.add(peer)
+        self._confirmers.add(peer)
         return False
 
     def on_copies(self, sender: int, copies: Copies) -> None:
@@ -736,15 +750,15 @@ class CatchUp:
         self._fetch.on_copies(sender, copies)
 
     def tick(self) -> None:
-        """Resend requests for bodies and witnesses that have timed out."""
+        """Resend requests for bodies and confirmers that have timed out."""
         step = self._step
         self._fetch.tick()
         if step.now_ms - self._last_request_ms >= step.config.timeout_ms:
             self._last_request_ms = step.now_ms
-            self._request_witnesses()
+            self._request_confirmations()
 
     def try_finish(self) -> bool:
-        """Install the seal if all bodies and witnesses are present. Return True on success."""
+        """Install the seal if all bodies and confirmers are present. Return True on success."""
         step, state, seal = self._step, self._state, self._seal
         if not self._fetch.done or not self._is_confirmed:
             return False

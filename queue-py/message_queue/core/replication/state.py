@@ -8,9 +8,6 @@ The records form an observed-remove set without tombstones (Bieniusa et al., "An
 conflict-free replicated set", 2012). The context covers every record that this node has verified on
 its own disk. A put that is covered but not held has been acked. No tombstone is needed: receiving
 the put again, or merging with a node that missed the ack, does not restore it.
-
-A put is a record that stores a message, and it is held until it is acked. `core.messages` defines
-the other terms, such as LSN, epoch and seal.
 """
 
 from __future__ import annotations
@@ -52,8 +49,11 @@ class RecordSet:
 
     def __init__(self) -> None:
         self.context = Intervals()
+        """The LSNs of all stored records, including acked puts. Only `withdraw` shrinks it."""
         self.held = SequenceSet()
+        """The puts that are not acked. It is always a subset of `context`."""
         self.settings: dict[str, Setting] = {}
+        """The setting with the highest LSN for each key. An empty value marks a removed key."""
 
     @classmethod
     def from_summary(cls, summary: Summary) -> RecordSet:
@@ -67,14 +67,14 @@ class RecordSet:
     def summary(
         self,
         sealed: int,
-        origin: int,
+        lineage: int,
         replicas: tuple[int, ...] = (),
         old_replicas: tuple[int, ...] = (),
     ) -> Summary:
         """Return a `Summary` of these records with the given seal information."""
         return Summary(
             sealed=sealed,
-            origin=origin,
+            lineage=lineage,
             context=self.context.spans(),
             held=self.held.chunks(),
             settings=tuple(sorted(self.settings.values(), key=lambda setting: setting.key)),
@@ -166,14 +166,14 @@ def merge_records(record_sets: Sequence[RecordSet]) -> RecordSet:
 class PartitionState:
     """A node's durable state of one partition.
 
-    Only `apply` may modify it. `sealed` never exceeds `current_epoch`.
+    Only `apply` may modify it.
     """
 
     __slots__ = (
         "copied",
         "current_epoch",
+        "lineage",
         "old_replicas",
-        "origin",
         "partition",
         "records",
         "replicas",
@@ -185,19 +185,39 @@ class PartitionState:
     def __init__(self, partition: int) -> None:
         self.partition = partition
         self.current_epoch = 0
-        """Records, seals and candidates of lower epochs are rejected. It never decreases."""
+        """The highest epoch that this node has voted in or seen a leader of, or 0 if none.
+
+        It is a promise to reject the records, seals and candidates of lower epochs. It never
+        decreases, and it is durable before any vote or lease depends on it.
+        """
         self.ring = 0
-        """The highest ring version under which this node has voted or installed a seal."""
+        """The highest ring version under which this node has voted or installed a seal, or 0.
+
+        It never decreases. Candidates and seals with a lower version are rejected.
+        """
         self.status = ReplicaStatus.EMPTY
+        """Whether this copy counts toward majorities.
+
+        Only a seal makes it VOTER. Damage, a rollback or a release makes it RECOVERING. It never
+        returns to EMPTY.
+        """
         self.sealed = 0
-        """The epoch of the last installed seal. All earlier epochs are closed."""
-        self.origin = 0
-        """The random number that identifies the partition's bootstrap (see `Summary.origin`)."""
+        """The epoch of the last installed seal or release, or 0 if there was none.
+
+        All earlier epochs are closed, and only entries of this epoch are applied. It never
+        decreases and never exceeds `current_epoch`. While it is lower, the node accepts no appends.
+        """
+        self.lineage = 0
+        """The random number that identifies the partition's bootstrap, or 0 before any seal.
+
+        Seals and votes of another lineage are rejected, because their LSNs mean other records.
+        """
         self.replicas: tuple[int, ...] = ()
         """The replicas named by the last seal. Empty means those that the initial ring assigns."""
         self.old_replicas: tuple[int, ...] = ()
         """The previous replicas during a joint quorum, and otherwise empty."""
         self.records = RecordSet()
+        """The partition's contents. The seal of a later epoch replaces them as a whole."""
         self.copied = SequenceSet()
         """Puts fetched for a pending seal.
 
@@ -212,7 +232,7 @@ class PartitionState:
 
     def summary(self) -> Summary:
         """Return the complete state without the message bodies."""
-        return self.records.summary(self.sealed, self.origin, self.replicas, self.old_replicas)
+        return self.records.summary(self.sealed, self.lineage, self.replicas, self.old_replicas)
 
     def has_body(self, epoch: int, seq: int) -> bool:
         """Return whether a put is held or copied, in which case the log must keep its body."""
@@ -274,7 +294,7 @@ class PartitionState:
                 left_joint = same_epoch and self.replicas and not self.old_replicas
                 records = RecordSet.from_summary(summary)
                 self.records = merge_records([records, self.records]) if same_epoch else records
-                self.sealed, self.origin = epoch, summary.origin
+                self.sealed, self.lineage = epoch, summary.lineage
                 self.replicas, self.old_replicas = (
                     summary.replicas,
                     () if left_joint else summary.old_replicas,
@@ -284,7 +304,7 @@ class PartitionState:
                 self.status = ReplicaStatus.VOTER
             case CheckpointRecord(_, epoch, ring, status, summary, copied):
                 self.records = RecordSet.from_summary(summary)
-                self.sealed, self.origin = summary.sealed, summary.origin
+                self.sealed, self.lineage = summary.sealed, summary.lineage
                 self.replicas, self.old_replicas = summary.replicas, summary.old_replicas
                 self.current_epoch, self.ring = epoch, ring
                 self.copied = SequenceSet.from_chunks(copied)

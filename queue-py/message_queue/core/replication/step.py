@@ -22,7 +22,6 @@ The core is never notified of a failed write or fsync. Storage either retries un
 durable or halts the node.
 
 The rest of the module holds what all roles share: `Quorum`, `ReplicaPlacement`, `Peer` and `Step`.
-`core.messages` defines the terms, such as epoch, LSN, put and seal.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ class ReplicationConfig(Struct, frozen=True):
     membership: Membership | None = None
     place: Callable[[Membership], dict[int, tuple[int, ...]]] = placement
     fresh: bool = False  # The store was empty at startup: a new node or a lost disk.
-    seed: int = 0  # Seeds the election jitter and the partition origins.
+    seed: int = 0  # Seeds the election jitter and the partitions' lineages.
     log_end: int = 0  # The `Heartbeat.log_end` of the stored log at startup.
     wall_ms: int = 0  # Wall clock at startup, which is the initial time of a new cluster.
     downtime_ms: int = 0  # An estimate of how long this node was stopped.
@@ -247,7 +246,9 @@ class Quorum(Struct, frozen=True):
     """
 
     replicas: tuple[int, ...]
+    """The current replicas, with the preferred leader first. It is never empty."""
     old_replicas: tuple[int, ...] = ()
+    """The previous replicas during a joint quorum, and otherwise empty."""
 
     @property
     def groups(self) -> tuple[tuple[int, ...], ...]:
@@ -292,10 +293,10 @@ class Quorum(Struct, frozen=True):
         )
 
     @property
-    def required_witnesses(self) -> int:
+    def required_confirmers(self) -> int:
         """The number of replicas that must confirm the epoch before a recovering replica counts.
 
-        That many witnesses overlap with the voters of every past election.
+        That many confirmers overlap with the voters of every past election.
         """
         return len(self.replicas) - len(self.replicas) // 2
 
@@ -306,7 +307,7 @@ class ReplicaPlacement:
     def __init__(self, config: ReplicationConfig) -> None:
         self._config = config
         self.ring: Membership
-        """The latest ring that is known to be committed."""
+        """The latest ring that is known to be committed. Its version only grows."""
         self.preference: dict[int, tuple[int, ...]]
         """The assigned replicas of each partition, with the preferred leader first."""
         self.moved: frozenset[int]
@@ -409,12 +410,16 @@ class Peer:
 
     def __init__(self) -> None:
         self.incarnation = 0
-        """The peer's current incarnation. Messages from earlier ones are ignored."""
+        """The peer's current incarnation, or 0 before its first message.
+
+        It only grows. Messages from earlier incarnations are ignored.
+        """
         self.beat = 0
-        """The round number of the peer's latest heartbeat."""
+        """The round number of the peer's latest heartbeat, or 0. Earlier rounds are ignored."""
         self.uncapped_ms = 0
-        """The last `ClusterClock.uncapped_ms` that the peer reported."""
+        """The last `ClusterClock.uncapped_ms` that the peer reported, or 0 if it is unknown."""
         self.last_seen_ms: int | None = None
+        """When the peer's current incarnation last sent any message, or None if it has not."""
         self.last_reply_ms: int | None = None
         """When the peer last replied to a heartbeat, which proves that both directions work."""
         self.log_end = self.previous_log_end = 0
@@ -424,12 +429,13 @@ class Peer:
         self.relays: tuple[int, ...] = ()
         """The partitions for which the peer offered to relay requests in its last heartbeat."""
         self.alive_since_ms = 0
+        """Since when the peer has sent messages without a gap longer than an election timeout."""
         self.knows_my_incarnation = False
         """Whether the peer's last heartbeat named this node's incarnation, which proves that it was
         sent after this node started.
         """
         self.ring = 0
-        """The ring version in the peer's last heartbeat."""
+        """The ring version in the peer's last heartbeat, or 0 if it is unknown."""
         self.ignores_me = False
         """Whether the peer knows a later incarnation of this node and therefore ignores this one.
         """
@@ -503,14 +509,18 @@ class Step:
         self.me = config.node
         self.placement = placement
         self.peers = peers
+        """The other nodes of the ring, including one that is leaving, by position."""
         self.clock = clock
         self.started_ms = now_ms
+        """The monotonic time at which the core was created."""
         self.now_ms = now_ms
+        """The monotonic time of the current step. It never decreases."""
         self.effects = Effects()
+        """The effects of the current step. Every step starts with a new object."""
         self.batch = 0
-        """The number of the newest batch."""
+        """The number of the newest batch, or 0. Each step that persists records adds 1."""
         self.durable_batch = 0
-        """The number of the newest batch that is known to be durable."""
+        """All batches up to this number are durable. It only grows and never exceeds `batch`."""
         self.beat = 0
         """The number of heartbeat rounds sent."""
         self.spare: tuple[int, ...] = ()
@@ -520,7 +530,7 @@ class Step:
         self.shutting_down = False
         """Whether the node is handing over its partitions and must not run in elections."""
         self.deferred: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
-        """Deferred actions, each with the batch number that it waits for."""
+        """Deferred actions, each with the batch number that it waits for, in ascending order."""
         self._random_state = config.seed & UINT64_MASK
 
     def persist(self, record: LogRecord, state: PartitionState | None = None) -> None:

@@ -126,6 +126,15 @@ def _size_bytes(message: Notification) -> int:
     return len(message.Message.encode()) + attributes_size(message.MessageAttributes)
 
 
+def _encode_envelope(envelope: dict[str, object]) -> bytes:
+    """Return the stored body of a message whose SQS text is the envelope in JSON.
+
+    A stored body is a JSON value, and that of an SQS message is a string. The envelope is therefore
+    encoded twice: first into the text, and then as a JSON string.
+    """
+    return _encode(_encode(envelope).decode())
+
+
 def _prepare(
     params: Notification, options: QueueOptions, topic_arn: str, message_id: str
 ) -> Publication:
@@ -162,7 +171,7 @@ def _prepare(
     }
     provisional_id = message_id if options.is_fifo else ""
     if not params.MessageAttributes:
-        wrapped = replace(raw, body=_encode(_encode(envelope).decode()))
+        wrapped = replace(raw, body=_encode_envelope(envelope))
         return Publication(raw, wrapped, b"{}", provisional_id)
     envelope["MessageAttributes"] = {
         name: {"Type": value.DataType, "Value": value.StringValue or value.BinaryValue}
@@ -175,7 +184,7 @@ def _prepare(
         for name, value in params.MessageAttributes.items()
         if value.StringValue is not None  # Filters ignore binary attributes.
     }
-    wrapped = replace(bare, body=_encode(_encode(envelope).decode()))
+    wrapped = replace(bare, body=_encode_envelope(envelope))
     return Publication(raw, wrapped, _encode(filter_values), provisional_id)
 
 

@@ -56,7 +56,7 @@ from message_queue.core.sequence_sets import SequenceSet
 PARTITION = 0
 EPOCH_A, EPOCH_C = MAX_NODES, MAX_NODES + 2
 """Epochs that belong to nodes 0 and 2. The node under test is node 1."""
-ORIGIN = 77
+LINEAGE = 77
 
 
 def summary(
@@ -64,7 +64,7 @@ def summary(
     context: tuple[tuple[int, int, int], ...] = (),
     held: tuple[tuple[int, int, int], ...] = (),
 ) -> Summary:
-    return Summary(sealed, ORIGIN, context, SequenceSet(held).chunks(), ())
+    return Summary(sealed, LINEAGE, context, SequenceSet(held).chunks(), ())
 
 
 def voter_state(*records: LogRecord) -> PartitionState:
@@ -468,7 +468,7 @@ def test_empty_node_known_to_peers_does_not_bootstrap() -> None:
     assert not harness.last_effects.persist
 
 
-def test_wiped_node_needs_witnesses() -> None:
+def test_wiped_node_needs_confirmers() -> None:
     harness = Harness(fresh=True)
     seal = Seal(PARTITION, EPOCH_A, 1, summary(EPOCH_A, ((EPOCH_A, 1, 1),), ((EPOCH_A, 1, 1),)))
     harness.receive(0, seal)
@@ -479,7 +479,7 @@ def test_wiped_node_needs_witnesses() -> None:
     harness.receive(0, Copies(PARTITION, EPOCH_A, (Copy(EPOCH_A, 1, b"", b"x"),), ()))
     assert record_types(harness.last_effects) == ["CopyRecord"]
     harness.receive(0, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
-    assert not harness.last_effects.persist, "one witness is not enough"
+    assert not harness.last_effects.persist, "one confirmer is not enough"
     harness.receive(2, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
     assert record_types(harness.last_effects) == ["SealRecord"]
     assert not harness.sent(AppendReply)
@@ -487,7 +487,7 @@ def test_wiped_node_needs_witnesses() -> None:
     assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 1, False)]
 
 
-def test_witness_with_higher_epoch_aborts_catch_up() -> None:
+def test_confirmer_with_higher_epoch_aborts_catch_up() -> None:
     harness = Harness(fresh=True)
     harness.receive(0, Seal(PARTITION, EPOCH_A, 1, summary()))
     nonce = harness.sent(RecoveryRequest)[0].nonce
@@ -522,9 +522,9 @@ def test_seal_removes_message_acked_while_replica_was_down() -> None:
     assert harness.sent(AppendReply, 2)
 
 
-def test_seal_with_different_origin_is_rejected() -> None:
+def test_seal_with_different_lineage_is_rejected() -> None:
     harness = Harness(voter_state())
-    foreign_summary = Summary(EPOCH_C, ORIGIN + 1, (), (), ())
+    foreign_summary = Summary(EPOCH_C, LINEAGE + 1, (), (), ())
     effects = harness.receive(2, Seal(PARTITION, EPOCH_C, 1, foreign_summary))
     assert [event.name for event in effects.events] == ["origin_conflict"]
     assert not effects.persist
@@ -549,18 +549,18 @@ def test_invalid_messages_change_nothing() -> None:
         Append(PARTITION, EPOCH_C, (Ack(2, ((huge, 1, 1),)),)),
         # The seals below hold puts that their context does not cover, or are malformed.
         Seal(PARTITION, EPOCH_C, 1, summary(EPOCH_C, (), ((EPOCH_A, 1, 1),))),
-        Seal(PARTITION, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, (), ((EPOCH_A, 2**43, b"\1"),), ())),
+        Seal(PARTITION, EPOCH_C, 1, Summary(EPOCH_C, LINEAGE, (), ((EPOCH_A, 2**43, b"\1"),), ())),
         Seal(
             PARTITION,
             EPOCH_C,
             1,
-            Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\1"),), ()),
+            Summary(EPOCH_C, LINEAGE, ((EPOCH_A, 1, huge),), ((64, 0, b"\1"),), ()),
         ),
         Seal(
             PARTITION,
             EPOCH_C,
             1,
-            Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\0"),), ()),
+            Summary(EPOCH_C, LINEAGE, ((EPOCH_A, 1, huge),), ((64, 0, b"\0"),), ()),
         ),
         Heartbeat(1, 10, 0, ((PARTITION, EPOCH_A),), ()),
         AppendReply(PARTITION, EPOCH_C, 1, False),

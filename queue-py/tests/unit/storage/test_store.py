@@ -290,11 +290,13 @@ async def test_disk_use_is_bounded_with_scattered_live_messages(
     for round_ in range(60):
         harness.persist(puts(1, seq, 1, size=3000))
         harness.persist(puts(1, seq + 1, 9, size=10))
-        # In some rounds the large message is never acked, and in others a small one.
-        survivor = seq if round_ % 20 == 0 else seq + 1 if round_ % 3 == 0 else None
+        survivor = None  # The message of this round that is never acked.
+        if round_ % 20 == 0:
+            survivor, live_bytes = seq, live_bytes + 3000
+        elif round_ % 3 == 0:
+            survivor, live_bytes = seq + 1, live_bytes + 10
         acked = [s for s in range(seq, seq + 10) if s != survivor]
         harness.persist(ack(1, seq + 10, *acked))
-        live_bytes += {seq: 3000, seq + 1: 10}.get(survivor or 0, 0)
         seq += 11
         await harness.wait_durable()
         if harness.store.compactor._is_compaction_due():
