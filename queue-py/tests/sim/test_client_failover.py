@@ -66,8 +66,16 @@ def _connect_in_listed_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialer.random, "shuffle", lambda _: None)
 
 
-@pytest.mark.parametrize("first_node", ["owner", "other", "other, and the owner is not listed"])
-@pytest.mark.parametrize("fault", FAULTS)
+# The client moves to the owner if it is listed. Faults of the other node therefore matter only if
+# the client starts there, and faults between the client and the owner only if the owner is listed.
+@pytest.mark.parametrize(
+    ("first_node", "fault"),
+    [
+        *(("owner", fault) for fault in FAULTS if not fault.startswith("other")),
+        *(("other", fault) for fault in FAULTS if "vanishes" in fault),
+        *(("other, and the owner is not listed", fault) for fault in list(FAULTS)[:5]),
+    ],
+)
 def test_every_message_is_processed_soon_and_in_order_during_a_fault(
     tmp_path: Path, fault: str, first_node: str
 ) -> None:

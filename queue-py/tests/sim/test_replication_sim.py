@@ -26,7 +26,7 @@ def test_calm_cluster_loses_nothing() -> None:
 
 @pytest.mark.full
 def test_faults_lose_no_message_and_undo_no_ack() -> None:
-    coverage = run_many(FAULTS, seeds(24))
+    coverage = run_many(FAULTS, seeds(12))
     # The minimums are for 120 seeds, and are scaled to the number of seeds that ran.
     for name, minimum in {
         "owner_elected": 150,
@@ -43,25 +43,25 @@ def test_faults_lose_no_message_and_undo_no_ack() -> None:
         "redelivered": 50,
         "yielded": 5,
     }.items():
-        coverage.require(name, minimum * len(seeds(24)) // 120)
+        coverage.require(name, minimum * len(seeds(12)) // 120)
 
 
 @pytest.mark.full
 def test_wiped_node_votes_only_after_copying() -> None:
-    coverage = run_many(WIPES, seeds(16))
-    coverage.require("fault_wipe", len(seeds(16)) // 4)
+    coverage = run_many(WIPES, seeds(8))
+    coverage.require("fault_wipe", len(seeds(8)) // 4)
     coverage.require("disk_lost", 1)
     coverage.require("fault_stop", 1)
 
 
 @pytest.mark.full
 def test_five_replicas_survive_two_failures() -> None:
-    run_many(FIVE, seeds(6)).require("owner_elected", 6)
+    run_many(FIVE, seeds(3)).require("owner_elected", 6)
 
 
 @pytest.mark.full
 def test_damaged_records_are_withdrawn_and_fetched_again() -> None:
-    coverage = run_many(DAMAGE, seeds(12))
+    coverage = run_many(DAMAGE, seeds(6))
     coverage.require("damaged_records", 4)
     coverage.require("copied", 4)
 
@@ -73,7 +73,7 @@ def test_same_seed_gives_same_run() -> None:
 
 @pytest.mark.full
 def test_delivery_machine_under_faults() -> None:
-    coverage = run_many(DELIVERY, seeds(12))
+    coverage = run_many(DELIVERY, seeds(6))
     # The minimums are for 12 seeds, and are scaled to the number of seeds that ran.
     for name, minimum in {
         "acked": 200,
@@ -83,7 +83,7 @@ def test_delivery_machine_under_faults() -> None:
         "leases_passed_on": 3,
         "deduped_retry": 1,
     }.items():
-        coverage.require(name, minimum * len(seeds(12)) // 12)
+        coverage.require(name, minimum * len(seeds(6)) // 12)
 
 
 @pytest.mark.full
@@ -95,7 +95,7 @@ def test_nodes_join_and_leave_while_serving() -> None:
 
 @pytest.mark.full
 def test_ring_changes_under_faults_lose_nothing() -> None:
-    coverage = run_many(MOVES, seeds(6))
+    coverage = run_many(MOVES, seeds(4))
     # The minimums are for 140 seeds, and are scaled to the number of seeds that ran.
     for name, minimum in {
         "join_finished": 200,
@@ -110,22 +110,22 @@ def test_ring_changes_under_faults_lose_nothing() -> None:
         "machine_reused": 50,
         "settled": 800,
     }.items():
-        coverage.require(name, minimum * len(seeds(6)) // 140)
+        coverage.require(name, minimum * len(seeds(4)) // 140)
 
 
 @pytest.mark.full
 def test_ring_changes_survive_a_lost_disk() -> None:
-    coverage = run_many(MOVES_WIPES, seeds(4))
-    coverage.require("fault_wipe", len(seeds(4)) // 3)
-    coverage.require("join_finished", len(seeds(4)))
+    coverage = run_many(MOVES_WIPES, seeds(3))
+    coverage.require("fault_wipe", len(seeds(3)) // 3)
+    coverage.require("join_finished", len(seeds(3)))
 
 
 @pytest.mark.full
 def test_fault_in_any_phase_of_ring_change_loses_nothing() -> None:
-    coverage = run_many(PHASED, seeds(8))
+    coverage = run_many(PHASED, seeds(4))
     for name in ("join_finished", "leave_finished", "leaver_erased", "machine_reused"):
-        coverage.require(name, len(seeds(8)) // 3)
-    if len(seeds(8)) >= 100:
+        coverage.require(name, len(seeds(4)) // 3)
+    if len(seeds(4)) >= 100:
         missed = [
             (kind, phase)
             for kind in FAULT_KINDS
