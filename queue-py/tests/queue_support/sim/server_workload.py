@@ -24,10 +24,14 @@ QUEUES: Final = ("alpha", "beta", "gamma")
 BACKLOG_QUEUE: Final = "backlog"
 """A queue without consumers, so that compaction has to move its messages."""
 RESTORED_QUEUE: Final = "restored"
+TTL_QUEUES: Final = tuple(f"ttl{n}" for n in range(8))
+"""Queues with different owners. Each holds one message that must not expire."""
 VISIBILITY_MS: Final = 1000
 TTL_MS: Final = 1_800_000
 """A lifetime that is longer than any run, and shorter than a step of the wall clock."""
 CLOCK_STEP_S: Final = 3600
+SLOW_SYNC_S: Final = 0.03
+"""After a sync that takes this long, the log moves its writes to the writer thread."""
 RELOAD_S: Final = 1.6
 """A node polls its tokens file every 0.5 s, and loads it once it has been stable for 0.4 s."""
 FAULTS: Final = (
@@ -101,8 +105,7 @@ class ServerWorkload:
         """Produce, consume and ack through random nodes, without retries."""
         while not self.stopped:
             queue, body = self.rng.choice(QUEUES), self._next_body()
-            message = {"queue": queue, "body": body, "ttl_ms": TTL_MS}
-            await self._request("produce", queue, body, "/produce", message)
+            await self._request("produce", queue, body, "/produce", {"queue": queue, "body": body})
             path = f"/consume?queue={queue}&max=10"
             if messages := await self._request("consume", queue, {}, path):
                 ids = [message["id"] for message in messages]
@@ -219,7 +222,7 @@ class ServerWorkload:
             await self._inject(kind, self.rng.choice(self.members), self.rng.uniform(0.02, 1.5))
             for machine in self.members:
                 if machine.process is None:
-                    machine.sync_s = self.rng.choice((0.0002, 0.03))  # A slow disk uses the thread.
+                    machine.sync_s = self.rng.choice((0.0002, SLOW_SYNC_S))
                     machine.start()
             await asyncio.sleep(self.rng.uniform(0.1, 1.5))
 
@@ -229,6 +232,10 @@ class ServerWorkload:
             case "kill":
                 victim.kill(loses_power=self.rng.random() < 0.5)
             case "power_cut":
+                # The disks stall first, so that writes are waiting when the power fails.
+                for machine in self.members:
+                    machine.sync_s, machine.write_delay_s = SLOW_SYNC_S, 0.3
+                await asyncio.sleep(duration_s)
                 cluster.cut_power()
                 return
             case "crash_before_sync":
@@ -252,8 +259,9 @@ class ServerWorkload:
                 return
             case "clock_step":
                 # A node that loses its disk after its clock went back needs an operator.
-                directions = (1,) if victim is self.wipeable_machine else (1, -1)
-                victim.clock_error_s += CLOCK_STEP_S * self.rng.choice(directions)
+                for machine in self.members:
+                    steps = (1,) if machine is self.wipeable_machine else (1, 0, -1)
+                    machine.clock_error_s += CLOCK_STEP_S * self.rng.choice(steps)
                 return
             case "wipe" if not self.changes_ring:
                 self.wipeable_machine.erase()
@@ -270,6 +278,8 @@ class ServerWorkload:
         for queue in (*QUEUES, BACKLOG_QUEUE, RESTORED_QUEUE):
             settings = {"max_deliveries": None, "visibility_ms": VISIBILITY_MS}
             await cluster.call("PUT", f"/queues/{queue}", settings)
+        for queue in TTL_QUEUES:
+            await cluster.call("POST", "/produce", {"queue": queue, "body": "", "ttl_ms": TTL_MS})
         work = [
             self.back_up_and_restore(self.rng.uniform(0.3, 0.7) * seconds),
             self.produce_on_stream(QUEUES),
@@ -290,6 +300,8 @@ class ServerWorkload:
         await cluster.start(*self.members)
         await self._check_history()
         assert [m["body"] for m in await cluster.consume_all(RESTORED_QUEUE)] == restored_bodies
+        for queue in TTL_QUEUES:
+            assert await cluster.consume_all(queue), f"the message in {queue} expired early"
         assert not any(1 in machine.exit_codes for machine in cluster.servers), "a node halted"
         return self.coverage
 

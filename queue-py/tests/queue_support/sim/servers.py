@@ -52,6 +52,7 @@ class Server(Machine):
     Attributes:
         joins: Whether the node starts with `--join` instead of `--peers`.
         node: The node that the machine runs, or ran last.
+        write_delay_s: An additional time for which each write on the writer thread waits.
         before_next_sync: A fault that happens between the next write to the log and its sync.
     """
 
@@ -62,6 +63,7 @@ class Server(Machine):
         self.joins = number >= INITIAL_NODES
         self.node: QueueNode | None = None
         self.before_next_sync: Callable[[], None] | None = None
+        self.write_delay_s = 0.0
         self._cluster = cluster
         self._synced_sizes: dict[int, int] = {}  # By inode.
         self._synced_names: set[str] = set()
@@ -93,7 +95,7 @@ class Server(Machine):
 
     def kill(self, *, loses_power: bool = False) -> None:
         previous = self.directory
-        self.before_next_sync = None
+        self.before_next_sync, self.write_delay_s = None, 0.0
         super().kill()
         # The next process starts on a copy of the directory, which stands for the same disk.
         if (previous / copy_check.IDENTITY_FILE).exists() and not copy_check.is_copy(previous):
@@ -275,7 +277,8 @@ class _WriterThread(Executor):
             else:
                 self._loop.call_later(self._rng.uniform(0.0001, 0.002), future.set_result, result)
 
-        self._loop.call_later(self._rng.uniform(0.0001, 0.008), run)
+        delay_s = self._rng.uniform(0.0001, 0.008) + _current_server().write_delay_s
+        self._loop.call_later(delay_s, run)
         return future
 
 
