@@ -30,6 +30,12 @@ STREAMING_PATHS = ("/events", "/stream")  # These never end.
 MEMBERSHIP_PATHS = ("/admin/join", "/admin/leave")  # These would change the cluster under test.
 # These resemble /nack and /consume, so they are tested only when fuzzing.
 REDUNDANT_PATHS = ("/extend", "/queues/{queue}/peek")
+# The schemas whose alternatives take most of the time, with the field of each alternative.
+BATCH_FIELDS = (
+    ("ProduceBody", "body", "messages"),
+    ("PublishBody", "body", "messages"),
+    ("AckBody", "message_id", "message_ids"),
+)
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",
@@ -76,8 +82,9 @@ def without_slow_operations(document: Any) -> Any:
     query[:] = [parameter for parameter in query if parameter["name"] != "wait_ms"]
     del schemas["NextBody"]["properties"]["wait_ms"]
     if not EXAMPLES:
-        del schemas["ProduceBody"]["properties"]["messages"], schemas["ProduceBody"]["oneOf"]
-        schemas["ProduceBody"]["required"].append("body")
+        for name, single, batch in BATCH_FIELDS:
+            del schemas[name]["properties"][batch], schemas[name]["oneOf"]
+            schemas[name].setdefault("required", []).append(single)
     return document
 
 

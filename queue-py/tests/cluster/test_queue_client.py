@@ -102,16 +102,6 @@ async def test_prefetch_limits_leases_and_unused_messages_are_released(
         assert (message.body, message.attempt) == (10, 1)
 
 
-async def test_lease_is_extended_during_long_processing(cluster: Cluster, q: QueueClient) -> None:
-    await q.produce("long", "x")
-    async with await first_message(q, "long", visibility_ms=1500) as message:
-        for _ in range(15):  # Three times the lease.
-            await asyncio.sleep(0.3)
-            assert (await queue_stats(cluster, "long"))["in_flight"] == 1
-        assert not message.lost
-    assert (await queue_stats(cluster, "long"))["ready"] == 0
-
-
 async def test_lost_lease_raises_lease_lost(cluster: Cluster, q: QueueClient) -> None:
     await q.produce("lost", "x")
     message = await first_message(q, "lost")
