@@ -21,6 +21,7 @@ import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from random import Random
 
 from cache_support.simulated_disks import Host
 from cache_support.simulated_load import Load
@@ -52,15 +53,18 @@ PROCEDURES = (
     "restore_all",
     "revoke_token",
 )
-FAULTS_PER_RUN = 5
-PROCEDURES_PER_RUN = 4
+FAULT_STEPS = 3
 FLUSH_S = 0.2
 FAST_SYNC_S = 0.0002
 STORE_BYTES = 5_000
 
 
 class NodeSimulation:
-    """One run. Consecutive seeds cycle through the modes, and the rest is drawn at random."""
+    """One run.
+
+    The six seeds from each multiple of six use every mode of durability and every procedure, both
+    with and without backups. Everything else is drawn at random.
+    """
 
     def __init__(self, cluster: Servers, seed: int) -> None:
         self.cluster = cluster
@@ -69,6 +73,7 @@ class NodeSimulation:
         self.coverage = cluster.loop.coverage
         self.copies = 1 + seed % 2
         self.durability = ("--fsync=always", "--fsync=interval", "--write_policy=through")[seed % 3]
+        self.procedures = Random(seed // 6).sample(PROCEDURES, len(PROCEDURES))[seed % 6 // 2 :: 3]
         self.may_evict = seed % 5 == 4
         self.load = Load(cluster, may_evict=self.may_evict)
         self._latest_clock_error_s = 0.0  # The furthest that any wall clock has been ahead.
@@ -187,7 +192,7 @@ class NodeSimulation:
         if len(self.members) < 3:
             await self.add_member()
             return
-        host = self.rng.choice(self.members)
+        host = self.cluster.leaving = self.rng.choice(self.members)
         remaining = [member for member in self.members if member is not host]
         removal = asyncio.ensure_future(self._remove(host, remaining, lost=False))
         await self._sometimes_inject_fault()
@@ -337,7 +342,7 @@ class NodeSimulation:
         flags += [f"--store_bytes={STORE_BYTES}"] * self.may_evict
         await cluster.start(rng.choice((3, 3, 4)), *flags)
         self.load.start()
-        steps = ["faults"] * FAULTS_PER_RUN + rng.sample(PROCEDURES, PROCEDURES_PER_RUN)
+        steps = ["faults"] * FAULT_STEPS + self.procedures
         steps += ["overfill"] * 2 * self.may_evict
         for step in rng.sample(steps, len(steps)):
             await asyncio.sleep(rng.uniform(0, 1))
@@ -347,7 +352,7 @@ class NodeSimulation:
                 await self._sometimes_inject_fault()  # This one interrupts the recovery.
             else:
                 await getattr(self, step)()
-            await cluster.until_healthy()
+            await self.load.write_until_healthy()
         await self.load.pause()
         await self.load.read_everywhere()
         await cluster.stop(*self.members)

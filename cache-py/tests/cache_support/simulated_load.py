@@ -160,6 +160,26 @@ class Load:
                 return
             assert started_s <= latest_s, f"{key} is served {started_s - latest_s} s too long"
 
+    async def write_until_healthy(self) -> None:
+        """Write new keys rapidly while the cluster recovers, and require that none is lost.
+
+        Keys are copied within a few milliseconds, which the applications' writes would rarely meet.
+        """
+        recovery = asyncio.ensure_future(self._cluster.until_healthy())
+        acknowledged: dict[str, int] = {}
+        async with self._cluster.client(timeout=10) as cache:
+            while not (recovery.done() or self._may_evict):
+                number = next(self._numbers)
+                values = {f"once{number}:{index}": number for index in range(4)}
+                with suppress(CacheUnavailable):
+                    await cache.set_many(values)
+                    acknowledged |= values
+                await asyncio.sleep(self._rng.uniform(0, 0.02))
+            await recovery
+            lost = acknowledged.items() - (await cache.get_many(acknowledged)).items()
+        assert not lost, f"acknowledged writes are lost: {sorted(lost)}"
+        self._coverage.hit("writes during a recovery", len(acknowledged))
+
     async def read_everywhere(self) -> dict[str, Any]:
         """Read all keys through each member, which must succeed. Return the last results."""
         results = {}

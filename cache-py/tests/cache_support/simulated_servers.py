@@ -56,6 +56,7 @@ class Servers:
 
     Attributes:
         members: The hosts that belong to the cluster, whether or not their nodes are running.
+        leaving: The member that is being removed. Its node refuses to start once it has left.
         flags: Additional flags for every node that starts.
         expects_errors: Whether logged errors and exit statuses are left for the test to check.
         errors: The errors that the nodes have logged.
@@ -65,6 +66,7 @@ class Servers:
         self.loop = loop
         self.root = root
         self.members: list[Host] = []
+        self.leaving: Host | None = None
         self.flags: list[str] = []
         self.expects_errors = False
         self.errors: list[str] = []
@@ -133,7 +135,12 @@ class Servers:
             self._member_flags[host],
             *self.flags,
         ]
-        resources = member.open_member(config.read(flags, {}))
+        try:
+            resources = member.open_member(config.read(flags, {}))
+        except config.ConfigError as error:
+            if host is self.leaving and "has left the cluster" in str(error):
+                return 2
+            raise
         self._cleanup.callback(resources.close)
         await asyncio.sleep(0)  # A process that has crashed during its recovery ends here.
         status = await server.serve(resources, MAX_CONNECTIONS)

@@ -11,6 +11,8 @@ import pytest
 
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from cache_support.simulated_workers import Workers, nodes
+from mesi_cache import CacheUnavailable
 from mesi_cache.core.directory import controller
 from mesi_cache.core.directory.table import Action, Event, State
 from mesi_cache.core.records import Outcome, Record
@@ -19,6 +21,7 @@ from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.step import Step
 from mesi_cache.storage.commit_log import CommitLog
 from mesi_cache.storage.epoch_file import EpochFile
+from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.sim
 
@@ -60,19 +63,20 @@ def test_second_owner_is_not_granted(
     assert_home_halts(tmp_path, "a key with an owner has no other copy", trigger)
 
 
+def reuse_version(_: object, record: Record, *__: object) -> tuple[Outcome, Record]:
+    return Outcome("done", record.version), Record(b"1", record.version)
+
+
 @pytest.mark.parametrize("source", ["load", "timer"])
 def test_version_is_not_reused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:
-    def evaluate(_: object, record: Record, *__: object) -> tuple[Outcome, Record]:
-        return Outcome("done", record.version), Record(b"1", record.version)
-
     async def trigger(cluster: Servers, home: Host, other: Host) -> None:
         if source == "timer":  # The write is evaluated when the paused owner's lease expires.
             assert await write(cluster, other, home) == 200
             assert other.process is not None
             other.process.pause()
-        monkeypatch.setattr(controller, "evaluate", evaluate)
+        monkeypatch.setattr(controller, "evaluate", reuse_version)
         assert await write(cluster, home, home) in (0, 503)
 
     assert_home_halts(tmp_path, "a write increases the version by one", trigger)
@@ -103,3 +107,25 @@ def test_chosen_view_is_not_forgotten(tmp_path: Path, monkeypatch: pytest.Monkey
         cluster.members[-1].kill()
 
     assert_home_halts(tmp_path, "the chosen view and the promise", trigger, size=3)
+
+
+def test_embedded_node_serves_nothing_until_it_is_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    workers = Workers(monkeypatch)
+
+    async def main(_: StreamLoop) -> None:
+        worker = await workers.start(*nodes(1, tmp_path))
+        cache = worker.cache
+        await worker.call(cache.set("cached", 1))
+        with monkeypatch.context() as patch:
+            patch.setattr(controller, "evaluate", reuse_version)
+            with pytest.raises(CacheUnavailable):
+                await worker.call(cache.set("broken", 1))
+        with pytest.raises(CacheUnavailable):
+            await worker.call(cache.get("cached"))
+        await worker.call(cache.stop())
+        await worker.call(cache.start())
+        assert await worker.call(cache.get_many(["cached", "broken"])) == {"cached": 1}
+
+    workers.run(main, seed=0)

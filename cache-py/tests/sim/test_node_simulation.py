@@ -18,13 +18,13 @@ REQUIRED_EVENTS = (
     *("read", "write", "cas", "mismatches", "incr", "delete"),
     *("definite failures", "unknown outcomes", "expiries", "evictions"),
     *("failovers", "outdated directories", "lost disks detected"),
-    *("unsynced bytes lost", "deletions undone"),
+    *("unsynced bytes lost", "deletions undone", "writes during a recovery"),
 )
 MAX_EXTRA_SEEDS = 30
 
 
 def test_guarantees_hold_through_faults_and_procedures(tmp_path: Path) -> None:
-    coverage, seed_range = Coverage(), seeds(6)  # Six seeds include each combination of modes.
+    coverage, seed_range = Coverage(), seeds(6)
     for seed in range(seed_range.start, seed_range.stop + MAX_EXTRA_SEEDS):
         if seed >= seed_range.stop and all(coverage[event] for event in REQUIRED_EVENTS):
             break

@@ -222,6 +222,17 @@ async def test_fsync_always_syncs_rotated_segments(
     await running.crash()
 
 
+async def test_log_is_synced_before_a_save(tmp_path: Path) -> None:
+    """Recovery would otherwise undo a write whose saved outcome reports it as done."""
+    running = RunningMemory(_config(tmp_path, "--fsync=always"))
+    memory = running.memory
+    await memory.cancel_tasks()  # Only the save can sync the log now.
+    position = memory.append([_entry(1)])
+    assert await memory.checkpoints.save()
+    assert memory.log.committed == position
+    await running.crash()
+
+
 async def test_write_through_commits_only_after_save(tmp_path: Path) -> None:
     running = RunningMemory(_config(tmp_path, "--write_policy=through"))
     position = running.memory.append([_entry(1)])
@@ -421,6 +432,7 @@ async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
     last = memory.append([_entry(3)])  # Does not fit, so it is buffered.
     await asyncio.sleep(0.05)
     assert memory.log.committed == last - 1
+    assert not await memory.checkpoints.save()  # Recovery would replace the record with version 2.
     disk.free = 1 << 20
     await wait_committed(last)
     await node.crash()
