@@ -153,6 +153,7 @@ class Store:
         elif not file.exists():
             raise CorruptStoreError("the file is missing, although this node has run before")
         DiskReserve(data_dir.path).release_for_startup()
+        _sync_wal(file)
         with ExitStack() as cleanup:
             commit_counter = CommitCounter(data_dir.path)
             cleanup.callback(commit_counter.close)
@@ -554,6 +555,18 @@ def _connect(file: Path) -> sqlite3.Connection:
         connection.close()
         raise
     return connection
+
+
+def _sync_wal(file: Path) -> None:
+    """Make a commit durable whose sync was interrupted by the death of the previous process.
+
+    SQLite reads such a commit from the page cache. The node then acknowledges its entries, so they
+    must survive a power failure.
+    """
+    wal_file = file.with_name(f"{file.name}-wal")
+    if wal_file.exists():
+        with wal_file.open("r+b") as wal:  # Windows syncs only files that are open for writing.
+            files.sync(wal.fileno())
 
 
 def _create_store(file: Path, owner: Owner, data_dir: DataDir[Identity]) -> None:

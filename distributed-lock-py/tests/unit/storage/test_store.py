@@ -89,6 +89,24 @@ async def test_reopened_store_contains_all_writes(tmp_path: Path) -> None:
         await reopened.close()
 
 
+async def test_commits_of_a_killed_process_are_synced_before_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Store.open(tmp_path / "running", OWNER)
+    await submit_and_wait(store, sample_writes()[:1])
+    killed = shutil.copytree(
+        tmp_path / "running", tmp_path / "killed", ignore=shutil.ignore_patterns("lock", "*-shm")
+    )
+    await store.close()
+    synced = []
+    monkeypatch.setattr(store_module.files, "sync", lambda fd: synced.append(os.fstat(fd)))
+    store = Store.open(killed, OWNER)
+    assert len(store.restored.entries) == 8
+    wal = (killed / "raft.sqlite3-wal").stat()
+    assert any(os.path.samestat(wal, status) for status in synced)
+    await store.close()
+
+
 async def test_queued_writes_share_one_transaction(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     commit_count = 0
