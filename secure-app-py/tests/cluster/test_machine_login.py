@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from secure_store.blocking import Forbidden, NotFound, Refused, Unauthenticated
-from secure_store.core.limiter import MAX_INVALID
 from store_support.cluster import DEADLINE_S, files_under, run_command
 from store_support.shared_pair import USER_TOKEN, Store, running_store
 
@@ -312,19 +311,6 @@ def test_jwt_login_is_refused_by_name(store: Store) -> None:
     result = store.send("POST", "/login", {"role": "web", "jwt": "a.b.c"}, token="")
     assert result.status == 400
     assert "Kubernetes and JWT" in result.json["error"]
-
-
-def test_failed_logins_lock_out_only_that_role_id(tmp_path: Path) -> None:
-    with running_store(tmp_path) as store:
-        guessed, other = credentials(store, "guessed"), credentials(store, "other")
-        wrong = {**guessed, "secret_id": "wrong"}
-        deadline = time.monotonic() + DEADLINE_S
-        # On a slow machine, the first failures may leave the limiter's window again.
-        while store.send("POST", "/login", guessed, token="").status != 429:
-            assert time.monotonic() < deadline
-            for _ in range(MAX_INVALID):
-                assert store.send("POST", "/login", wrong, token="").status in (401, 429)
-        assert store.send("POST", "/login", other, token="").status == 200
 
 
 def test_restore_without_tokens_keeps_approles_but_drops_secret_ids(

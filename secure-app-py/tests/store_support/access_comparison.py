@@ -8,7 +8,6 @@ import json
 from dataclasses import dataclass
 from itertools import product
 from math import inf
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -27,12 +26,11 @@ from store_support.access_model import (
     Token,
     matches,
 )
-from store_support.cluster import DEADLINE_S
-from store_support.in_process_pair import NODES, InProcessPair
-from testkit.cluster import until
+from store_support.simulated_pair import ADMIN_TOKEN, SimulatedPair
 
 # The test's own token. Its role is never changed, and it writes the keys that watches receive.
-OBSERVER = StaticToken("observer", "observer-0123456789abcdefghij")
+OBSERVER = StaticToken("observer", ADMIN_TOKEN)
+NODES = (0, 1)
 OBSERVER_POLICY = [Rule("*", verb) for verb in VERBS]
 STATIC_NAMES = ("ops", "lead", "ana")
 ROLES = ("admin", "user", "red", "blue", "green")
@@ -80,8 +78,11 @@ class Watch:
 class Comparison:
     """One run. Each step checks its own outcome, and then some tokens and all open watches."""
 
-    def __init__(self, pair: InProcessPair, seed: int) -> None:
+    def __init__(self, pair: SimulatedPair, seed: int) -> None:
         self.pair, self.random = pair, Random(seed)
+        self.primary = 0  # An index into `pair.nodes`, like every `node` in this module.
+        self.clocks = pair.freeze_cluster_time()
+        pair.expected_errors.append("cannot reload the")
         statics = {StaticToken(name, f"{name}-secret"): Roles(["admin"]) for name in STATIC_NAMES}
         policies = {role: self._random_rules() for role in ROLES[2:]}
         self.files = [
@@ -118,13 +119,12 @@ class Comparison:
             self.restart: 1,
             self.fail_over: 1,
         }
-        for node in reversed(NODES):
+        for node in NODES:
             self._write_files(node)
-            await self.pair.start(node)
-        await self.pair.wait_in_step()
+        await self.pair.start()
         for step in self.random.choices(list(weights), list(weights.values()), k=step_count):
             print(step.__name__)
-            self._at(self.pair.primary)
+            self._at(self.primary)
             await step()
             await self._check_watches()
             await self._check_tokens(self.random.choices(list(self.secrets), k=8))
@@ -141,17 +141,14 @@ class Comparison:
             caller.uses_left -= 1
 
     async def _wait_for_replicated_roles(self) -> None:
-        self.model.replicate_roles(self.files[self.pair.primary])
+        self.model.replicate_roles(self.files[self.primary])
 
         def has_roles(node: int) -> bool:
-            _, stored = read_removed_tokens(self.pair.nodes[node].view)
+            _, stored = read_removed_tokens(self.pair.nodes[node].node.view)
             actual = {name.removeprefix("file:"): set(map(Roles, stored[name])) for name in stored}
             return actual == self.model.removed_roles
 
-        async def is_replicated() -> bool:
-            return all(map(has_roles, NODES))
-
-        await until(is_replicated, "the replicated roles", timeout_s=DEADLINE_S, poll_s=0.01)
+        await self.pair.until(lambda: all(map(has_roles, NODES)))
 
     async def _check_tokens(self, callers: list[Caller]) -> None:
         await self._wait_for_replicated_roles()
@@ -159,13 +156,15 @@ class Comparison:
 
     async def _check_token(self, caller: Caller) -> None:
         is_limited = isinstance(caller, Token) and caller.uses_left != inf
-        node = self.pair.primary if is_limited else self.random.choice(NODES)
+        node = self.primary if is_limited else self.random.choice(NODES)
         model, key = self._at(node), self.random.choice(self.model.keys)
         verbs = None
         if model.is_valid(caller):
             verbs = [verb for verb in VERBS if model.allows(caller, verb, key)]
         self._use(caller)
-        result = await self.pair.send(node, self.secrets[caller], "GET", f"/capabilities?key={key}")
+        result = await self.pair.request(
+            self.pair.nodes[node], "GET", f"/capabilities?key={key}", token=self.secrets[caller]
+        )
         assert result.status in ((401, 429) if verbs is None else (200,)), (node, caller, result)
         assert result.json.get("verbs") == verbs, (node, caller, key, result)
 
@@ -188,15 +187,18 @@ class Comparison:
         self.watches.remove(watch)
 
     async def _send_as_observer(self, path: str, body: Any) -> None:
-        result = await self.pair.send(self.pair.primary, OBSERVER.secret, "POST", path, body)
-        assert result.status == 200, result
-        await self.pair.wait_in_step()
+        result = await self.pair.request(
+            self.pair.nodes[self.primary], "POST", path, body, token=OBSERVER.secret
+        )
+        assert (result.status, result.is_degraded) == (200, False), result
 
     async def _attempt(
         self, caller: Caller, is_allowed: bool, method: str, path: str, body: Any = None
     ) -> Any:
         """Send a request, and check that it is rejected unless `is_allowed`. Return its body."""
-        result = await self.pair.send(self.pair.primary, self.secrets[caller], method, path, body)
+        result = await self.pair.request(
+            self.pair.nodes[self.primary], method, path, body, token=self.secrets[caller]
+        )
         print("   ", caller, method, path, body, result.status)
         assert result.status in ((200, 404) if is_allowed else (403,)), result
         self._use(caller)
@@ -270,7 +272,7 @@ class Comparison:
             permissions = self._permissions()
             model.adopt(caller, name)
             assert self._permissions() <= permissions, "the model's adoption added a permission"
-            await self.pair.wait_in_step()
+            await self.pair.until_ready()
             await self._check_tokens(list(self.secrets))
 
     def _permissions(self) -> set[tuple[Token, str, str]]:
@@ -323,7 +325,9 @@ class Comparison:
             return
         secret_id = self.random.choice(self.model.secret_ids[-5:])
         body = {name: self.credentials[secret_id][name] for name in ("role_id", "secret_id")}
-        result = await self.pair.send(self.pair.primary, "", "POST", "/login", body)
+        result = await self.pair.request(
+            self.pair.nodes[self.primary], "POST", "/login", body, token=""
+        )
         if self.model.may_log_in(secret_id):
             assert result.status == 200, (secret_id, result)
             self._remember(self.model.log_in(secret_id, LOGIN_TTL_MS), result.json)
@@ -342,7 +346,7 @@ class Comparison:
                 self.model.stored_policies[role] = rules
 
     def _write_files(self, node: int) -> None:
-        files, root = self.files[node], self.pair.root
+        files, host = self.files[node], self.pair.nodes[node]
         files.load()
         tokens = [
             {
@@ -354,14 +358,8 @@ class Comparison:
         ]
         policies = {role: _encode_rules(rules) for role, rules in files.policies.items()}
         for name, content in (("tokens", tokens), ("policies", policies)):
-            self._replace_file(root / f"{name}{node}.json", json.dumps(content))
-        if node in self.pair.send_sighup:
-            self.pair.send_sighup[node]()
-
-    @staticmethod
-    def _replace_file(path: Path, text: str) -> None:
-        path.with_suffix(".new").write_text(text)
-        path.with_suffix(".new").replace(path)
+            self.pair.write_file(host, f"{name}.json", json.dumps(content))
+        host.send_sighup()
 
     def _random_nodes(self) -> tuple[int, ...]:
         return self.random.choice((NODES, NODES, NODES, (0,), (1,)))
@@ -393,8 +391,8 @@ class Comparison:
     async def damage_files(self) -> None:
         node = self.random.choice(NODES)
         for name in ("tokens", "policies"):
-            self._replace_file(self.pair.root / f"{name}{node}.json", "[{")
-        self.pair.send_sighup[node]()
+            self.pair.write_file(self.pair.nodes[node], f"{name}.json", "[{")
+        self.pair.nodes[node].send_sighup()
         await self._check_tokens(list(self.secrets))
         self._write_files(node)
 
@@ -402,9 +400,9 @@ class Comparison:
 
     async def advance_time(self) -> None:
         self.model.now_ms += self.random.choice((10, 30, 30, 60, 1440)) * MINUTE_MS
-        self.pair.clocks.elapsed_ms = self.model.now_ms
+        self.clocks.elapsed_ms = self.model.now_ms
         await self._check_tokens(list(self.secrets))
-        # An idle stream sleeps in real time. A new token makes the nodes check all streams.
+        # An idle stream does not follow the frozen clocks. A new token makes the nodes check all streams.
         await self._send_as_observer("/tokens", {"roles": ["user"], "ttl_ms": 1})
 
     async def open_watch(self) -> None:
@@ -412,7 +410,9 @@ class Comparison:
         self._at(node)
         caller = self._random_caller()
         if isinstance(caller, StaticToken) or caller.uses_left == inf:
-            response = await self.pair.open(node, self.secrets[caller], "GET", "/watch?prefix=")
+            response = await self.pair.open(
+                self.pair.nodes[node], "GET", "/watch?prefix=", token=self.secrets[caller]
+            )
             assert response.status == 200
             await response.content.readuntil(b": connected\n\n")
             self.watches.append(Watch(node, caller, response))
@@ -420,23 +420,20 @@ class Comparison:
             self.watches.pop(0).response.close()
 
     async def _stop(self, *nodes: int) -> None:
-        await self.pair.stop(*nodes)
+        await self.pair.stop(*(self.pair.nodes[node] for node in nodes))
         for watch in [watch for watch in self.watches if watch.node in nodes]:
             await self._expect_end(watch)
 
     async def restart(self) -> None:
         nodes = self._random_nodes()
         await self._stop(*nodes)
-        for node in sorted(nodes, key=lambda node: node == self.pair.primary):
-            await self.pair.start(node)
-        await self.pair.wait_in_step()
+        await self.pair.start()
         await self._check_tokens(list(self.secrets))
 
     async def fail_over(self) -> None:
         """Stop the primary, promote the replica, and let the old primary rejoin."""
-        old_primary = self.pair.primary
-        await self._stop(old_primary)
-        await self.pair.promote_replica()
-        await self.pair.start(old_primary)
-        await self.pair.wait_in_step()
+        await self._stop(self.primary)
+        self.primary = 1 - self.primary
+        assert (await self.pair.promote(self.pair.nodes[self.primary])).status == 200
+        await self.pair.start()
         await self._check_tokens(list(self.secrets))

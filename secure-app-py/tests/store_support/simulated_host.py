@@ -20,12 +20,13 @@ from typing import Any, cast
 from unittest import mock
 
 from secure_store import server
+from secure_store.node.node import StoreNode
 from secure_store.storage import audit_log, connection
 from secure_store.storage.audit_files import Sink
 from secure_store.transport import link
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
 from secure_store.witness import server as witness_server
-from testkit.sim.machines import Machine, current_machine, simulated_system
+from testkit.sim.machines import START_TIME_S, Machine, current_machine, simulated_system
 from testkit.sim.streams import Server, StreamLoop
 from testkit.sim.virtual_loop import current_process
 
@@ -43,7 +44,8 @@ class Host(Machine):
             directory, it survives `erase`.
         flags: Additional flags for the next start, by name.
         log: The messages that its processes have logged at level INFO or above, with their times.
-        send_sighup: The running process's handler of SIGHUP.
+        sighup_handler: The running process's handler of SIGHUP.
+        node: The latest node that has started, for the state that no route shows.
     """
 
     def __init__(
@@ -59,7 +61,8 @@ class Host(Machine):
         self.files = root / name
         self.flags: dict[str, str] = {}
         self.log: list[tuple[float, str]] = []
-        self.send_sighup: Callable[[], None] = lambda: None
+        self.sighup_handler: Callable[[], None] = lambda: None
+        self.node: StoreNode
         self.append_only_files = ["audit/audit.log"]
         self.files.mkdir()
 
@@ -80,17 +83,43 @@ class Host(Machine):
         if self.process is not None:
             self.process.resume()
 
+    def send_sighup(self) -> None:
+        """Send SIGHUP. The process handles it before this method returns."""
+        if self.process is not None:
+            self.process.context.copy().run(self.sighup_handler)
+
     def bind(self, port: int) -> socket.socket:
         """Return the part of a bound socket that the simulated network uses."""
         return cast(socket.socket, SimpleNamespace(getsockname=lambda: (self.address, port)))
+
+
+class ManualClocks(HostClocks):
+    """Clocks that stand still between changes to `elapsed_ms`."""
+
+    elapsed_ms = 0
+
+    def wall_ms(self) -> float:
+        return START_TIME_S * 1000 + self.elapsed_ms
+
+    def monotonic_ms(self) -> float:
+        return self.elapsed_ms
 
 
 def _current_host() -> Host:
     return cast(Host, current_machine())
 
 
+def _install_sighup_handler(_: asyncio.Event, handler: Callable[[], None]) -> None:
+    _current_host().sighup_handler = handler
+
+
 def _boot_id(_: HostClocks) -> str:
     return str(_current_host().power_failures)
+
+
+def _create_node(*arguments: Any, **options: Any) -> StoreNode:
+    _current_host().node = node = StoreNode(*arguments, **options)
+    return node
 
 
 class _Listener:
@@ -138,12 +167,6 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
 
     An error in the log ends the run, unless it contains one of `expected_errors`.
     """
-
-    def install_sighup_handler(_: asyncio.Event, handler: Callable[[], None]) -> None:
-        host = _current_host()
-        process = host.process
-        host.send_sighup = lambda: process.context.copy().run(handler) if process else None
-
     with ExitStack() as stack:
 
         def create_sink(path: Path) -> Sink:
@@ -155,10 +178,10 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
         stack.callback(logger.removeHandler, collector)
         logger.setLevel(logging.INFO)
         logger.addHandler(collector)
-        hooks = {"Listener": _Listener, "install_sighup_handler": install_sighup_handler}
+        hooks = {"Listener": _Listener, "install_sighup_handler": _install_sighup_handler}
         for patch in (
             simulated_system(loop, rng, "secure_store", THREADED_MODULES, syncs_files=True),
-            mock.patch.multiple(server, **hooks),
+            mock.patch.multiple(server, StoreNode=_create_node, **hooks),
             mock.patch.multiple(witness_server, **hooks),
             mock.patch.object(audit_log, "Sink", create_sink),
             mock.patch.object(HostClocks, "boot_id", _boot_id),

@@ -18,6 +18,7 @@ from pathlib import Path
 from random import Random
 from subprocess import CompletedProcess
 from typing import Any, NamedTuple, TypeVar
+from unittest import mock
 
 import aiohttp
 
@@ -26,10 +27,11 @@ from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.storage.keyring import make_master_key
 from secure_store.storage.static_access import AccessFiles
 from secure_store.transport.tls import Tls, make_certificate
+from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.witness import config as witness_config
 from secure_store.witness import server as witness_server
 from store_support.cluster import run_command
-from store_support.simulated_host import Host, simulated_hosts
+from store_support.simulated_host import Host, ManualClocks, simulated_hosts
 from testkit.sim.streams import StreamLoop, run_streaming
 
 T = TypeVar("T")
@@ -128,6 +130,13 @@ class SimulatedPair:
         """Make a host present a certificate from `create_certificate`."""
         for suffix in (".key", ".crt"):
             certificate.with_suffix(suffix).replace(host.files / f"node{suffix}")
+
+    def freeze_cluster_time(self) -> ManualClocks:
+        """Let TTLs elapse only when the caller moves the result. Call this before `start`."""
+        clocks = ManualClocks()
+        create_clock = functools.partial(ClusterClock, host=clocks)
+        self._stack.enter_context(mock.patch.object(server, "ClusterClock", create_clock))
+        return clocks
 
     # Processes
 

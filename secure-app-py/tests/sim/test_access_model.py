@@ -1,0 +1,27 @@
+"""Compare a real pair with the model in `store_support/access_model.py`.
+
+`SIM_SEEDS` sets the number of seeds.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from secure_store.api import login
+from store_support.access_comparison import Comparison
+from store_support.simulated_pair import SimulatedPair, simulated
+from testkit.sim import seeds
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+STEP_COUNT = 120
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+@simulated(is_started=False)
+async def test_store_agrees_with_the_model(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    # The lockout after failed logins is not part of the model.
+    monkeypatch.setattr(login, "MAX_INVALID", STEP_COUNT)
+    await Comparison(pair, seed).run(STEP_COUNT)
