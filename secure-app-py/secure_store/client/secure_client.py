@@ -67,7 +67,8 @@ class SecureClient(CredentialMethods):
         persist_s: The earlier name of `timeout`.
         read_from: Which node serves reads. With `"prefer_primary"`, the replica serves keys while
             the primary is unavailable, unless it may lack data that this client has already seen.
-            With `"primary"`, reads are linearizable and fail without the primary. With `"any"`, the
+            With `"primary"`, reads fail without the primary. They are linearizable, unless the pair
+            has no witness and a replaced primary has not reached the new one yet. With `"any"`, the
             replica may always serve them.
 
     Raises:

@@ -125,7 +125,7 @@ async def test_watch_misses_and_repeats_nothing_when_primary_restarts(pair: Simu
         assert (await anext(changes)).kind == "lost"  # The stream is now open.
         await store.set("k", "before")
         headers = {"Last-Event-ID": (await anext(changes)).id}
-        # Without its replica, the restarted primary cannot tell which records were decided.
+        # Without its replica, the restarted primary cannot know which records were decided.
         b.pause()
         a.kill()
         a.start()

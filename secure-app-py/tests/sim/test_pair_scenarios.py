@@ -135,7 +135,7 @@ async def test_unsafe_promotion_needs_force_and_quarantines(pair: SimulatedPair)
 
 @simulated()
 async def test_old_primary_restarts_after_its_log_was_shortened(pair: SimulatedPair) -> None:
-    """Its audit log names a record that it has quarantined, which is no sign of a rollback."""
+    """An audit entry for a quarantined record must not count as a sign of a rollback."""
     a, b = pair.nodes
     b.kill()
     assert (await pair.set(a, "lone", 1)).is_degraded
@@ -249,6 +249,33 @@ async def test_empty_node_with_pinned_peer_reports_no_missing_state(pair: Simula
 
 
 # The audit log
+
+
+@simulated()
+async def test_entries_survive_power_loss_within_their_bounds(pair: SimulatedPair) -> None:
+    """A denial is durable before its response, and reads within 0.1 s, with one fsync for all."""
+    a = pair.a
+
+    async def survivors_of_power_loss() -> list[str]:
+        a.kill(loses_power=True)
+        keys = [entry["key"] for entry in pair.audit_entries(a) if "key" in entry]
+        await pair.start()
+        return keys
+
+    pair.write_tokens(a, {"reader": "user"})
+    a.send_sighup()
+    denial = await pair.request(a, "POST", "/set", {"key": "denied", "value": 1}, token="reader")
+    assert denial.status == 403
+    assert await survivors_of_power_loss() == ["denied"]
+
+    await asyncio.sleep(0.5)  # All earlier entries are durable by now.
+    started_s = pair.loop.time()
+    fsyncs = (await pair.get(a, "/metrics")).json["audit_fsyncs"]
+    for _ in range(20):
+        await pair.get(a, "/get?key=read")
+    await asyncio.sleep(started_s + 0.105 - pair.loop.time())
+    assert (await pair.get(a, "/metrics")).json["audit_fsyncs"] == fsyncs + 1
+    assert await survivors_of_power_loss() == ["denied"] + ["read"] * 20
 
 
 @simulated()

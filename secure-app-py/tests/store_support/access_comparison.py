@@ -402,7 +402,7 @@ class Comparison:
         self.model.now_ms += self.random.choice((10, 30, 30, 60, 1440)) * MINUTE_MS
         self.clocks.elapsed_ms = self.model.now_ms
         await self._check_tokens(list(self.secrets))
-        # An idle stream does not follow the frozen clocks. A new token makes the nodes check all streams.
+        # An idle stream does not notice the jump. A new token makes the nodes check all streams.
         await self._send_as_observer("/tokens", {"roles": ["user"], "ttl_ms": 1})
 
     async def open_watch(self) -> None:

@@ -7,7 +7,7 @@ has a witness. The simulation checks that:
 * The clients' history is linearizable, and both nodes end with every acknowledged write.
 * Each epoch has one primary, which serves no read once a later primary has.
 * Both audit logs match the peer's anchors, and together record every acknowledged write.
-* Revoked tokens stay rejected, and changes to the tokens and policies files take effect.
+* Revoked and expired tokens stay rejected, and changed tokens and policies files take effect.
 * No process halts or logs an error, and `doctor` finds the stored data intact.
 
 Replay a seed with `python -m store_support.node_simulation SEED`, in the tests directory.
@@ -46,6 +46,7 @@ FAULTS = (
     "clock step",
     "client trouble",
 )
+TOKEN_TTL_MS = 200
 RELOAD_S = 2.0  # The time within which a changed file takes effect.
 
 
@@ -59,6 +60,7 @@ class NodeSimulation:
         self.workload = Workload(pair, rng, self.coverage)
         self.has_witness = pair.witness in pair.hosts
         self.revoked_tokens: list[str] = []
+        self.expired_tokens: list[str] = []
         self.audited_keys: set[str] = set()  # From the audit logs that `check_disk` has read.
 
     # Faults
@@ -178,13 +180,21 @@ class NodeSimulation:
             self.coverage.hit("revocations")
         await fault
 
-    async def check_revocations(self) -> None:
-        """Check that no primary accepts a revoked token. A disconnected replica may."""
-        for token in self.revoked_tokens:
+    async def expire_token(self) -> None:
+        primary = await self.pair.until_ready()
+        body = {"roles": ["user"], "ttl_ms": TOKEN_TTL_MS}
+        token = (await self.pair.request(primary, "POST", "/tokens", body)).json["token"]
+        await asyncio.sleep(2 * TOKEN_TTL_MS / 1000)
+        await self.expect(token, "/whoami", 401)
+        self.expired_tokens.append(token)
+
+    async def check_invalid_tokens(self) -> None:
+        """Check that no primary accepts a revoked or expired token. A disconnected replica may."""
+        for token in (*self.revoked_tokens, *self.expired_tokens):
             for node in self.pair.nodes:
                 path, headers = "/get?key=x", {"X-Read-From": "primary"}
                 reply = await self.pair.request(node, "GET", path, None, headers, token=token)
-                assert reply.status in (0, 401, 421, 429, 503), f"{node} accepts a revoked token"
+                assert reply.status in (0, 401, 421, 429, 503), f"{node} accepts an invalid token"
 
     async def reload_access_files(self) -> None:
         pair = self.pair
@@ -236,6 +246,7 @@ class NodeSimulation:
         for host in pair.hosts:
             host.erase()
         self.run_command(source, "restore", "--from=backup")
+        self.expired_tokens.clear()  # After a restore, expiry depends on the wall clock.
         pair.assign_flags(primary=source)
         for host in pair.hosts:
             host.start()
@@ -243,7 +254,7 @@ class NodeSimulation:
         await pair.until_written(await pair.until_ready(), "restored", 1)
         for node in pair.nodes:
             await self.workload.check_ledger(node)
-        await self.check_revocations()
+        await self.check_invalid_tokens()
         self.coverage.hit("restores")
 
     # Checks of the disks
@@ -279,13 +290,14 @@ class NodeSimulation:
         self.workload.start()
         steps = [partial(self.inject_fault, fault) for fault in FAULTS]
         steps += [self.promote, self.stop_primary, self.replace_replica, self.rotate_keys]
-        steps += [self.revoke_token, self.reload_access_files, self.renew_certificate]
+        steps += [self.revoke_token, self.expire_token]
+        steps += [self.reload_access_files, self.renew_certificate]
         steps += [self.replace_witness] * self.has_witness
         for step in rng.sample(steps, step_count or len(steps)):
             await asyncio.sleep(rng.uniform(0, 0.6))
             pair.note(getattr(step, "__name__", "fault"))
             await step()
-            await self.check_revocations()
+            await self.check_invalid_tokens()
         await self.workload.stop()
         await self.workload.check(await pair.until_ready())
         await self.restore_backup(rng.choice(pair.nodes))

@@ -197,7 +197,7 @@ class SimulatedPair:
         return [json.loads(line) for line in lines[:-1]]
 
     def remove_anchors(self, node: Host) -> None:
-        """Remove a node's checkpoints of its peer, as the operator does who replaces the peer."""
+        """Remove a node's checkpoints of its peer, which is a step of replacing the peer."""
         self.anchors_path(node).unlink(missing_ok=True)
 
     def anchors_path(self, node: Host) -> Path:
@@ -280,7 +280,7 @@ class SimulatedPair:
         return await self.request(node, "POST", "/admin/promote", {"force": force})
 
     async def status(self, node: Host) -> dict[str, Any]:
-        """Return the body of `GET /status`, or {} if the node does not respond at once."""
+        """Return the body of `GET /status`, or {} if the node does not respond in 0.5 s."""
         reply = await self.request(node, "GET", "/status", timeout_s=0.5)
         return reply.json if reply.status == 200 else {}
 

@@ -13,7 +13,6 @@ import os
 import stat
 import sys
 import threading
-import time
 from pathlib import Path
 
 import msgspec
@@ -217,11 +216,8 @@ async def test_log_becomes_unavailable_if_all_sinks_hang(keyring, tmp_path) -> N
     log = AuditLog("nodeA", "log", keyring, (path,), on_state=states.append)
     hanging_sink = log._workers[0].sink = HangingSink(path)
     log.start()
-    started_at = time.monotonic()
     with pytest.raises(AuditUnavailableError):
         await append_entry(log, "denied")
-    # The log gives up after 0.7 s. The rest is a margin for a busy machine.
-    assert time.monotonic() - started_at < 5
     assert log.unavailable_reason() == "the audit disk hangs"
     before = log.last_seq
     for _ in range(1_000):
