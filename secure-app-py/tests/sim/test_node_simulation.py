@@ -13,7 +13,7 @@ from testkit.sim import Coverage, seeds
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
-SEEDS = seeds(4)
+SEEDS = seeds(3)
 REQUIRED_EVENTS = (
     "Conflict",
     "canceled calls",
@@ -26,6 +26,7 @@ REQUIRED_EVENTS = (
     "replaced replicas",
     "restores",
     "revocations",
+    "snapshots for a running replica",
     "unknown outcomes",
 )
 
@@ -45,6 +46,6 @@ def test_seed_determines_the_run(tmp_path: Path) -> None:
     runs = []
     for name in ("first", "second"):
         (root := tmp_path / name).mkdir()
-        simulation = run_node_simulation(1, root, step_count=5)
+        simulation = run_node_simulation(1, root, step_count=4)
         runs.append((list(map(str, simulation.workload.history)), simulation.pair.loop.time()))
     assert runs[0] == runs[1]

@@ -146,6 +146,29 @@ class NodeSimulation:
         await self.pair.start()
         self.workload.are_reads_current = True
 
+    async def outrun_replica(self) -> None:
+        """Cut off a running replica until the log is trimmed, so that it needs a snapshot."""
+        pair = self.pair
+        primary = await pair.until_ready()
+        replica = pair.other(primary)
+
+        def count_snapshots() -> int:
+            return sum("snapshot: installing" in message for _, message in replica.log)
+
+        snapshots = count_snapshots()
+        await pair.until_written(primary, "outrun", "old")
+        assert await pair.read(replica, "outrun") == "old"
+        pair.partition(replica)
+        await pair.until_written(primary, "outrun", "new")
+        for _ in range(2):  # The primary trims a batch of records when it applies the next one.
+            await self.workload.burst(0.01)
+            await asyncio.sleep(0.6)
+        pair.loop.net.heal()
+        await self.maybe_inject_fault()
+        await pair.until_ready()
+        self.coverage.hit("snapshots for a running replica", count_snapshots() > snapshots)
+        assert [await pair.read(node, "outrun") for node in pair.nodes] == ["new", "new"]
+
     async def replace_replica(self) -> None:
         pair = self.pair
         primary = await pair.until_ready()
@@ -281,9 +304,8 @@ class NodeSimulation:
 
     # The run
 
-    async def run(self, step_count: int | None) -> None:
+    async def run(self, mode: str, step_count: int | None) -> None:
         pair, rng = self.pair, self.rng
-        mode = rng.choice(("available", "available", "strict"))
         pair.a.flags["replication"] = mode
         self.coverage.hit(f"{mode} runs")
         await pair.start()
@@ -293,6 +315,7 @@ class NodeSimulation:
         steps += [self.revoke_token, self.expire_token]
         steps += [self.reload_access_files, self.renew_certificate]
         steps += [self.replace_witness] * self.has_witness
+        steps += [self.outrun_replica] * (mode == "available")
         for step in rng.sample(steps, step_count or len(steps)):
             await asyncio.sleep(rng.uniform(0, 0.6))
             pair.note(getattr(step, "__name__", "fault"))
@@ -309,19 +332,20 @@ class NodeSimulation:
 
 
 def run_node_simulation(seed: int, root: Path, step_count: int | None = None) -> NodeSimulation:
-    """Run the simulation in an empty directory. Odd seeds have a witness.
+    """Run the simulation in an empty directory.
 
-    By default, every fault and every procedure occurs. `step_count` limits their number.
+    Odd seeds have a witness, and every third seed uses `strict` mode. By default, every fault and
+    every procedure occurs. `step_count` limits their number.
     """
     rng = Random(seed)
 
     async def script(pair: SimulatedPair) -> NodeSimulation:
         simulation = NodeSimulation(pair, rng)
-        await simulation.run(step_count)
+        await simulation.run("strict" if seed % 3 == 2 else "available", step_count)
         return simulation
 
     # With these limits, a short run trims the log, sends snapshots and writes checkpoints.
-    limits = {"MAX_LOG_RECORDS": rng.choice((10, 100)), "CHECKPOINT_BYTES": 256 << 10}
+    limits = {"MAX_LOG_RECORDS": 100 if seed % 5 == 4 else 5, "CHECKPOINT_BYTES": 256 << 10}
     try:
         with mock.patch.multiple(writer, **limits):
             return simulate(root, rng, script, has_witness=seed % 2 == 1)
