@@ -373,6 +373,7 @@ async def test_token_revocation_cascades_and_uses_are_counted(
             ) as unknown_client:
                 assert (await http_get(unknown_client, "/list")).body == revoked_reply.body
         assert (await http_get(child, "/list")).status == 401
+        assert (await http_get(child, "/get?key=a")).status == 401  # This uses the token cache.
     assert (await http_request(admin, "DELETE", "/tokens", {"accessor": accessor})).status == 404
     limited_client, _ = await new_token(cluster, admin, roles=["user"], uses=2)
     async with limited_client:
