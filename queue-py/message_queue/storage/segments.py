@@ -190,7 +190,8 @@ def truncate_file(path: Path, size: int) -> None:
 
 def sync_file(path: Path) -> None:
     """Sync a file that is not open."""
-    with path.open("r+b") as file:  # Windows syncs only files that are open for writing.
+    # Windows syncs only files that are open for writing. Elsewhere, the file may be read-only.
+    with path.open("r+b" if os.name == "nt" else "rb") as file:
         sync_data(file.fileno())
 
 
