@@ -24,16 +24,19 @@ import aiohttp
 import pytest
 
 from message_queue import server
+from message_queue.api import stream
 from message_queue.client import QueueClient
 from message_queue.client.leases import LeaseKeeper
 from message_queue.config import parse
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.node.declarations import Declarations
 from message_queue.node.node import QueueNode
+from message_queue.node.partition_leader import PartitionLeader
 from message_queue.storage import compaction, copy_check, segments
 from message_queue.storage import log as log_module
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import Right, Tokens
+from message_queue.vendor.nodekit.http.server import Connection
 from testkit.sim.coverage import Coverage
 from testkit.sim.machines import Machine, current_machine, simulated_system
 from testkit.sim.streams import StreamLoop, run_streaming
@@ -315,6 +318,12 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
             cluster.coverage.hit("torn_writes")
         return await serve(node, *arguments)
 
+    hashes: dict[int, tuple[int, object]] = {}
+
+    def repeatable_hash(instance: object) -> int:
+        # The node iterates over sets of these objects, whose order would depend on addresses.
+        return hashes.setdefault(id(instance), (len(hashes), instance))[0]
+
     logger, handler = logging.getLogger("message_queue"), _FailOnError(cluster)
     logger.addHandler(handler)
     try:
@@ -332,6 +341,8 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
             )
             patch.setattr(compaction, "MIN_SNAPSHOT_REPLAY_COST", 300)
             patch.setattr(LeaseKeeper, "start", lambda keeper: loop.process("").spawn(keeper.run()))
+            for cls in (stream._Stream, PartitionLeader, Connection):
+                patch.setattr(cls, "__hash__", repeatable_hash)
             yield
     finally:
         logger.removeHandler(handler)
