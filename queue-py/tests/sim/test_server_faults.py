@@ -158,6 +158,22 @@ async def test_record_that_a_crash_left_unsynced_survives_a_later_power_cut(
 
 
 @on_servers
+async def test_records_after_a_snapshot_survive_a_power_cut(cluster: ServerCluster) -> None:
+    acked_id, earlier_id = [await produce(cluster, "jobs", n) for n in range(2)]
+    await asyncio.sleep(0.1)
+    for machine in cluster.running:
+        assert machine.process is not None
+        assert machine.node is not None
+        assert await machine.process.spawn(machine.node.store.compactor.snapshot())
+    await cluster.call("POST", "/ack", {"message_id": acked_id})
+    later_id = await produce(cluster, "jobs", 2)
+    cluster.cut_power()
+    await cluster.start()
+    assert cluster.coverage["started_from_snapshot"] == 3
+    assert await ready_ids(cluster, "jobs") == [earlier_id, later_id]
+
+
+@on_servers
 async def test_produce_without_dedupe_id_is_not_repeated(cluster: ServerCluster) -> None:
     owner, *others = cluster.roles("jobs")
     async with QueueClient([owner.addr], token=ADMIN_TOKEN) as client:
