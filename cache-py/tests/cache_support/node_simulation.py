@@ -269,6 +269,7 @@ class NodeSimulation:
         await self.cluster.until_healthy()
         for deletion in deletions:
             history.ok(deletion)
+        await self.load.read_and_write(lost_keys)
 
     def _set_clocks(self) -> None:
         """Meet the manual's condition that no clock is behind the time of an earlier start."""

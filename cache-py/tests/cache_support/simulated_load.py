@@ -52,7 +52,6 @@ class Load:
         self._numbers = count(1)
         self._may_call = asyncio.Event()
         self._calls_in_flight = 0
-        self._tasks: list[asyncio.Task[None]] = []
         self.use_new_keys()
 
     def use_new_keys(self) -> None:
@@ -179,6 +178,15 @@ class Load:
             lost = acknowledged.items() - (await cache.get_many(acknowledged)).items()
         assert not lost, f"acknowledged writes are lost: {sorted(lost)}"
         self._coverage.hit("writes during a recovery", len(acknowledged))
+
+    async def read_and_write(self, keys: list[str]) -> None:
+        """Read and then write each register among `keys`, to reveal old values and versions."""
+        async with self._cluster.client(timeout=10) as cache:
+            for key in [key for key in keys if "register" in key]:
+                read = self.history.invoke("operator", "read", key)
+                self.history.ok(read, await _read(cache, key))
+                write = self.history.invoke("operator", "write", key, next(self._numbers))
+                self.history.ok(write, await cache.set(key, write.argument))
 
     async def read_everywhere(self) -> dict[str, Any]:
         """Read all keys through each member, which must succeed. Return the last results."""
