@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 from aiohttp import web
 
-from .auth import Permission as Permission
+from .auth import Permission
 from .errors import ApiError, Headers
 from .request import Request, unquote_utf8
 

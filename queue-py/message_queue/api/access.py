@@ -15,10 +15,10 @@ from aiohttp import web
 from msgspec import Struct
 
 from message_queue.core.operations import QueuePatterns
-from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Token, Tokens
+from message_queue.vendor.nodekit.http.auth import FORBIDDEN, Permission, Token, Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.events import EventHub, Subscriber
-from message_queue.vendor.nodekit.http.routes import Permission, Route
+from message_queue.vendor.nodekit.http.routes import Route
 
 
 class Scope(Struct, frozen=True):

@@ -13,9 +13,8 @@ import msgspec
 from message_queue.core.operations import Response
 from message_queue.sqs.errors import SqsError, missing_parameter, to_sqs_error
 from message_queue.sqs.messages import ACCOUNT
-from message_queue.vendor.nodekit.http.auth import Token
+from message_queue.vendor.nodekit.http.auth import Permission, Token
 from message_queue.vendor.nodekit.http.request import Request
-from message_queue.vendor.nodekit.http.routes import Permission
 
 log = logging.getLogger(__name__)
 

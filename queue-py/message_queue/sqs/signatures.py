@@ -17,9 +17,8 @@ from urllib.parse import quote
 
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.request import path_prefix
-from message_queue.vendor.nodekit.http.auth import Token, Tokens
+from message_queue.vendor.nodekit.http.auth import Permission, Token, Tokens
 from message_queue.vendor.nodekit.http.request import Request
-from message_queue.vendor.nodekit.http.routes import Permission
 
 MAX_SKEW_S: Final = 900
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
