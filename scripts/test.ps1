@@ -31,7 +31,7 @@ try {
     $workers = if ($env:TEST_WORKERS) { $env:TEST_WORKERS } else { '4' }
     $arguments = @('-m', 'pytest', '-q', '--durations=15', '--durations-min=1')
     $arguments += @('-n', $workers, '--dist', 'loadfile', '--no-loadscope-reorder')
-    $arguments += @('--max-worker-restart=0', '-p', 'testkit.hangs')
+    $arguments += @('--max-worker-restart=0', '-p', 'testkit.hangs', '--hypothesis-profile=ci')
     $arguments += @('-p', 'testkit.ordering', '-p', 'testkit.gc_pauses', '-p', 'testkit.selection', "--suite=$suite")
     $arguments += @($args | Where-Object { $_ -ne '--full' })
     & $VenvPython @arguments

@@ -6,8 +6,8 @@
 # The default is the quick suite. --full adds browsers, third-party clients, the commands in the
 # manuals and the long simulations.
 #
-# TEST_WORKERS is the number of test processes. The default is 4, because tests of real nodes spend
-# much of their time waiting. 0 runs all tests in one process, which --pdb and -s require.
+# TEST_WORKERS is the number of test processes. The default is 3 on up to two cores, and otherwise 4.
+# 0 runs all tests in one process, which --pdb and -s require.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -27,8 +27,11 @@ cd "$ROOT"
 unset PYTHONDONTWRITEBYTECODE
 # Each would also load the system's CA certificates, which only the long commands need.
 [ -n "${LONG_COMMANDS:-}" ] || export SSL_CERT_FILE=/dev/null
+# A third worker uses the time in which the others wait for nodes. A fourth needs another core.
+workers=$(($(getconf _NPROCESSORS_ONLN) > 2 ? 4 : 3))
+# Hypothesis's ci profile has fixed examples and no deadline, so a busy machine changes no result.
 exec "$VENV/bin/python" -m testkit.supervisor \
   "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
-  -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder --max-worker-restart=0 \
+  -n "${TEST_WORKERS:-$workers}" --dist loadfile --no-loadscope-reorder --max-worker-restart=0 \
   -p testkit.ordering -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection -p testkit.hangs \
-  "--suite=$suite" "$@"
+  --hypothesis-profile=ci "--suite=$suite" "$@"

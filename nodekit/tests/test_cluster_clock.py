@@ -19,6 +19,8 @@ from nodekit.peers.cluster_clock import (
     HostClocks,
 )
 
+pytestmark = pytest.mark.full
+
 NOON_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
 STEP_DELAY_MS = int(STEP_DELAY_S * 1000)

@@ -8,7 +8,7 @@ from scripts.tests.released_data import CHECKS, fixture_path
 from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, service_cluster
 from scripts.tests.sandbox import ROOT
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 @pytest.mark.parametrize("service", MAIN_FILES)

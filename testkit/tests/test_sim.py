@@ -31,6 +31,8 @@ from testkit.sim import (
 from testkit.sim.__main__ import split_target
 from testkit.tests.toy_sim import BUGGY, CORRECT, ToyHarness, ToyNode
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).resolve().parents[2]
 FAULT_KINDS = (
     "vanish",

@@ -17,7 +17,7 @@ from cache_support.processes import (
 )
 from testkit.cluster import Cluster, NodeView, Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from cache_support.origin_servers import http_origin
 from cache_support.processes import LONG_LEASE, MAIN, argv, until, wait_connected
 from testkit.cluster import Cluster, NoReply, Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def json_of(reply: Any, status: int = 200) -> Any:

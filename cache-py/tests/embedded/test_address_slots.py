@@ -20,6 +20,8 @@ from mesi_cache.embedded.lifecycle import SINGLE_SLOT_TIMEOUT_S
 from mesi_cache.node.member import Member
 from testkit.sim.streams import StreamLoop
 
+pytestmark = pytest.mark.full
+
 KEYS = [f"k{number}" for number in range(12)]  # Enough keys to cover every home.
 
 
@@ -176,7 +178,6 @@ def test_address_list_can_grow_and_shrink(
     assert not [record for record in caplog.records if record.exc_info]
 
 
-@pytest.mark.full
 def test_address_can_return_if_the_program_stopped_right_after_it_left(
     workers: Workers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

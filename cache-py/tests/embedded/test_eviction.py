@@ -13,6 +13,8 @@ from mesi_cache import CacheNode
 from mesi_cache.node import eviction
 from testkit.sim.streams import StreamLoop
 
+pytestmark = pytest.mark.full
+
 FIXTURE = Path(__file__).parents[1] / "fixtures" / "last_uses.tar.xz"
 VALUE = "x" * 900
 LIMIT_BYTES = 60_000  # About 59 values on one node, and 88 on three nodes with backups.

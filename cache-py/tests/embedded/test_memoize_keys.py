@@ -23,6 +23,8 @@ import pytest
 
 from mesi_cache import CacheNode
 
+pytestmark = pytest.mark.full
+
 
 class Color(enum.Enum):
     RED = "red"

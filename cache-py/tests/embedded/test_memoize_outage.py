@@ -16,6 +16,8 @@ from mesi_cache.core.step import Found, Unavailable
 from mesi_cache.memoize.circuit_breaker import REQUEST_TIMEOUT_S
 from testkit.sim.streams import StreamLoop
 
+pytestmark = pytest.mark.full
+
 
 class TimedFunction:
     """A memoized function that counts its calls."""

@@ -14,7 +14,7 @@ from testkit.checkers import locks as lock_checker
 from testkit.cluster import NoReply, Reply
 from testkit.history import History
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 async def run_workload(client: RecordingClient, stop: asyncio.Event, names: tuple[str, ...]) -> int:

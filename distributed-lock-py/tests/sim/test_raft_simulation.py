@@ -11,7 +11,7 @@ import pytest
 from lock_support.register_harness import FIVE, MEMBERSHIP, RAFT
 from testkit.sim import run_many, seeds
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 def test_three_nodes_are_safe_under_all_faults() -> None:
@@ -33,7 +33,6 @@ def test_three_nodes_are_safe_under_all_faults() -> None:
         coverage.require(event, int(min_per_seed * len(seed_values)))
 
 
-@pytest.mark.full
 def test_membership_changes_and_transfers_are_safe() -> None:
     seed_values = seeds(25)
     coverage = run_many(MEMBERSHIP, seed_values)
@@ -48,7 +47,6 @@ def test_membership_changes_and_transfers_are_safe() -> None:
         coverage.require(event, int(min_per_seed * len(seed_values)))
 
 
-@pytest.mark.full
 def test_five_nodes_are_safe_under_all_faults() -> None:
     seed_values = seeds(10)
     coverage = run_many(FIVE, seed_values)

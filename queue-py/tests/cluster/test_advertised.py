@@ -13,6 +13,8 @@ from message_queue.vendor.nodekit.config.settings import ConfigError
 from queue_support.nodes import MAIN, until
 from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservation
 
+pytestmark = pytest.mark.full
+
 
 @pytest.mark.cluster
 async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from message_queue.storage.recovery import recover
 from queue_support.nodes import queue_cluster
 from testkit.cluster import HttpClient, Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 

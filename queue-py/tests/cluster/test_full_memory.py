@@ -13,7 +13,7 @@ from queue_support.http_calls import get
 from queue_support.nodes import MAIN, owner_of, queue_cluster, until
 from testkit.cluster import HttpClient, Reply
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 SMALL_MEMORY_SCRIPT = f"""
 import sys

@@ -11,7 +11,7 @@ import pytest
 
 from store_support.cluster import running_pair
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 AUTHORIZATION = {"Authorization": "Basic " + base64.b64encode(b"any:token-admin-123").decode()}
 # `terraform force-unlock` sends an empty body and the checksum of that body.

@@ -1,6 +1,6 @@
 """The harness that runs the replication state machine in the fast simulation of the core.
 
-It is not a model of the node, and says nothing about `node/`, `storage/` or `transport/`, which
+It is not a model of the node, and does not test `node/`, `storage/` or `transport/`, which
 `simulated_pair.py` runs unmodified. It carries out the effects as `core/effects.py` specifies, with
 opaque payloads, on a disk that loses unsynced data and a network that loses and reorders packets.
 

@@ -28,6 +28,8 @@ from lock_manager.core.raft import (
 from lock_manager.core.raft.membership import encode_configuration
 from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 
+pytestmark = pytest.mark.full
+
 
 def test_committed_entries_are_never_overwritten() -> None:
     core = make_core(2)

@@ -32,6 +32,8 @@ from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.system.process import bind
 from testkit.cluster import Reservation
 
+pytestmark = pytest.mark.full
+
 
 def openssl(args: str, *extra_args: str) -> None:
     if shutil.which("openssl") is None:
