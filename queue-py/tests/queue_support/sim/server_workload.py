@@ -15,6 +15,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from message_queue.client import QueueError
+from message_queue.core.replication.replicator import CLOCK_RECORD_INTERVAL_MS
 from queue_support.sim.servers import INITIAL_NODES, WAIT_LIMIT_S, Server, ServerCluster
 from testkit.checkers import total_queue
 from testkit.history import History
@@ -262,6 +263,9 @@ class ServerWorkload:
                 for machine in self.members:
                     steps = (1,) if machine is self.wipeable_machine else (1, 0, -1)
                     machine.clock_error_s += CLOCK_STEP_S * self.rng.choice(steps)
+                # Until the nodes have stored a new reading, a power failure would make a majority's
+                # step look like downtime, which does expire messages (guarantee 10).
+                await asyncio.sleep(1.5 * CLOCK_RECORD_INTERVAL_MS / 1000)
                 return
             case "wipe" if not self.changes_ring:
                 self.wipeable_machine.erase()
