@@ -56,6 +56,8 @@ _LOOPBACK_ONLY_FLAGS: Final = (
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1, EXCLUDE [::1]",
     "--no-proxy-server",
 )
+# Without a GPU, Chromium would emulate one, which takes several times the CPU time of the pages.
+_NO_GPU_FLAG: Final = "--disable-gpu"
 
 
 def find_chromium() -> str | None:
@@ -90,7 +92,9 @@ async def chromium() -> AsyncIterator[Browser]:
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
-            executable_path=executable, chromium_sandbox=not is_root, args=_LOOPBACK_ONLY_FLAGS
+            executable_path=executable,
+            chromium_sandbox=not is_root,
+            args=(*_LOOPBACK_ONLY_FLAGS, _NO_GPU_FLAG),
         )
         try:
             yield browser
