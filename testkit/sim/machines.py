@@ -30,6 +30,7 @@ from types import ModuleType
 from typing import Any
 from unittest import mock
 
+from testkit.sim.hashing import list_classes, numbered_hashes
 from testkit.sim.page_cache import PageCache
 from testkit.sim.streams import StreamLoop
 from testkit.sim.threads import Threads
@@ -160,6 +161,7 @@ def simulated_system(
     threads = Threads(loop, rng)
     with ExitStack() as stack:
         replacements = _replacements(loop, rng, threads, _sqlite(threads, stack))
+        stack.enter_context(numbered_hashes(list_classes(package)))
         stack.callback(threads.close)
         for name, module in list(sys.modules.items()):
             if name.startswith(f"{package}."):

@@ -32,6 +32,7 @@ from contextvars import Context, copy_context
 from functools import cache
 from random import Random
 from typing import Any, TypeVar, cast
+from unittest import mock
 
 from testkit.sim.tls import shake_hands
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process, run_virtually
@@ -554,4 +555,10 @@ def _tls_error() -> ssl.SSLError:
 
 def run_streaming(main: Callable[[StreamLoop], Coroutine[Any, Any, T]], rng: Random) -> T:
     """Run `main(loop)` like `run_virtually()`, but on a `StreamLoop`."""
-    return run_virtually(main, rng, StreamLoop)
+    # aiohttp expires idle connections by this clock, so the machine's speed would change the run.
+    with mock.patch("aiohttp.connector.monotonic", _read_loop_time, create=True):
+        return run_virtually(main, rng, StreamLoop)
+
+
+def _read_loop_time() -> float:
+    return asyncio.get_running_loop().time()

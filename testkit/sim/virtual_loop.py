@@ -24,9 +24,12 @@ from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Executor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from itertools import count
 from random import Random
 from types import CoroutineType
 from typing import Any, TypeVar
+
+from testkit.sim.hashing import NumberedTask, numbered_hashes
 
 T = TypeVar("T")
 L = TypeVar("L", bound="VirtualLoop")
@@ -113,6 +116,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._now_s = 0.0
         self._rng = rng
         self._executor_ms = executor_ms
+        self._task_numbers = count()
         self.iterations = 0
         self.failures: list[Mapping[str, Any]] = []
         """Contexts of unhandled exceptions. Any entry ends the run."""
@@ -194,7 +198,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def _create_retained_task(
         self, _: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], **options: Any
     ) -> asyncio.Task[T]:
-        task = asyncio.Task(coroutine, loop=self, **options)
+        task: asyncio.Task[T] = NumberedTask(
+            next(self._task_numbers), coroutine, loop=self, **options
+        )
         # The tasks of a killed process never finish, so suppress asyncio's warning.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         if current_process() is not None or options.get("context") is not None:
@@ -262,7 +268,8 @@ def run_virtually(
     random.setstate(rng.getstate())
     loop = loop_factory(rng)
     try:
-        return loop.run_until_complete(main(loop))
+        with numbered_hashes([asyncio.BaseProtocol, asyncio.Timeout]):
+            return loop.run_until_complete(main(loop))
     finally:
         loop.after_iteration = lambda: None
         loop.close_tasks()

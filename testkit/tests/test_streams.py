@@ -176,6 +176,32 @@ def test_same_seed_gives_same_run() -> None:
     assert run_streaming(main, Random(7)) == run_streaming(main, Random(7))
 
 
+def test_order_of_a_set_does_not_depend_on_memory_addresses() -> None:
+    async def main(loop: StreamLoop) -> tuple[list[int], list[object]]:
+        tasks = [loop.create_task(asyncio.sleep(0, number)) for number in range(50)]
+        done, _ = await asyncio.wait(tasks)
+        others = [*(asyncio.Protocol() for _ in range(50)), *map(asyncio.timeout, range(50))]
+        retained.append((tasks, others))  # The next run must use other addresses.
+        return [task.result() for task in done], [others.index(each) for each in set(others)]
+
+    retained: list[object] = []
+    assert run_streaming(main, Random(7)) == run_streaming(main, Random(7))
+
+
+def test_idle_connection_expires_in_virtual_time() -> None:
+    async def main(loop: StreamLoop) -> None:
+        start_server(loop)
+        await asyncio.sleep(0.1)
+        connector = aiohttp.TCPConnector(keepalive_timeout=15)
+        async with aiohttp.ClientSession(connector=connector) as session:
+            assert await request_error(session, "/") is None
+            assert len(loop.net.connections) == 1
+            await asyncio.sleep(40)
+            assert not loop.net.connections
+
+    run_streaming(main, Random(1))
+
+
 def test_connection_can_be_reset_before_it_is_accepted() -> None:
     async def main(loop: StreamLoop) -> None:
         node = start_server(loop)

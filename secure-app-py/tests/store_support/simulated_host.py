@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import pkgutil
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from importlib import import_module
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
-from secure_store import server
+from secure_store import cli, server
 from secure_store.node.node import StoreNode
 from secure_store.storage import audit_log, connection
 from secure_store.storage.audit_files import Sink
@@ -167,6 +169,9 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
 
     An error in the log ends the run, unless it contains one of `expected_errors`.
     """
+    # A command that is imported on its first use would keep the real clock and random numbers.
+    for module in pkgutil.iter_modules(cli.__path__, f"{cli.__name__}."):
+        import_module(module.name)
     with ExitStack() as stack:
 
         def create_sink(path: Path) -> Sink:
@@ -187,8 +192,6 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
             mock.patch.object(HostClocks, "boot_id", _boot_id),
             mock.patch.object(link, "_send_alert"),  # It opens a real socket.
             mock.patch.object(connection, "WAL_BYTES", 4096),  # Each crash copies this file.
-            # aiohttp expires idle connections by this clock, which would make runs differ.
-            mock.patch("aiohttp.connector.monotonic", loop.time, create=True),
         ):
             stack.enter_context(patch)
         yield
