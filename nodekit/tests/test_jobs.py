@@ -122,9 +122,12 @@ class Sandbox:
 
 @pytest.fixture
 def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
+    # Under nohup, the commands would inherit an ignored SIGHUP.
+    previous_handler = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     instance = Sandbox(tmp_path)
     yield instance
     instance.close()
+    signal.signal(signal.SIGHUP, previous_handler)
 
 
 # No part of the job outlives the wrapper or the lease.
