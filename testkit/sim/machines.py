@@ -11,18 +11,20 @@ was not synced (see `page_cache.py`).
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 import secrets
 import shutil
 import sqlite3
+import stat
 import sys
 import threading
 import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -34,10 +36,13 @@ from testkit.sim.hashing import list_classes, numbered_hashes
 from testkit.sim.page_cache import PageCache
 from testkit.sim.streams import StreamLoop
 from testkit.sim.threads import Threads
-from testkit.sim.virtual_loop import Process
+from testkit.sim.virtual_loop import POLL_INTERVAL_S, Process
 
 START_TIME_S = 1_767_225_600.0  # 2026-01-01, the wall-clock time at which every run starts.
 MAX_CONNECTIONS = 1024
+# A sync of at least this duration delays its caller even on the event loop or in an executor.
+LONG_SYNC_S = 0.2
+_WRITE_STATEMENTS = ("COMMIT", "INSERT", "UPDATE", "DELETE", "REPLACE")
 _current_machine: ContextVar[Machine | None] = ContextVar("machine", default=None)
 
 
@@ -56,6 +61,8 @@ class Machine:
         exit_codes: The exit code of each process that has ended by itself.
         clock_error_s: How far the wall clock is ahead. Change it to step the clock.
         sync_s: How long a sync takes.
+        is_disk_hung: Whether syncs block. See `hang_disk`.
+        capacity_bytes: The size of the file system, or None for that of the real one.
         append_only_files: The files in the data directory whose unsynced end a power failure cuts
             off. This requires `simulated_system(syncs_files=True)`.
         sync_error: If not None, syncing an append-only file raises this error.
@@ -78,6 +85,9 @@ class Machine:
         self.exit_codes: list[int] = []
         self.clock_error_s = 0.0
         self.sync_s = 0.0002
+        self.is_disk_hung = False
+        self.capacity_bytes: int | None = None
+        self._foreign_bytes = 0  # The space that other programs use.
         self.append_only_files: Collection[str] = ()
         self.sync_error: OSError | None = None
         self.power_failures = 0
@@ -133,6 +143,31 @@ class Machine:
         self.kill()
         self._replace_directory()
 
+    def hang_disk(self) -> None:
+        """Block every sync until `resume_disk`. A sync on the event loop freezes the process."""
+        self.is_disk_hung = True
+
+    def resume_disk(self) -> None:
+        """Let the blocked syncs complete."""
+        self.is_disk_hung = False
+
+    def fill_disk(self) -> None:
+        """Let another program take all the space that is free at this moment."""
+        if self.capacity_bytes is None:
+            self.capacity_bytes = _disk_usage(self.directory.parent).total
+        self._foreign_bytes += max(0, self.free_bytes())
+
+    def free_disk(self) -> None:
+        """Return the space that `fill_disk` took."""
+        self._foreign_bytes = 0
+
+    def free_bytes(self) -> int:
+        """Return the free space. It is negative if buffered writes have exceeded the capacity."""
+        if self.capacity_bytes is None:
+            return sys.maxsize
+        paths = (path for path in self.directory.rglob("*") if path.is_file())
+        return self.capacity_bytes - self._foreign_bytes - sum(p.stat().st_size for p in paths)
+
     def _replace_directory(self) -> Path:
         previous = self.directory
         self._generation += 1
@@ -180,6 +215,11 @@ def simulated_system(
                 tune_garbage_collector=lambda: None,
             )
         )
+        stack.enter_context(mock.patch.object(shutil, "disk_usage", _simulated_disk_usage))
+        for name, end_of_write in _WRITE_FUNCTIONS.items():
+            if hasattr(os, name):
+                write = partial(_write_file, getattr(os, name), end_of_write)
+                stack.enter_context(mock.patch.object(os, name, write))
         if syncs_files:
             sync = partial(_sync_file, threads)
             stack.enter_context(mock.patch.multiple(os, fsync=sync, fdatasync=sync, create=True))
@@ -201,9 +241,57 @@ def _require_machine() -> Machine:
 
 
 def _wait_for_sync(threads: Threads, machine: Machine) -> None:
-    if threads.running is None:
-        machine.blocked_s += machine.sync_s
-    threads.pause(machine.sync_s)
+    if threads.running is not None:
+        threads.pause(machine.sync_s)
+        while machine.is_disk_hung:
+            threads.pause(POLL_INTERVAL_S)
+        return
+    # The event loop cannot be interrupted. The sync therefore returns now, and the wait follows.
+    loop, process = threads.loop, machine.process
+    machine.blocked_s += max(machine.sync_s, LONG_SYNC_S if machine.is_disk_hung else 0.0)
+    if machine.sync_s < LONG_SYNC_S and not machine.is_disk_hung:
+        return
+    end_s = loop.time() + machine.sync_s
+
+    def is_over() -> bool:
+        return loop.time() >= end_s and not machine.is_disk_hung
+
+    if loop.executor_waits is not None:
+        loop.executor_waits.append(is_over)
+    elif process is not None and not process.paused:
+        process.pause()
+        loop.call_soon(loop.call_when, [is_over], process.resume, context=Context())
+
+
+_disk_usage = shutil.disk_usage
+# For each function that can extend a file, the offset at which its write ends.
+_WRITE_FUNCTIONS: Mapping[str, Callable[..., int]] = {
+    "write": lambda descriptor, data: os.lseek(descriptor, 0, os.SEEK_CUR) + len(data),
+    "pwrite": lambda _, data, offset: offset + len(data),
+    "posix_fallocate": lambda _, offset, size: offset + size,
+}
+
+
+def _simulated_disk_usage(path: Path) -> Any:
+    usage, machine = _disk_usage(path), _current_machine.get()
+    if machine is None or machine.capacity_bytes is None:
+        return usage
+    free_bytes = max(0, machine.free_bytes())
+    return type(usage)(machine.capacity_bytes, machine.capacity_bytes - free_bytes, free_bytes)
+
+
+def _write_file(
+    write: Callable[..., Any], end_of_write: Callable[..., int], descriptor: int, *arguments: Any
+) -> Any:
+    """Call `write`, unless the file would grow by more than the free space."""
+    machine = _current_machine.get()
+    if machine is not None and machine.capacity_bytes is not None:
+        status = os.fstat(descriptor)
+        if stat.S_ISREG(status.st_mode):
+            growth = end_of_write(descriptor, *arguments) - status.st_size
+            if growth > max(0, machine.free_bytes()):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    return write(descriptor, *arguments)
 
 
 def _sync_file(threads: Threads, descriptor: int) -> None:
@@ -213,6 +301,9 @@ def _sync_file(threads: Threads, descriptor: int) -> None:
         return
     paths = [machine.directory / name for name in machine.append_only_files]
     _wait_for_sync(threads, machine)
+    # Python's file objects bypass `os.write`, so their writes fail here, as they can on NFS.
+    if stat.S_ISREG(status.st_mode) and machine.free_bytes() < 0:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     for path in paths:
         if path.exists() and os.path.samestat(path.stat(), status):
             if machine.sync_error is not None:
@@ -257,6 +348,7 @@ def _replacements(
         id(secrets): _imitate(secrets, draws),
         id(random): _imitate(random, {"Random": lambda: Random(rng.random())}),
         id(sqlite3): sqlite,
+        id(_disk_usage): _simulated_disk_usage,
         **{id(getattr(time, name)): clock for name, clock in clocks.items() if hasattr(time, name)},
     }
 
@@ -290,6 +382,12 @@ def _sqlite(threads: Threads, stack: ExitStack) -> ModuleType:
                 if machine.statements_until_crash < 0:
                     # The current callback continues, but on the old files and without a network.
                     machine.kill()
+            is_commit = sql == "COMMIT" or not self.in_transaction
+            if is_commit and sql.startswith(_WRITE_STATEMENTS) and machine.free_bytes() <= 0:
+                self.rollback()
+                error = sqlite3.OperationalError("database or disk is full")
+                error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
+                raise error
             if sql == "COMMIT" or not self._syncs_commits:
                 machine.page_cache.before_commit(self._path)
             changes = self.total_changes

@@ -20,10 +20,11 @@ import heapq
 import math
 import random
 import selectors
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from functools import partial
 from itertools import count
 from random import Random
 from types import CoroutineType
@@ -31,6 +32,7 @@ from typing import Any, TypeVar
 
 from testkit.sim.hashing import NumberedTask, numbered_hashes
 
+POLL_INTERVAL_S = 0.05
 T = TypeVar("T")
 L = TypeVar("L", bound="VirtualLoop")
 
@@ -118,6 +120,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._executor_ms = executor_ms
         self._task_numbers = count()
         self.iterations = 0
+        self.executor_waits: list[Callable[[], bool]] | None = None
+        """The conditions that must hold before the current `run_in_executor` call completes.
+
+        It is None outside such a call. A simulated disk adds a condition for a long sync.
+        """
         self.failures: list[Mapping[str, Any]] = []
         """Contexts of unhandled exceptions. Any entry ends the run."""
         self.set_exception_handler(lambda _, context: self.failures.append(context))
@@ -184,13 +191,24 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.Future[T]:
         """Call `function` immediately, and deliver its result after a short virtual delay."""
         future: asyncio.Future[T] = self.create_future()
+        waits = self.executor_waits = []
         try:
-            result = function(*arguments)
+            complete = partial(_set_result, future, function(*arguments))
         except Exception as error:  # noqa: BLE001 - every exception is passed on to the caller
-            self.call_later(self._executor_delay_s(), _set_exception, future, error)
-        else:
-            self.call_later(self._executor_delay_s(), _set_result, future, result)
+            complete = partial(_set_exception, future, error)
+        finally:
+            self.executor_waits = None
+        self.call_later(self._executor_delay_s(), self.call_when, waits, complete)
         return future
+
+    def call_when(
+        self, conditions: Sequence[Callable[[], bool]], callback: Callable[[], object]
+    ) -> None:
+        """Make a call as soon as all conditions hold, which may be immediately."""
+        if all(condition() for condition in conditions):
+            callback()
+        else:
+            self.call_later(POLL_INTERVAL_S, self.call_when, conditions, callback)
 
     def _executor_delay_s(self) -> float:
         return self._rng.uniform(*self._executor_ms) / 1000
