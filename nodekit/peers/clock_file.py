@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from ..formats import checked_json
 from ..system.files import write_durably
 from .cluster_clock import SAVE_INTERVAL_S, ClockRecord, ClusterClock
 
@@ -24,10 +25,10 @@ def load_clock_record(data_dir: Path) -> ClockRecord | None:
     """Return the stored state of the clock, or None if there is none or it is unusable."""
     path = data_dir / FILE_NAME
     try:
-        return msgspec.json.decode(path.read_bytes(), type=ClockRecord)
+        return checked_json.decode(path.read_bytes(), ClockRecord)
     except FileNotFoundError:
         return None
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as e:
+    except (OSError, msgspec.DecodeError) as e:
         log.warning("cannot read %s, so the node starts from its wall clock: %s", path, e)
         return None
 
@@ -40,7 +41,7 @@ async def run_clock(clock: ClusterClock, data_dir: Path, executor: Executor | No
     while True:
         has_changed.clear()
         last_tick_s = loop.time() + SAVE_INTERVAL_S - TICK_INTERVAL_S
-        save = partial(write_durably, path, msgspec.json.encode(clock.record()), is_secret=True)
+        save = partial(write_durably, path, checked_json.encode(clock.record()), is_secret=True)
         try:
             await loop.run_in_executor(executor, save)
         except OSError as e:  # An older record only makes the next estimate less reliable.

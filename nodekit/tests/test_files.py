@@ -157,3 +157,22 @@ def test_file_lock_is_exclusive(tmp_path: Path) -> None:
         assert not files.try_lock(second_handle)
     with path.open("ab") as second_handle:
         assert files.try_lock(second_handle)
+
+
+def test_each_new_directory_is_synced_in_its_parent(tmp_path, monkeypatch):
+    synced: list[Path] = []
+    monkeypatch.setattr(files, "sync_directory", synced.append)
+    files.create_private_directory(tmp_path / "a" / "b")
+    files.create_directory(tmp_path / "a")
+    assert synced == [tmp_path, tmp_path / "a"]
+
+
+def test_setting_files_aside_never_overwrites_earlier_ones(tmp_path):
+    file = tmp_path / "log" / "1.bin"
+    file.parent.mkdir()
+    targets = []
+    for content in ("first", "second"):
+        file.write_text(content)
+        targets.append(files.set_aside(tmp_path, [tmp_path / "missing", file]))
+    assert not file.exists()
+    assert [(target / "log" / "1.bin").read_text() for target in targets] == ["first", "second"]

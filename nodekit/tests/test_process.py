@@ -16,7 +16,7 @@ from nodekit.config.settings import ConfigError
 from nodekit.observability import logs
 from nodekit.observability.metrics import Latency, format_prometheus
 from nodekit.system import process
-from nodekit.system.data_dir import DataDir
+from nodekit.system.data_dir import DamagedIdentityError, DataDir, stored_identity
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,6 +46,20 @@ def test_data_dir_belongs_to_one_node_and_one_process(tmp_path: Path) -> None:
     (path / "identity.json").write_text("{")
     with pytest.raises(ConfigError, match=r"cannot parse .*identity\.json"):
         open_as(path, "n1")
+
+
+def test_flipped_bit_never_changes_the_identity(tmp_path: Path) -> None:
+    file = tmp_path / "identity.json"
+    file.write_text('{"node_id":"n1"}\n')  # The format of earlier releases.
+    data_dir = open_as(tmp_path, "n1")
+    data_dir.add_identity_checksum()
+    data_dir.close()
+    assert stored_identity(tmp_path, Identity) == Identity("n1")
+    content = file.read_bytes()
+    for bit in range(8 * len(content)):
+        file.write_bytes((int.from_bytes(content) ^ 1 << bit).to_bytes(len(content)))
+        with pytest.raises(DamagedIdentityError, match=r"identity\.json"):
+            stored_identity(tmp_path, Identity)
 
 
 def test_incarnation_increases_even_if_clock_goes_back(tmp_path: Path) -> None:
