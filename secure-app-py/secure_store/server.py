@@ -1,6 +1,7 @@
 """Startup and shutdown of a node.
 
-The node serves until it receives SIGTERM or Ctrl-C, and then stops within five seconds.
+The node serves until it receives SIGTERM or Ctrl-C, and then stops within five seconds. To repair a
+damaged database, it stops and starts again within the same process.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ import secrets
 import socket
 import sqlite3
 import sys
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from secure_store.api import access
@@ -33,6 +35,7 @@ from secure_store.node import status
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
 from secure_store.node.signals import install_sighup_handler
+from secure_store.storage import commit_marker, repair
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
@@ -45,6 +48,7 @@ from secure_store.storage.keyring import (
     read_master_key,
 )
 from secure_store.storage.rollback import detect_rollback
+from secure_store.storage.scan import scan_database
 from secure_store.storage.static_access import DEMO_TOKENS, AccessFiles
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import PEER_PATH, ReplicationLinks
@@ -130,11 +134,13 @@ def load_keyring(config: Config) -> Keyring:
     keyring_path, database_path = config.data_dir / "keyring.json", config.data_dir / "store.db"
     if database_path.exists() and not keyring_path.exists():
         raise ConfigError(
-            f"keyring missing: restore {keyring_path}, which contains the keys for {database_path}"
+            f"keyring missing: restore {keyring_path}, which contains the keys for "
+            f"{database_path}, or see 'Damaged files' in docs/operating.md"
         )
     if (
         keyring_path.exists()
         and not database_path.exists()
+        and commit_marker.read_marker(config.data_dir) is None  # See `repair.check_or_repair`.
         and any(map(segments, config.audit_files))
     ):
         raise ConfigError(
@@ -154,7 +160,7 @@ def load_keyring(config: Config) -> Keyring:
 def load_state(
     config: Config, database: Database, keyring: Keyring
 ) -> tuple[PairState, Effects, tuple[Record, ...], int]:
-    """Verify the database and restore the state machine from it.
+    """Restore the state machine from a database that `repair.check_or_repair` has verified.
 
     Returns:
         The state, its startup effects, the records that are not applied yet, and the stored
@@ -162,17 +168,12 @@ def load_state(
     """
     try:
         database.force_sync()
-        database.begin_read()
-        database.check_rows()
-        database.end_read()
         applied = database.applied()
         agreed_ms = database.agreed_ms(wall_ms())
-        recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)  # No count or size limit.
-        if recovered is None or (recovered and recovered[-1].position != database.last()):
-            raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
+        recovered = database.read_log(applied.seq, 1 << 62, 1 << 62) or ()  # No limits.
         if rollback := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
             raise ConfigError(
-                f"{config.data_dir}: {rollback}; see Troubleshooting in docs/operating.md"
+                f"{database.path}: {rollback}; see 'Damaged files' in docs/operating.md"
             )
         state, effects = machine.start(
             node_id=config.node_id,
@@ -190,7 +191,7 @@ def load_state(
         )
     # UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
     except (CorruptDataError, sqlite3.Error, UnicodeDecodeError) as e:
-        raise ConfigError(f"{config.data_dir}: {e}") from None
+        raise ConfigError(f"{database.path}: {e}") from None
     return state, effects, recovered, agreed_ms
 
 
@@ -202,14 +203,93 @@ async def serve(
     *,
     generated_cert: bool,
 ) -> int:
-    """Assemble the node, serve until a signal or a fault, and return the exit code."""
+    """Serve until a signal or a fault, and repair a damaged database. Return the exit code."""
     stop = process.create_stop_event()
-    faults: list[str] = []
+    with reporting_file_errors(config):
+        repair.check_or_repair(config.data_dir, keyring)
+    while True:
+        outcome = Outcome()
+        await run_node(
+            config,
+            listening_socket,
+            keyring,
+            access_files,
+            stop=stop,
+            outcome=outcome,
+            generated_cert=generated_cert,
+        )
+        marker = outcome.marker
+        if not outcome.damage or outcome.faults or marker is None or not marker.peer_has_all_writes:
+            break
+        with reporting_file_errors(config):
+            repair.start_repair(config.data_dir, keyring, marker, outcome.damage)
+        outcome.damage, generated_cert = "", False
+        if stop.is_set():
+            break
+    faults = [*outcome.faults, *filter(None, [outcome.damage])]
+    for fault in faults:
+        log.critical("halted: %s", fault)
+    log.info("stopped")
+    return 1 if faults else 0
 
-    def on_fatal(reason: str) -> None:
-        faults.append(reason)
-        stop.set()
 
+@contextmanager
+def reporting_file_errors(config: Config) -> Iterator[None]:
+    """Turn a failure to use the data directory into a `ConfigError` that names the file."""
+    try:
+        yield
+    except OSError as e:
+        raise ConfigError(f"{e.filename or config.data_dir}: {e.strerror or e}") from None
+    except sqlite3.Error as e:
+        raise ConfigError(f"{config.data_dir / 'store.db'}: {e}") from None
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The reasons, other than a signal, for which one run of the node ends."""
+
+    # The errors that halt the process.
+    faults: list[str] = field(default_factory=list)
+    # The damage for which the database must be replaced, or "".
+    damage: str = ""
+    # The final commit marker, or None until all files are closed.
+    marker: commit_marker.CommitMarker | None = None
+    # Set as soon as there is a fault or damage.
+    has_failed: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def on_fatal(self, reason: str) -> None:
+        """Halt the process."""
+        self.faults.append(reason)
+        self.has_failed.set()
+
+    def request_repair(self, damage: str) -> None:
+        """Stop the node, and repair its database if the other node has every write."""
+        self.damage = self.damage or damage
+        self.has_failed.set()
+
+
+async def wait_for_any(*events: asyncio.Event) -> None:
+    """Wait until one of the events is set."""
+    waiters = [asyncio.create_task(event.wait()) for event in events]
+    try:
+        await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for waiter in waiters:
+            waiter.cancel()
+
+
+async def run_node(
+    config: Config,
+    listening_socket: socket.socket,
+    keyring: Keyring,
+    access_files: AccessFiles,
+    *,
+    stop: asyncio.Event,
+    outcome: Outcome,
+    generated_cert: bool,
+) -> None:
+    """Assemble the node, and serve until `stop` is set or `outcome` reports a failure."""
+    on_fatal = outcome.on_fatal
     tls, witness_tls = Tls(config), load_witness_tls(config)
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
@@ -230,16 +310,22 @@ async def serve(
         witness_tls=witness_tls,
         access_files=access_files,
         on_fatal=on_fatal,
+        request_repair=outcome.request_repair,
     )
     audit, engine = node.audit, node.engine
-    writer = Writer(
-        database,
-        on_durable=engine.on_durable,
-        on_failed=on_fatal,
-        on_quarantine=engine.on_quarantine,
-        quarantine_dir=config.data_dir,
-        now_ms=lambda: conservative_clock.latest_ms,
-    )
+    with reporting_file_errors(config):
+        # A witness can elect this node within seconds, so the background scan would be too late.
+        if state.desired.witness_id and (damage := scan_database(path, keyring)):
+            node.disk.report_damage(damage)
+        writer = Writer(
+            database,
+            on_durable=engine.on_durable,
+            on_failed=on_fatal,
+            on_damaged=outcome.request_repair,
+            on_quarantine=engine.on_quarantine,
+            quarantine_dir=config.data_dir,
+            now_ms=lambda: conservative_clock.latest_ms,
+        )
     links = ReplicationLinks(
         tls,
         engine.link_monitor,
@@ -247,6 +333,7 @@ async def serve(
         on_down=engine.on_down,
         on_frame=engine.on_frame,
         is_full=node.writes.is_full_replica,
+        is_slow=node.disk.rejects_links,
         clock=clock,
     )
     peer_route = Route(
@@ -280,6 +367,7 @@ async def serve(
         start_critical("tokens and policies files", partial(poll_access_files, node), on_fatal),
         start_restarting("certificates", partial(reload_certificates, tls)),
         start_restarting("clock", partial(run_clock, clock, config.data_dir)),
+        start_restarting("disk scan", partial(node.disk.scan_forever, keyring)),
     ]
     if witness_tls is not None and engine.witness_link is not None:
         reload = partial(reload_certificates, witness_tls, engine.witness_link.reconnect)
@@ -295,7 +383,7 @@ async def serve(
         await http_server.listen(listening_socket, None, listener.accept)
         process.tune_garbage_collector()
         log.info("listening on https://%s", config.addr)
-        await stop.wait()
+        await wait_for_any(stop, outcome.has_failed)
         log.info("stopping")
         listener.close()
         async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
@@ -305,15 +393,14 @@ async def serve(
             await links.stop()
             await http_server.stop(DRAIN_TIMEOUT_S)  # Let requests in flight finish and be audited.
             await node.stop()
+        node.close()
+        database.close()
+        outcome.marker = writer.marker_file.marker
     except TimeoutError:
         log.warning("shutdown timed out; abandoning the requests in flight")
     finally:
         for task in tasks:
             task.cancel()
-    for fault in faults:
-        log.critical("halted: %s", fault)
-    log.info("stopped")
-    return 1 if faults else 0
 
 
 async def poll_access_files(node: StoreNode) -> None:
@@ -377,3 +464,5 @@ def report_startup(
     if audit.torn_bytes:  # "Torn audit tail" is released audit text for an incomplete last line.
         details += f"; torn audit tail {audit.torn_bytes}"
     node.report_event("started", details)
+    if (unfinished := node.engine.state.desired.repair) is not None:
+        node.report_event("repairing", f"the damaged database is in {unfinished.directory}")

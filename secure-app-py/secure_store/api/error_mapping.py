@@ -40,8 +40,10 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
             return ApiError(507, str(error), detail=error.remedy)
         case PolicyError():
             return ApiError(400, "Invalid field", detail=str(error))
-        case kv.CorruptDataError():
+        case _ if service.disk.report_error(error):
             service.metrics.damaged_reads += 1
+            if service.disk.can_repair():  # The other node is about to serve the request.
+                return ApiError(503, "Stored data is damaged", headers=RETRY_HEADERS, definite=True)
             return ApiError(500, "Stored data is damaged")
         case PromotionRejectedError():
             promotion = error.promotion

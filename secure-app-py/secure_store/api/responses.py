@@ -458,6 +458,8 @@ class Status(Replication, frozen=True, kw_only=True):
         id: The name of this node. Example: "nodeA"
         url: The URL of this node. Example: "https://127.0.0.1:8000"
         audit: The state of the audit log.
+        disk_problem: What is wrong with this node's disk or how far its repair is, or null.
+            Example: null
         data_key: The ID of the data key that encrypts new rows. Example: 1
         data_keys: The IDs of all data keys in the keyring. Example: [1]
         resealing: Whether rows are being re-encrypted after a key rotation. Example: false
@@ -467,6 +469,7 @@ class Status(Replication, frozen=True, kw_only=True):
     id: str
     url: str
     audit: AuditState
+    disk_problem: str | None
     data_key: Count
     data_keys: Annotated[tuple[Count, ...], Meta(min_length=1)]
     resealing: bool

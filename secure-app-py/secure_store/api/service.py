@@ -310,6 +310,16 @@ class Health(Protocol):
         """Return the metrics in the Prometheus text format."""
 
 
+class Disk(Protocol):
+    """The node's knowledge of damaged data."""
+
+    def report_error(self, error: Exception) -> bool:
+        """Record the damage that an error of a read shows. Return False if it shows none."""
+
+    def can_repair(self) -> bool:
+        """Return whether the other node is connected and has every write."""
+
+
 class Service(Protocol):
     """The node, as seen by the HTTP handlers.
 
@@ -337,6 +347,10 @@ class Service(Protocol):
     @property
     def audit(self) -> Audit:
         """The audit log."""
+
+    @property
+    def disk(self) -> Disk:
+        """The monitor of the node's disk."""
 
     @property
     def audit_access(self) -> AuditAccess:

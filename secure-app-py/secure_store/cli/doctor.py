@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 import sys
 import time
 from collections.abc import Callable
@@ -40,12 +39,15 @@ from secure_store.core.messages import Role
 from secure_store.storage.audit_archive import read_start_marker
 from secure_store.storage.audit_files import entries_after, raw_lines, segments
 from secure_store.storage.backup import BackupError, read_manifest
+from secure_store.storage.commit_marker import describe_lost_commits, read_marker
+from secure_store.storage.damage import DATABASE_ERRORS
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, read_master_key
 from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.static_access import read_tokens_file
 from secure_store.transport.public_url import covers
 from secure_store.transport.tls import certificate_hosts, certificate_problems, key_problems
+from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 
 MAX_BACKUP_AGE_DAYS = 8
 MIN_FREE_BYTES = 1 << 30
@@ -98,9 +100,12 @@ def _check_database(context: DoctorContext) -> list[str]:
 def _inspect_database(context: DoctorContext) -> list[str]:
     _, context.keyring = context.node.open()
     path = context.data_dir / "store.db"
+    marker = read_marker(context.data_dir)  # Read it first, because the node may be running.
     database = Database(path, context.keyring)
     problems: list[str] = []
     try:
+        if lost_commits := describe_lost_commits(marker, database):
+            problems.append(f"{path}: {lost_commits}")
         if rollback := detect_rollback(
             database, context.audit_files, context.keyring.audit_mac_key
         ):
@@ -110,7 +115,7 @@ def _inspect_database(context: DoctorContext) -> list[str]:
         if not problems:
             context.state = database.load_state()
             context.tokens = list(database.load_tokens().by_accessor.values())
-    except sqlite3.Error as e:
+    except DATABASE_ERRORS as e:
         problems.append(f"{path}: {e}")
     finally:
         database.close()
@@ -121,6 +126,10 @@ def _check_leftovers(context: DoctorContext) -> list[str]:
     problems = [
         f"{copy} is a quarantined copy of a replaced primary: review it, then move it elsewhere"
         for copy in sorted(context.data_dir.glob("quarantine-*.db"))
+    ]
+    problems += [
+        f"{directory} contains damaged files: check the disk, then move the directory elsewhere"
+        for directory in sorted(context.data_dir.glob(f"{SET_ASIDE_PREFIX}*"))
     ]
     if len(key_ids := context.keyring.key_ids) > 1:
         problems.append(f"data keys {key_ids} are in use: a rotation has not finished")

@@ -22,10 +22,12 @@ from secure_store.cli.remote import (
 from secure_store.client import SecureClient
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError
 from secure_store.core.kv import CorruptDataError
+from secure_store.storage.commit_marker import read_marker
 from secure_store.storage.data_dir import open_data_dir, stored_identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
 from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.storage.repair import find_unusable_data
 from secure_store.transport.tls import make_certificate
 
 POLL_INTERVAL_S = 0.2
@@ -172,10 +174,9 @@ def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
     progress = "nothing has changed"
     try:
         keyring = open_keyring(data_dir / "keyring.json", master_path, finish=True)
+        if problem := find_unusable_data(data_dir, keyring, read_marker(data_dir)):
+            raise CorruptDataError(problem)
         with closing(Database(data_dir / "store.db", keyring, writable=True)) as database:
-            database.begin_read()
-            database.check_rows()
-            database.end_read()
             key_id = replace_master(keyring, master_path) if rotate_master else keyring.rotate()
             progress = f"data key {key_id} is in use, and the next start re-encrypts older rows"
             job = ReencryptionJob(key_id)

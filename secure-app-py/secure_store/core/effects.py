@@ -24,6 +24,13 @@ from secure_store.core.records import Position, Record
 from secure_store.core.witness import Verdict, WitnessRequest
 
 
+class Repair(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A repair in progress: the node has set its database aside, and copies the other node's."""
+
+    directory: str  # The name of the directory that contains the damaged database.
+    resigned_epoch: int  # The epoch of which this node was the primary, or 0 if it was the replica.
+
+
 class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The replication state that a node stores on disk. It is always written atomically.
 
@@ -64,6 +71,9 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     # On a replica that joined with an empty log: the record that completes its first copy of the
     # data. The replica serves no reads until that record is visible, and then resets this to 0.
     first_copy_seq: int = 0
+    # On a replica that has set a damaged database aside: the repair, until `first_copy_seq` is
+    # reset. Not even a forced promotion succeeds during that time. Otherwise None.
+    repair: Repair | None = None
 
     # Automatic failover. See `failover.py` and `lease.py`.
 
@@ -84,6 +94,31 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     # On the primary: the revision of that report. It increases with each new report in an epoch,
     # so that the witness can reject a delayed earlier one.
     witness_revision: int = 0
+
+    @property
+    def is_resigning(self) -> bool:
+        """Whether this node was a primary until its repair, and knows of no successor yet."""
+        return self.repair is not None and self.repair.resigned_epoch == self.epoch
+
+
+@dataclass(frozen=True, slots=True)
+class DiskCondition:
+    """The health of a node's own disk. The defaults describe a healthy one."""
+
+    # Why the node cannot serve properly at this moment, or "". A primary then offers its role.
+    fault: str = ""
+    # The duration of the longest recent sync, or 0 if none was slow. It grows while a sync hangs.
+    sync_delay_ms: int = 0
+    # Whether the free space clearly exceeds a primary's reserve. The margin keeps two equally full
+    # nodes from passing the primary role back and forth.
+    has_spare_space: bool = True
+    # Whether some stored rows are unreadable. The node then claims no epoch from the witness.
+    is_damaged: bool = False
+
+    @property
+    def patience_ms(self) -> int:
+        """How much longer to wait for the peer, whose disk may be just as slow."""
+        return 2 * self.sync_delay_ms
 
 
 # Persist operations
@@ -198,6 +233,13 @@ class Tick:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskChanged:
+    """The condition of the node's disk has changed."""
+
+    condition: DiskCondition
+
+
+@dataclass(frozen=True, slots=True)
 class Fetched:
     """The result of a `Fetch`. `records` is None if they have been trimmed from the log."""
 
@@ -252,6 +294,7 @@ Event = (
     | Received
     | VerdictReceived
     | Tick
+    | DiskChanged
     | Fetched
     | LookedUp
     | SnapshotSent

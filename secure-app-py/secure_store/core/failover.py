@@ -204,8 +204,17 @@ def _replica_may_claim(state: PairState, now_ms: int) -> bool:
     is_replica = durable.role is Role.REPLICA and desired.role is Role.REPLICA
     # The witness cannot know that a replica has lost its disk since it was listed.
     is_in_step = durable.confirmed_in_step and desired.confirmed_in_step
-    is_lease_over = now_ms >= state.failover.promised_until_ms or _has_been_handed_over(state)
-    return is_replica and is_in_step and is_lease_over and _has_stored_witness(state)
+    # A slow sync can freeze the primary for longer than its lease. If this disk is slow too, a
+    # failover would not help.
+    claim_at_ms = state.failover.promised_until_ms + state.disk.patience_ms
+    is_lease_over = now_ms >= claim_at_ms or _has_been_handed_over(state)
+    return (
+        is_replica
+        and is_in_step
+        and is_lease_over
+        and _has_stored_witness(state)
+        and not state.disk.is_damaged
+    )
 
 
 def _primary_may_claim(state: PairState, now_ms: int) -> bool:
@@ -219,7 +228,7 @@ def _primary_may_claim(state: PairState, now_ms: int) -> bool:
         and (state.handing_over or not state.confirmed)
         and now_ms >= state.failover.claim_after_ms
         and _has_stored_witness(state)
-        and not (state.durable.witness_pending or state.conflict_reason)
+        and not (state.durable.witness_pending or state.conflict_reason or state.disk.is_damaged)
     )
 
 

@@ -35,11 +35,16 @@ def begin_handover(state: PairState, effects: Effects, now_ms: int) -> None:
 
 
 def finish_handover(state: PairState, effects: Effects, now_ms: int) -> None:
-    """Send the final position, once the replica has acknowledged the whole log."""
+    """Send the final position, once the replica has acknowledged the whole log.
+
+    A faulty disk may never complete the started writes, so it is then enough to have sent them. The
+    replica stores them before its new epoch, and their outcome is reported as unknown.
+    """
     session = state.session
     if session is None or session.phase is not Phase.LIVE or session.handover_sent:
         return
-    if state.visible_seq == state.last.seq and session.acked_visible_seq == state.last.seq:
+    is_decided = state.visible_seq == state.last.seq and session.acked_visible_seq == state.last.seq
+    if is_decided or (state.disk.fault and session.next_seq > state.last.seq):
         session.handover_sent = True
         send(state, effects, HandoverReady(state.last, state.shutdown_request is not None), now_ms)
 

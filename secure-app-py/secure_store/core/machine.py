@@ -17,8 +17,10 @@ from secure_store.core import (
     log_shipping,
     primary,
     replica,
+    step_down,
 )
 from secure_store.core.effects import (
+    DiskChanged,
     DurableState,
     Effects,
     Event,
@@ -56,12 +58,14 @@ from secure_store.core.messages import (
     Promoted,
     Records,
     Reject,
+    Resign,
     Role,
     SnapshotBegin,
     SnapshotEnd,
     SnapshotRows,
     Tail,
     TailRequest,
+    TakeoverOffer,
     Welcome,
 )
 from secure_store.core.pair import (
@@ -174,6 +178,8 @@ def step(state: PairState, event: Event) -> Effects:
             failover.on_verdict(state, effects, verdict, now_ms)
         case Tick(now_ms):
             _on_tick(state, effects, now_ms)
+        case DiskChanged(condition):
+            state.disk = condition
         case Fetched(link, after_seq, records, now_ms):
             if _is_current_link(state, link):
                 if state.desired.role is Role.PRIMARY:
@@ -227,6 +233,7 @@ def _on_persisted(state: PairState, effects: Effects, number: int, now_ms: int) 
         primary.on_durable(state, effects, now_ms)
     elif state.desired.role is Role.REPLICA:
         replica.on_durable(state, effects, now_ms)
+        step_down.finish_probe(state, effects, number, now_ms)
     _send_deferred(state, effects, number, now_ms)
     if state.durable is not previous:
         failover.contact_witness(state, effects, now_ms)
@@ -248,6 +255,9 @@ def _send_deferred(state: PairState, effects: Effects, number: int, now_ms: int)
 def _on_link_up(state: PairState, effects: Effects, link: int, dialed: bool, now_ms: int) -> None:
     if not dialed:
         return  # The dialing node sends Hello, which determines whether this link is used.
+    if state.desired.is_resigning:
+        step_down.send_resignation(state, effects, link)
+        return
     if state.desired.role is not Role.PRIMARY:
         effects.close.append((link, "this node is not the primary"))
         return
@@ -291,6 +301,7 @@ def _on_tick(state: PairState, effects: Effects, now_ms: int) -> None:
             primary.bootstrap(state, effects)
     elif state.desired.role is Role.PRIMARY:
         primary.tick(state, effects, now_ms)
+        step_down.offer_takeover(state, effects, now_ms)
     failover.tick(state, effects, now_ms)
 
 
@@ -306,6 +317,9 @@ def _on_message(
 ) -> None:
     if isinstance(message, Hello):
         replica.on_hello(state, effects, link, message, now_ms)
+        return
+    if isinstance(message, Resign):
+        step_down.on_resign(state, effects, link, message)
         return
     session = state.session
     if session is None or session.link != link:
@@ -371,6 +385,8 @@ def _on_message_as_replica(
             replica.on_snapshot_rows(state, effects, message)
         case SnapshotEnd(row_count):
             replica.on_snapshot_end(state, effects, row_count)
+        case TakeoverOffer():
+            step_down.on_offer(state, effects, message, now_ms)
         case HandoverReady():
             replica.on_handover_ready(state, effects, message, now_ms)
             failover.contact_witness(state, effects, now_ms)

@@ -15,6 +15,7 @@ from msgspec import Meta
 from secure_store.core.records import Position, Record
 
 DISK_FULL = "Disk full"  # The error sent to clients, and by a replica to its primary.
+DISK_SLOW = "Disk slow or hung"  # Sent to the other node.
 
 Seq = Annotated[int, Meta(ge=0, le=1 << 62)]
 Name = Annotated[str, Meta(max_length=256)]
@@ -147,6 +148,22 @@ class Promoted(msgspec.Struct, frozen=True, tag="promoted"):
     epoch: Seq
 
 
+class TakeoverOffer(msgspec.Struct, frozen=True, tag="takeover_offer"):
+    """Primary to replica: the primary's disk is faulty, so the replica should take over."""
+
+    reason: Name
+
+
+class Resign(msgspec.Struct, frozen=True, tag="resign"):
+    """Former primary to replica: the sender has lost its data, and no longer leads `epoch`.
+
+    It is the only message on its link.
+    """
+
+    cluster_id: Name
+    epoch: Seq
+
+
 class LeaseRequest(msgspec.Struct, frozen=True, tag="lease_request"):
     """Primary to replica: requests a lease. Only a pair with a witness sends this message."""
 
@@ -184,6 +201,8 @@ Message = (
     | HandoverRejected
     | HandoverAck
     | Promoted
+    | TakeoverOffer
+    | Resign
     | LeaseRequest
     | LeaseGrant
     | Ping

@@ -19,8 +19,9 @@ Each promotion starts a new *epoch*. A primary that sees a higher epoch becomes 
 quarantines any data beyond the common history.
 
 The entry point is `machine.step()`. `primary.py` and `replica.py` implement the two roles,
-`failover.py` adds automatic promotion with a witness, and `invariants.py` lists the invariants. The
-state machine is deterministic, and it receives the monotonic time as `now_ms`.
+`failover.py` adds automatic promotion with a witness, `step_down.py` replaces a primary whose disk
+is faulty, and `invariants.py` lists the invariants. The state machine is deterministic, and it
+receives the monotonic time as `now_ms`.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ import msgspec
 
 from secure_store.core.effects import (
     AppendLog,
+    DiskCondition,
     DurableState,
     Effects,
     InstallSnapshot,
@@ -74,6 +76,14 @@ class Phase(Enum):
     LIVE = "live"  # The replica is in step.
     FOLLOWING = "following"  # Receiving records.
     INSTALLING = "installing"  # Receiving a snapshot.
+
+
+class DiskProbe(NamedTuple):
+    """A commit that a replica times before it accepts a `TakeoverOffer`."""
+
+    op_number: int
+    started_ms: int
+    reason: str  # From the offer.
 
 
 @dataclass(slots=True)
@@ -120,6 +130,8 @@ class Session:
     fetching: bool = False
     # Whether `HandoverReady` has been sent. It is sent at most once on a link.
     handover_sent: bool = False
+    # The earliest time for the next `TakeoverOffer`, or 0 before the first.
+    next_offer_ms: int = 0
 
     # On the replica
 
@@ -133,6 +145,8 @@ class Session:
     staging: SnapshotBegin | None = None
     # The number of rows received for `staging`. It must match the count in `SnapshotEnd`.
     rows_staged: int = 0
+    # The commit that is being timed, or None. Further offers are ignored until it is durable.
+    probe: DiskProbe | None = None
 
 
 @dataclass(slots=True)
@@ -147,7 +161,7 @@ class PendingWrite:
 class PendingPromotion(NamedTuple):
     """A promotion request that waits for the primary to hand over, or for the witness."""
 
-    request: int
+    request: int | None  # The operator's request, or None after a `TakeoverOffer`.
     force: bool  # Whether to promote this node even if acknowledged writes may be lost.
     deadline_ms: int  # When to stop waiting, and either force or reject the promotion.
 
@@ -314,6 +328,9 @@ class PairState:
 
     # Disk operations
 
+    # The latest condition that the node has reported. It affects who serves, but never whether a
+    # write is decided.
+    disk: DiskCondition = field(default_factory=DiskCondition)
     # The number of the latest persist operation. Each run counts from 1.
     last_op_number: int = 0
     # The operations that are submitted but not durable yet, in the order of their numbers.
@@ -341,7 +358,7 @@ class PairState:
 
     # Promotion
 
-    # The operator's request while it waits for consent, or None.
+    # The promotion while it waits for consent, or None.
     promoting: PendingPromotion | None = None
     # The promotion that waits for the disk, or None. A new request is rejected while either field
     # is set.
@@ -369,6 +386,12 @@ class PairState:
         """Whether this is a primary whose replica should be in step but is not."""
         live = self.session is not None and self.session.phase is Phase.LIVE
         return self.is_primary and self.wants_replica and not live
+
+    @property
+    def needs_link(self) -> bool:
+        """Whether this node dials the other one."""
+        desired = self.desired
+        return (desired.role is Role.PRIMARY and self.wants_replica) or desired.is_resigning
 
     def has_overdue_held_write(self, now_ms: int) -> bool:
         """Return whether the oldest held write has waited for `REPLICA_WAIT_MS`."""

@@ -176,7 +176,10 @@ def advance_visible(state: PairState, effects: Effects) -> None:
         effects.visible = replicated_seq
         trim_recent(state, replicated_seq)
     if 0 < state.desired.first_copy_seq <= state.visible_seq:
-        save_state(state, effects, first_copy_seq=0)
+        if state.desired.repair is not None:
+            details = f"the damaged database remains in {state.desired.repair.directory}"
+            effects.notes.append(("repaired", details))
+        save_state(state, effects, first_copy_seq=0, repair=None)
 
 
 def acknowledge(state: PairState, effects: Effects, now_ms: int) -> None:
@@ -280,6 +283,8 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
         reason = "This node is the primary"
     elif state.desired.role is Role.UNJOINED:
         reason = "This node has never had a primary"
+    elif state.desired.repair is not None:
+        reason = "This node is being repaired"
     if reason is not None:
         effects.promotions.append(
             build_promotion_result(state, request, False, reason, now_ms, forced=force)
@@ -336,19 +341,28 @@ def _promote_without_witness(
     finish_promotion_request(state, effects, False, reason, now_ms)
 
 
-def begin_promotion(state: PairState, effects: Effects, *, forced: bool, revision: int = 0) -> None:
+def begin_promotion(
+    state: PairState,
+    effects: Effects,
+    *,
+    forced: bool,
+    revision: int = 0,
+    bypasses_witness: bool = False,
+) -> None:
     """Persist the primary role and the next epoch.
 
-    `revision` is that of the witness's record, if the witness has started the epoch.
+    `revision` is that of the witness's record, if the witness has started the epoch. A forced
+    promotion always bypasses the witness.
     """
+    bypasses_witness = bypasses_witness or forced
     request = state.promoting.request if state.promoting is not None else None
     state.promoting = None
     state.persisting_promotion = PersistingPromotion(request, forced)
     if state.desired.role is Role.PRIMARY:
         end_session(state, effects, "this node starts a new epoch")
         abandon_pending(state, effects, "Replica did not confirm in time")
-    # A forced promotion skips an epoch, which the witness may have started for the other node.
-    epoch = state.desired.epoch + (2 if forced and state.uses_witness else 1)
+    # Without the witness, skip an epoch, which the witness may have started for the other node.
+    epoch = state.desired.epoch + (2 if bypasses_witness and state.uses_witness else 1)
     save_state(
         state,
         effects,
@@ -359,7 +373,7 @@ def begin_promotion(state: PairState, effects: Effects, *, forced: bool, revisio
         handover_position=None,
         visible_limit=None,
         first_copy_seq=0,
-        witness_id="" if forced else state.desired.witness_id,
+        witness_id="" if bypasses_witness else state.desired.witness_id,
         witness_pending=False,
         failover_armed=False,
         witness_replica="",
@@ -395,9 +409,10 @@ def finish_promotion_request(
     if state.promoting is not None:
         request, force, _ = state.promoting
         state.promoting = None
-        effects.promotions.append(
-            build_promotion_result(state, request, ok, reason, now_ms, forced=force)
-        )
+        if request is not None:
+            effects.promotions.append(
+                build_promotion_result(state, request, ok, reason, now_ms, forced=force)
+            )
 
 
 def build_promotion_result(

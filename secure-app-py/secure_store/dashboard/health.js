@@ -9,6 +9,10 @@ import { html } from "./kit.js";
  * `isReady` is the result of this node's /readyz.
  */
 export function assessHealth(local, peer, isReady) {
+  if (local.disk_problem) {
+    const action = local.disk_problem.startsWith("Repairing") ? `Keep ${local.peer.id} running until the repair has finished.` : "Check this node's disk, and read its log.";
+    return { level: isReady ? "degraded" : "unavailable", reason: local.disk_problem, action };
+  }
   if (local.role === "primary") return assessPrimary(local, isReady);
   if (local.role === "replica") return assessReplica(local, peer, isReady);
   if (isReady) return { level: "healthy", reason: "This node is empty. It starts a new cluster at the first write, unless a primary connects first." };

@@ -52,12 +52,13 @@ const MODES = {
   strict: "Strict mode: writes require both nodes",
 };
 
-function node({ id, url, role, last_seq: seq, audit }, localId) {
+function node({ id, url, role, last_seq: seq, audit, disk_problem: diskProblem }, localId) {
   return html`
     <div class="node">
       <div>${id === localId ? html`<strong>${id}</strong>` : html`<a href="${url}/">${id}</a>`} <span class="tag ${role === "primary" ? "strong" : ""}">${role ?? "unreachable"}</span></div>
       <div class="soft">${seq === undefined ? "no status" : `record ${formatNumber(seq)}`}</div>
       ${audit?.failure && html`<div class="bad">audit log: ${audit.failure}</div>`}
+      ${diskProblem && html`<div class="bad">${diskProblem}</div>`}
     </div>`;
 }
 

@@ -71,6 +71,7 @@ class CheckpointExchange:
                     self._last_error = str(e)
                     log.error("cannot store the peer's audit checkpoint: %s", e)
                 return
+            self._last_error = ""
             await asyncio.sleep(0.1)
 
     def _store(self, message: AuditCheckpoint) -> None:
@@ -88,6 +89,15 @@ class CheckpointExchange:
         if message.public_key != self._anchors.public_key.hex():
             raise AnchorError("the signing key differs from the pinned key")
         self._anchors.store(message.head)
+
+    def readiness_warning(self) -> str | None:
+        """Return a warning if the peer's latest checkpoint could not be stored."""
+        if not self._last_error:
+            return None
+        return (
+            "The peer's audit checkpoints cannot be stored in audit/anchors-*.jsonl. See this "
+            "node's log, and move the file elsewhere if it is damaged or the peer was replaced."
+        )
 
     def anchors_path(self) -> Path | None:
         """Return the path of the anchors file, or None before the first checkpoint arrives."""

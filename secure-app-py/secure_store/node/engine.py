@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from secure_store import explain
 from secure_store.background import Work, start_critical
@@ -25,6 +25,8 @@ from secure_store.core import machine, plan
 from secure_store.core.changes import Change, decode_changes, encode_changes
 from secure_store.core.effects import (
     AppendLog,
+    DiskChanged,
+    DiskCondition,
     Effects,
     Event,
     Fetched,
@@ -60,6 +62,7 @@ from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.pending import PendingRequests
 from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import DecidedRecord
 from secure_store.storage.view import StoreView
@@ -74,8 +77,11 @@ from secure_store.vendor.nodekit.system.batching import BatchScheduler
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 TICK_INTERVAL_S = 0.05
 CLASSROOM_DELAY_S = 0.3  # Per message. A round trip stays below REPLICA_WAIT_MS.
+SNAPSHOT_RETRY_S = 30.0  # The pause after damaged data has interrupted a snapshot.
 HALTED = "This node has halted"
 
 
@@ -98,6 +104,13 @@ class EngineOwner(Protocol):
     clock: ClusterClock
     explainer: Explainer
     on_fatal: Callable[[str], None]
+    request_repair: Callable[[str], None]
+
+    def check_disk(self, now_ms: int) -> DiskCondition:
+        """Return the condition of the disk. This is called before each tick."""
+
+    def report_read_error(self, error: Exception) -> bool:
+        """Record the damage that an error of a read shows. Return False if it shows none."""
 
     def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:
         """Handle a decided record. Return the sequence number of its audit entry, or 0."""
@@ -150,7 +163,8 @@ class Engine:
         self._events: deque[Event] = deque()
         self._new_requests: list[int] = []
         self._is_stepping = False
-        # True after a violated invariant. The state machine then receives no further event.
+        # True after a violated invariant, or if damaged data has interrupted a step. The state
+        # machine then receives no further event.
         self._is_halted = False
         self.pending = PendingRequests()
         self._undecided: deque[tuple[Record, tuple[Change, ...]]] = deque()
@@ -235,6 +249,11 @@ class Engine:
             await self.witness_link.stop()
         await self.writer.stop()
 
+    def close(self) -> None:
+        """Close the connection to the database, after `stop`."""
+        self._is_halted = True
+        self._reader.close()
+
     # Callbacks from the peer links and the writer
 
     def on_frame(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
@@ -278,6 +297,8 @@ class Engine:
     async def _tick_loop(self) -> None:
         while True:
             await asyncio.sleep(TICK_INTERVAL_S)
+            if (condition := self._node.check_disk(monotonic_ms())) != self.state.disk:
+                self.feed(DiskChanged(condition))
             self.feed(Tick(monotonic_ms()))
             self.pending.tick()
             self._node.on_tick(monotonic_ms())
@@ -310,13 +331,33 @@ class Engine:
                 self._run_effects(effects)
         except InvariantViolation as e:
             # The caller may be a peer connection, which would only close and reconnect.
-            self._is_halted = True
-            self.pending.abandon_writes(HALTED)
+            self._halt()
             self._node.on_fatal(str(e))
+        except DATABASE_ERRORS as e:
+            if not is_damage_error(e):
+                raise
+            self._halt()
+            self._node.request_repair(f"{self._reader.path} is damaged: {e}")
         finally:
             self._is_stepping = False
         self.links.flush()
         self._update_dial_target()
+        self._update_commit_marker()
+
+    def _halt(self) -> None:
+        self._is_halted = True
+        self.pending.abandon_writes(HALTED)
+
+    def _update_commit_marker(self) -> None:
+        """Record whether the replica has every acknowledged write.
+
+        That stays true after the link is lost, until the primary clears its in-step flag.
+        """
+        phase = self.state.session.phase if self.state.session is not None else None
+        if phase is Phase.LIVE:
+            self.writer.set_replicated(is_replicated=True)
+        elif phase in (Phase.SNAPSHOT, Phase.CATCHUP) or not self.state.in_step:
+            self.writer.set_replicated(is_replicated=False)
 
     def _run_effects(self, effects: Effects) -> None:
         """Carry out effects in the order that `core/effects.py` specifies."""
@@ -330,12 +371,13 @@ class Engine:
         for link, reason in effects.close:
             self.links.close(link, reason)
         for fetch in effects.fetch:
-            records = self._reader.read_log(fetch.after_seq, BATCH_RECORDS, BATCH_BYTES)
+            read = partial(self._reader.read_log, fetch.after_seq, BATCH_RECORDS, BATCH_BYTES)
+            records = self._read_unless_damaged(read)
             if records is not None:
                 records = tuple(r for r in records if r.seq <= fetch.up_to_seq)
             self._events.append(Fetched(fetch.link, fetch.after_seq, records, monotonic_ms()))
         for look_up in effects.look_up:
-            position = self._reader.position(look_up.seq)
+            position = self._read_unless_damaged(partial(self._reader.position, look_up.seq))
             self._events.append(LookedUp(look_up.link, look_up.seq, position, monotonic_ms()))
         for request in effects.snapshot:
             self._spawn("snapshot transfer", partial(self._send_snapshot, request))
@@ -347,6 +389,15 @@ class Engine:
         self.pending.resolve(effects, audit_seqs)
         for event, details in effects.notes:
             self._node.report_event(event, details)
+
+    def _read_unless_damaged(self, read: Callable[[], T]) -> T | None:
+        """Read from the log. A damaged record counts as trimmed, so the peer gets a snapshot."""
+        try:
+            return read()
+        except DATABASE_ERRORS as e:
+            if not self._node.report_read_error(e):
+                raise
+            return None
 
     def _persist(self, effects: Effects) -> None:
         for op in effects.persist:
@@ -456,14 +507,21 @@ class Engine:
     # Dialing and snapshots
 
     def _update_dial_target(self) -> None:
-        """Dial the replica if this node is the primary, and stop dialing otherwise."""
-        desired = self.state.desired
-        target = None
-        if desired.role is Role.PRIMARY and self.state.wants_replica:
-            target = self._replica_flag or desired.peer_url
-        self.links.dial(target or None)
+        """Dial the other node if the state machine needs a link, and stop dialing otherwise."""
+        target = self._replica_flag or self.state.desired.peer_url
+        self.links.dial(target if target and self.state.needs_link else None)
 
     async def _send_snapshot(self, request: SendSnapshot) -> None:
+        """Send a snapshot, or close the link if the data is damaged. The peer keeps its own."""
+        try:
+            await self._stream_snapshot(request)
+        except DATABASE_ERRORS as e:
+            if not self._node.report_read_error(e):
+                raise
+            await asyncio.sleep(SNAPSHOT_RETRY_S)
+            self.links.close(request.link, "the primary's data is damaged")
+
+    async def _stream_snapshot(self, request: SendSnapshot) -> None:
         """Stream a consistent snapshot of the tables. Later records follow from the log."""
         database = await self._loop.run_in_executor(None, self._open_reader)
         try:
@@ -489,6 +547,7 @@ class Engine:
 
 def _begin_snapshot(database: Database) -> Position:
     database.begin_read()
+    database.check_rows()  # A missing row would otherwise be missing on both nodes.
     return database.applied()
 
 

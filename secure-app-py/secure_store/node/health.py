@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from secure_store.config import Config
-from secure_store.core.messages import DISK_FULL
+from secure_store.core.messages import DISK_FULL, DISK_SLOW
 from secure_store.metrics import Metrics
 from secure_store.node import quota_monitor, status
 from secure_store.node.audit_checkpoints import CheckpointExchange
+from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms
 from secure_store.node.failover_monitor import FailoverMonitor
 from secure_store.node.key_rotation import KeyRotation
@@ -32,6 +33,7 @@ class Health:
         *,
         routing: Routing,
         writes: WriteGate,
+        disk: DiskMonitor,
         rotation: KeyRotation,
         keyring: Keyring,
         audit: AuditLog,
@@ -44,6 +46,7 @@ class Health:
         self._engine = engine
         self._routing = routing
         self._writes = writes
+        self._disk = disk
         self._rotation = rotation
         self._keyring = keyring
         self._audit = audit
@@ -65,10 +68,13 @@ class Health:
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node cannot serve requests, or None if it is ready."""
-        if (
-            self._writes.is_full_replica()
-        ):  # The primary polls for this reason before it reconnects.
+        # The primary polls for these two reasons before it reconnects.
+        if self._writes.is_full_replica():
             return DISK_FULL
+        if self._disk.rejects_links():
+            return DISK_SLOW
+        if self._engine.state.desired.repair is not None:
+            return self._disk.problem()
         reason = status.not_ready_reason(self._engine.state, self._audit.unavailable_reason())
         return reason or (DISK_FULL if self._writes.is_disk_full() else None)
 
@@ -76,6 +82,7 @@ class Health:
         """Return the problems that `GET /readyz` reports although the node is ready."""
         witness_link, monitor = self._engine.witness_link, self._failover_monitor
         return [
+            *filter(None, (self._disk.problem(), self._checkpoints.readiness_warning())),
             *status.readiness_warnings(self._engine.state, self._config),
             *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),
@@ -105,6 +112,7 @@ class Health:
                 "failure": self._audit.unavailable_reason(),
                 "peer_anchor_seq": anchor.seq if anchor is not None else None,
             },
+            "disk_problem": self._disk.problem(),
             "data_key": self._keyring.active_key,
             "data_keys": self._keyring.key_ids,
             "resealing": self._rotation.is_reencrypting,
@@ -122,7 +130,7 @@ class Health:
         return self._metrics.as_prometheus()
 
     def _update_gauges(self) -> None:
-        gauges = status.gauges(self._engine.state)
+        gauges = status.gauges(self._engine.state) | self._disk.gauges()
         gauges["audit_seq"] = self._audit.seq
         gauges["tokens"] = len(self._engine.view.tokens.by_accessor)
         gauges["data_keys"] = len(self._keyring.key_ids)

@@ -27,7 +27,7 @@ from secure_store.core.changes import (
     RevokeToken,
 )
 from secure_store.core.cluster_clock import ConservativeClock
-from secure_store.core.effects import PromotionResult
+from secure_store.core.effects import DiskCondition, PromotionResult
 from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.pair import PairState
 from secure_store.core.records import Position
@@ -38,6 +38,7 @@ from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.authenticator import Authenticator
 from secure_store.node.authorizer import Authorizer
 from secure_store.node.dashboard_feed import DashboardFeed
+from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.health import Health
@@ -64,7 +65,7 @@ log = logging.getLogger(__name__)
 # replica.
 WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
-) | {"failover", "failover_unready"}
+) | {"failover", "failover_unready", "repairing", "repaired"}
 
 
 class StoreNode:
@@ -81,12 +82,14 @@ class StoreNode:
         witness_tls: Tls | None,
         access_files: AccessFiles,
         on_fatal: Callable[[str], None],
+        request_repair: Callable[[str], None],
     ) -> None:
         keyring = database.keyring
         open_reader = partial(Database, database.path, keyring)
         self.node_id = config.node_id
         self.clock = clock
         self.on_fatal = on_fatal
+        self.request_repair = request_repair
         self.metrics = Metrics()
         self.events = EventHub()
         self.watches = WatchHub()
@@ -95,7 +98,8 @@ class StoreNode:
         # Explanations contain key names, so they are only logged. They are not published on
         # /events, which any token may read.
         self.explainer = Explainer(log, lambda *_, **__: None)
-        self.view = view = StoreView(open_reader(), access_files.policies.value)
+        self._view_database = open_reader()
+        self.view = view = StoreView(self._view_database, access_files.policies.value)
         static_roles = StaticRoles(config, view, access_files.tokens.value)
         self._access_files = access_files
         # The contents of both files that the view, the token cache and the streams reflect.
@@ -136,12 +140,14 @@ class StoreNode:
         )
         self.reader = KeyReader(state, view, clock, self.authorizer)
         self.writes = WriteGate(config.data_dir, engine, self.routing, audit, self.metrics)
+        self.disk = DiskMonitor(config, engine, self.writes, audit, request_repair)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
         self.health = Health(
             config,
             engine,
             routing=self.routing,
             writes=self.writes,
+            disk=self.disk,
             rotation=self.rotation,
             keyring=keyring,
             audit=audit,
@@ -236,6 +242,14 @@ class StoreNode:
 
     # Callbacks from the engine
 
+    def check_disk(self, now_ms: int) -> DiskCondition:
+        """Return the condition of the disk."""
+        return self.disk.check(now_ms)
+
+    def report_read_error(self, error: Exception) -> bool:
+        """Record the damage that an error of a read shows. Return False if it shows none."""
+        return self.disk.report_error(error)
+
     def on_tick(self, now_ms: int) -> None:
         """End the requests and streams that this node can no longer serve."""
         self.forwarder.abort_if_disconnected()
@@ -299,3 +313,8 @@ class StoreNode:
         await self.peer_proxy.stop()
         await self.forwarder.stop()
         await asyncio.to_thread(self.audit.stop)
+
+    def close(self) -> None:
+        """Close the connections to the database, after `stop`."""
+        self.engine.close()
+        self._view_database.close()

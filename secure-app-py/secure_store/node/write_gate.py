@@ -76,9 +76,15 @@ class WriteGate:
     def is_disk_full(self) -> bool:
         """Return whether only the disk reserve is left, or a commit lacks space."""
         is_low = self._disk_reserve.is_full(
-            time.monotonic(), is_primary=self._routing.accepts_writes()
+            time.monotonic(),
+            is_primary=self._routing.accepts_writes(),
+            reusable_bytes=self._engine.writer.reusable_bytes,
         )
         return is_low or self._engine.writer.is_full
+
+    def has_spare_space(self) -> bool:
+        """Return whether the free space clearly exceeds a primary's reserve."""
+        return not self.is_disk_full() and self._disk_reserve.has_spare_space
 
     def is_full_replica(self) -> bool:
         """Return whether this node is a replica that has run out of disk space."""

@@ -16,7 +16,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from secure_store.core.audit import Checkpoint
-from secure_store.vendor.nodekit.system.files import sync, write_durably
+from secure_store.vendor.nodekit.system.files import create_directory, sync, write_durably
 
 MAX_FILE_BYTES = 16 << 20
 
@@ -54,7 +54,7 @@ class AnchorFile:
             if pinned_key.public_key != public_key.hex():
                 raise AnchorError(f"the audit key of {peer_id} differs from the pinned key")
         else:
-            directory.mkdir(parents=True, exist_ok=True)
+            create_directory(directory)
             write_durably(
                 self.path, msgspec.json.encode(PinnedKey(peer_id, public_key.hex())) + b"\n"
             )

@@ -22,6 +22,7 @@ from typing import BinaryIO
 from secure_store.core.audit import FIRST_MAC, AuditLine, compute_mac, parse_line
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
+    create_directory,
     rename,
     sync,
     sync_directory,
@@ -57,7 +58,7 @@ class Sink:
 
     def open(self) -> None:
         """Open the current segment for appending."""
-        self.path.parent.mkdir(parents=True, exist_ok=True)
+        create_directory(self.path.parent)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         self._fd = os.open(self.path, flags | getattr(os, "O_BINARY", 0), 0o600)
         sync(self._fd)  # A killed process may have left unsynced data in the page cache.

@@ -127,6 +127,11 @@ class SinkWorker:
             self._condition.notify()
 
     def _run(self) -> None:
+        self._write_until_stopped()
+        with self.sink.mutex:
+            self.sink.close()
+
+    def _write_until_stopped(self) -> None:
         while (needs_sync := self._wait_for_work()) is not None:
             with self.sink.mutex:  # Keep direct writes from overtaking these lines.
                 data, queued_end = self._take_lines()

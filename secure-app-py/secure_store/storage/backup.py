@@ -38,7 +38,9 @@ from secure_store.storage.audit_files import read_tail
 from secure_store.storage.data_dir import RESTORE_TEMP_DIR, Identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.system.files import (
+    create_directory,
     make_private,
     replace,
     sync,
@@ -156,6 +158,8 @@ def _copy_database(
         last, durable = database.last(), database.load_state()
         count_sql = "SELECT count(*) FROM keys WHERE key >= ?"  # Leave out the internal keys.
         key_count = database.db.execute(count_sql, (FIRST_VALID_KEY,)).fetchone()[0]
+    if durable.repair is not None:
+        raise BackupError(f"{data_dir} is being repaired, so its data is incomplete")
     if durable.role is Role.UNJOINED:
         raise BackupError(f"{data_dir} contains no data yet")
     if durable.visible_limit is not None:
@@ -295,7 +299,7 @@ def restore(
     dir_exists = data_dir.exists()
     if dir_exists and any(entry.name != "lost+found" for entry in data_dir.iterdir()):
         raise BackupError(f"{data_dir} is not empty and will not be overwritten")
-    data_dir.parent.mkdir(parents=True, exist_ok=True)
+    create_directory(data_dir.parent)
     temp_path = (
         data_dir / RESTORE_TEMP_DIR
         if dir_exists
@@ -311,7 +315,7 @@ def restore(
         except (sqlite3.Error, CorruptDataError) as e:
             raise BackupError(f"{path}: {e}") from None
         identity = Identity("secure_store", node)
-        write_durably(temp_path / "identity.json", msgspec.json.encode(identity))
+        write_durably(temp_path / "identity.json", checked_json.encode(identity))
         write_durably(temp_path / "restored.json", msgspec.json.encode(manifest))
         if dir_exists:
             _move_into_data_dir(temp_path, data_dir)

@@ -17,10 +17,12 @@ hash per row and reads no values.
 from __future__ import annotations
 
 import hashlib
+import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import quote
 
 import msgspec
 
@@ -30,7 +32,9 @@ from secure_store.core.records import EMPTY_LOG, Position
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 
 SCHEMA_VERSION = 3
+PAGE_BYTES = 4096
 WAL_BYTES = 4 << 20  # The data written between two checkpoints (see writer.py), plus a margin.
+MAX_IDLE_WAL_BYTES = 5 << 20  # A log that a snapshot has grown is truncated to this size.
 # `vals` contains the values, `remembered` the responses cached for idempotency keys, `due` the
 # expiry index, and `staged` the rows of an incoming snapshot.
 _SCHEMA = """
@@ -110,8 +114,17 @@ def due_row_id(key: str, due_ms: int) -> bytes:
     return b"due\0%d\0" % due_ms + key.encode()
 
 
+def _file_uri(path: Path) -> str:
+    """Return a URI without an authority, which SQLite rejects, even for a Windows network path."""
+    return "file:///" + quote(os.fsencode(path.absolute().as_posix().removeprefix("/")), safe="/:")
+
+
 class Connection:
-    """A connection that maintains the integrity summary. Use it from one thread at a time."""
+    """A connection that maintains the integrity summary. Use it from one thread at a time.
+
+    Unless it is `writable`, it leaves an existing write-ahead log unchanged. By default, SQLite
+    would checkpoint and delete that log at the end, including the commits after a damaged frame.
+    """
 
     def __init__(self, path: Path, keyring: Keyring, *, writable: bool = False) -> None:
         self.path = path
@@ -124,13 +137,24 @@ class Connection:
         self._log_rows = 0
         self._is_summary_loaded = False
         self._changed = False
+        # Without a log, a read-only connection would create one and could not delete it.
+        preserves_files = not writable and path.with_name(f"{path.name}-wal").exists()
         try:
             self.db = sqlite3.connect(
-                path, isolation_level=None, check_same_thread=False, cached_statements=64
+                f"{_file_uri(path)}?mode=ro" if preserves_files else path,
+                uri=preserves_files,
+                isolation_level=None,
+                check_same_thread=False,
+                cached_statements=64,
             )
             self.db.execute("PRAGMA busy_timeout = 5000")
             if writable:
+                # This has no effect on a database that an earlier release has created.
+                self.db.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 self.db.execute("PRAGMA journal_mode = WAL")
+                self.db.execute(f"PRAGMA journal_size_limit = {MAX_IDLE_WAL_BYTES}")
+                # Some builds overwrite freed pages, so a deletion would fill the write-ahead log.
+                self.db.execute("PRAGMA secure_delete = FAST")
                 self.db.execute("PRAGMA synchronous = FULL")
                 # On macOS, fsync does not flush the drive's cache.
                 self.db.execute("PRAGMA fullfsync = ON")
@@ -147,7 +171,11 @@ class Connection:
             else:
                 self.db.execute("PRAGMA query_only = ON")
         except sqlite3.Error as e:
-            raise ConfigError(f"cannot open {path}: {e}") from None
+            raise ConfigError(f"cannot open {path}: {e}") from e
+
+    def has_schema(self) -> bool:
+        """Return whether all tables have been created."""
+        return bool(self.db.execute("PRAGMA user_version").fetchone()[0])
 
     def close(self) -> None:
         """Close the connection."""
@@ -222,6 +250,21 @@ class Connection:
     def checkpoint(self) -> None:
         """Checkpoint the write-ahead log now, so that a client's commit does not have to."""
         self.db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+
+    def unused_bytes(self) -> int:
+        """Return the size of the pages that deletions have freed and that new rows will reuse."""
+        (pages,) = self.db.execute("PRAGMA freelist_count").fetchone()
+        return int(pages) * PAGE_BYTES
+
+    def can_shrink(self) -> bool:
+        """Return whether `shrink` has an effect. It has none on the files of earlier releases."""
+        return bool(self.db.execute("PRAGMA auto_vacuum").fetchone()[0])
+
+    def shrink(self, max_bytes: int) -> None:
+        """Remove unused pages in the caller's transaction. The next checkpoint shrinks the file."""
+        # Python runs only the first step of this statement, and each step removes one page.
+        for _ in range(min(max_bytes, self.unused_bytes()) // PAGE_BYTES):
+            self.db.execute("PRAGMA incremental_vacuum(1)").close()
 
     def force_sync(self) -> None:
         """Commit once, to make durable whatever a killed process left in the page cache.

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 import msgspec
 
 from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.system import data_dir
-from secure_store.vendor.nodekit.system.data_dir import DataDir
+from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError, DataDir
+
+log = logging.getLogger(__name__)
 
 RESTORE_TEMP_DIR = ".restoring"  # Exists inside a data directory while a restore is in progress.
 
@@ -36,9 +39,18 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
 
     if (path / RESTORE_TEMP_DIR).exists():
         raise ConfigError(f"{path} contains an unfinished restore: empty it and restore again")
-    directory = DataDir.open(path, Identity, check_identity, private=True)
-    if directory.identity is None:
-        directory.claim(identity)
+    try:
+        directory = DataDir.open(path, Identity, check_identity, private=True)
+    except DamagedIdentityError as e:
+        raise ConfigError(
+            f"{e}: if the directory belongs to {identity}, move that file away and start again"
+        ) from None
+    if directory.identity is not None:
+        directory.add_identity_checksum()
+        return directory
+    if (path / "store.db").exists():
+        log.warning("%s is missing, and is written again for %s", path / "identity.json", identity)
+    directory.claim(identity)
     return directory
 
 

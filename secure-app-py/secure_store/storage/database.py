@@ -46,6 +46,12 @@ class Database(StateTables):
     def save_state(self, state: DurableState) -> None:
         """Store the replication state."""
         self.put_meta("pair", encode(state))
+        self.put_meta("state_saves", encode(self.state_saves() + 1))
+
+    def state_saves(self) -> int:
+        """Return how often the replication state has been saved. Release 0.3.0 did not count."""
+        raw = self.get_meta("state_saves")
+        return 0 if raw is None else msgspec.msgpack.decode(raw, type=int)
 
     def load_state(self) -> DurableState:
         """Return the replication state, or the initial state for a new database."""

@@ -18,32 +18,46 @@ from shutil import disk_usage
 log = logging.getLogger(__name__)
 
 RESERVE_BYTES = 128 << 20  # At most a quarter of the disk.
+SPARE_FACTOR = 1.5  # With this multiple of the reserve, a node has space to spare.
 CHECK_INTERVAL_S = 0.05
 
 
 class DiskReserve:
-    """A cached check of free disk space. Use it only on the event loop."""
+    """A cached check of free disk space. Use it only on the event loop.
+
+    Attributes:
+        has_spare_space: Whether the latest check found clearly more than a primary's reserve.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._checked_at_s = -inf
         self._is_full = False
+        self.has_spare_space = True
 
-    def is_full(self, now_s: float, *, is_primary: bool) -> bool:
-        """Return whether free space is below the reserve. The result is cached briefly."""
+    def is_full(self, now_s: float, *, is_primary: bool, reusable_bytes: int = 0) -> bool:
+        """Return whether free space is below the reserve. The result is cached briefly.
+
+        `reusable_bytes` is unused space within the database file. It counts as free while a quarter
+        of the reserve is left for the audit log, which cannot use it.
+        """
         if now_s - self._checked_at_s >= CHECK_INTERVAL_S:
             self._checked_at_s = now_s
-            self._check(1 if is_primary else 0.5)
+            self._check(1 if is_primary else 0.5, reusable_bytes)
         return self._is_full
 
-    def _check(self, reserve_fraction: float) -> None:
+    def _check(self, reserve_fraction: float, reusable_bytes: int) -> None:
         try:
             total, _, free = disk_usage(self._directory)
         except OSError as e:  # Keep the last result. A failed disk is detected by the next commit.
             log.debug("cannot determine the free space in %s: %s", self._directory, e)
             return
+        reserve = min(RESERVE_BYTES, total // 4)
+        if free >= reserve // 4:
+            free += reusable_bytes
         was_full = self._is_full
-        self._is_full = free < reserve_fraction * min(RESERVE_BYTES, total // 4)
+        self._is_full = free < reserve_fraction * reserve
+        self.has_spare_space = free >= SPARE_FACTOR * reserve
         if self._is_full != was_full:
             action = "rejected" if self._is_full else "accepted again"
             log.warning(

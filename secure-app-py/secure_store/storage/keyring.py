@@ -57,6 +57,7 @@ ID_BYTES = 4
 NONCE_POOL_SIZE = 256  # How many nonces to fetch from the OS at once.
 TAG_BYTES = 16
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + TAG_BYTES
+_REMEDY = "put the correct file back, or see 'Damaged files' in docs/operating.md"
 
 
 class _KeyringFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -204,12 +205,16 @@ class Keyring:
             raw = path.read_bytes()
         except FileNotFoundError:
             return cls._create(path, master)
+        except OSError as e:
+            raise ConfigError(f"cannot read {path}: {e.strerror or e}; {_REMEDY}") from None
         try:
             return cls(path, master, msgspec.json.decode(raw, type=_KeyringFile))
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as e:
-            raise ConfigError(f"{path} is corrupt: {e}") from None
+            raise ConfigError(f"{path} is corrupt: {e}; {_REMEDY}") from None
         except CorruptDataError as e:
-            raise ConfigError(f"{path}: {e}") from None
+            raise ConfigError(
+                f"{path}: {e}; check --master_key_file, and if that is correct, {_REMEDY}"
+            ) from None
 
     @classmethod
     def _create(cls, path: Path, master: bytes) -> Keyring:

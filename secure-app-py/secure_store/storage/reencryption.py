@@ -8,80 +8,18 @@ done. Old data keys are retired only after a complete pass has been committed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from secure_store.config import command_line
 from secure_store.core.kv import CorruptDataError
-from secure_store.storage.connection import (
-    HEADER_SQL,
-    SUMMARY_ROW,
-    key_aad,
-    log_aad,
-    meta_aad,
-    named_row_aad,
-    response_row_id,
-    value_aad,
-)
+from secure_store.storage.connection import SUMMARY_ROW
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import ID_BYTES, Keyring
+from secure_store.storage.row_tables import TABLES, Table
 
 BATCH_ROWS = 512  # Rows examined per batch.
 BATCH_BYTES = 256 << 10  # Bytes re-encrypted per batch.
-
-
-class _Table:
-    """The queries and row identities for one table.
-
-    `columns` starts with the sort column. `aad` returns the associated data of a row's encryption.
-    `row_id` returns the row's identity in the integrity summary (see `connection.py`), and is None
-    for tables that the summary's hash does not cover. Both are called with the values of `columns`.
-    """
-
-    def __init__(
-        self,
-        table: str,
-        columns: str,
-        aad: Callable[..., bytes],
-        row_id: Callable[..., bytes] | None,
-    ) -> None:
-        self.sort_column = columns.split(",")[0]
-        self.page_sql = (
-            f"SELECT {columns}, {HEADER_SQL} FROM {table} WHERE {self.sort_column} > ? "  # noqa: S608 - constants
-            f"ORDER BY {self.sort_column} LIMIT {BATCH_ROWS}"
-        )
-        self.read_sql = f"SELECT sealed FROM {table} WHERE {self.sort_column} = ?"  # noqa: S608 - constants
-        self.write_sql = f"UPDATE {table} SET sealed = ? WHERE {self.sort_column} = ?"  # noqa: S608 - constants
-        self.aad = aad
-        self.row_id = row_id
-        self.before_first: Any = -(1 << 63) if self.sort_column in ("seq", "id") else ""
-
-
-def _named_aad(table: str) -> Callable[[str], bytes]:
-    return lambda name: named_row_aad(table, name)
-
-
-_TABLES = (
-    _Table("meta", "name", meta_aad, meta_aad),
-    _Table("log", "seq", log_aad, None),
-    _Table("keys", "key", key_aad, key_aad),
-    _Table(
-        "vals",
-        "id, key, version",
-        lambda _, key, version: value_aad(key, version),
-        lambda _, key, version: value_aad(key, version),
-    ),
-    _Table("tokens", "name", _named_aad("tokens"), _named_aad("tokens")),
-    _Table("policies", "name", _named_aad("policies"), _named_aad("policies")),
-    _Table(
-        "remembered",
-        "name, expires_ms",
-        lambda name, _: named_row_aad("remembered", name),
-        response_row_id,
-    ),
-    _Table("staged", "id", lambda _: b"staged", None),
-)
 
 
 class ReencryptionJob:
@@ -92,7 +30,7 @@ class ReencryptionJob:
         self.reencrypted_rows = 0
         self.corrupt_rows = 0
         self._table_index = 0
-        self._last_sort_value = _TABLES[0].before_first
+        self._last_sort_value = TABLES[0].before_first
         # The position and both row counts before the current batch, for `undo`.
         self._saved_progress = self._table_index, self._last_sort_value, 0, 0
 
@@ -107,8 +45,8 @@ class ReencryptionJob:
             self.reencrypted_rows,
             self.corrupt_rows,
         )
-        table = _TABLES[self._table_index]
-        rows = database.db.execute(table.page_sql, (self._last_sort_value,)).fetchall()
+        table = TABLES[self._table_index]
+        rows = database.db.execute(table.page_sql, (self._last_sort_value, BATCH_ROWS)).fetchall()
         size = 0
         for *identity, header in rows:
             self._last_sort_value = identity[0]
@@ -119,9 +57,9 @@ class ReencryptionJob:
                 return False
         if len(rows) < BATCH_ROWS:
             self._table_index += 1
-            if self._table_index == len(_TABLES):
+            if self._table_index == len(TABLES):
                 return True
-            self._last_sort_value = _TABLES[self._table_index].before_first
+            self._last_sort_value = TABLES[self._table_index].before_first
         return False
 
     def undo(self) -> None:
@@ -145,7 +83,7 @@ class ReencryptionJob:
         return ""
 
     def _reencrypt_row(
-        self, database: Database, table: _Table, identity: list[Any], header: bytes
+        self, database: Database, table: Table, identity: list[Any], header: bytes
     ) -> int:
         """Re-encrypt one row and return its size in bytes, or 0 if it cannot be decrypted.
 

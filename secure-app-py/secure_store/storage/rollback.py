@@ -27,6 +27,8 @@ def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes)
     Raises:
         ConfigError: An audit file cannot be read.
     """
+    if database.load_state().repair is not None:
+        return ""  # The node knows that it lacks records, and is copying them.
     watermark = database.load_watermark()
     for path in audit_files:
         if not path.is_file():

@@ -16,6 +16,8 @@ start applies the same records again.
 **Errors.** If the disk is full, the transaction is rolled back and the thread retries until it
 succeeds. To the state machine, this looks like a slow disk. Any other failure stops the node,
 because the contents of the disk are unknown after a failed fsync ("fsyncgate", 2018).
+
+**The commit marker** (`commit_marker.py`) is updated before a commit is reported.
 """
 
 from __future__ import annotations
@@ -40,8 +42,12 @@ from secure_store.core.effects import (
 )
 from secure_store.core.messages import SnapshotBegin
 from secure_store.storage.backlog import Backlog
+from secure_store.storage.commit_marker import MarkerFile
+from secure_store.storage.connection import PAGE_BYTES
+from secure_store.storage.damage import is_damage_error
 from secure_store.storage.database import Database
 from secure_store.storage.disk_reserve import is_disk_full_error
+from secure_store.storage.operation_timer import OperationTimer
 from secure_store.storage.state_tables import DecidedRecord
 from secure_store.vendor.nodekit.invariants import InvariantViolation
 
@@ -60,10 +66,12 @@ JOB_PAUSE_S = 0.02
 DISK_FULL_RETRY_S = 0.5
 MAX_LOG_RECORDS = 20_000
 MAX_LOG_BYTES = 64 << 20
+LOW_SPACE_LOG_BYTES = 1 << 20  # The limit while the disk is almost full.
+MAX_UNUSED_BYTES = 8 << 20  # Unless space is low, this much is kept for new rows.
+SHRINK_BYTES = 1 << 20  # The most that one step returns to the file system.
 TRIM_RECORDS = 512
 TRIM_BYTES = 2 << 20  # A larger deletion would delay the writes that wait.
 WATERMARK_INTERVAL_LINES = 5_000  # Save the audit watermark separately after this many entries.
-PAGE_BYTES = 4096
 CHECKPOINT_BYTES = 3 << 20  # Checkpoint after this much WAL data. See connection.WAL_BYTES.
 
 
@@ -80,7 +88,11 @@ class Writer:
 
     `on_durable(op_number, applied_seq)` is called after each commit. `op_number` is 0 if the commit
     contained no persist operation. `on_failed(reason)` is called once if the disk fails, and
-    nothing is written afterward.
+    nothing is written afterward. If the cause is damaged data, `on_damaged` is called instead.
+
+    Attributes:
+        marker_file: The commit marker.
+        timer: The progress of the disk operations.
     """
 
     def __init__(
@@ -89,6 +101,7 @@ class Writer:
         *,
         on_durable: Callable[[int, int], None],
         on_failed: Callable[[str], None],
+        on_damaged: Callable[[str], None],
         on_quarantine: Callable[[Path], None],
         quarantine_dir: Path,
         now_ms: Callable[[], int],
@@ -96,12 +109,19 @@ class Writer:
         self._database = database
         self._on_durable = on_durable
         self._on_failed = on_failed
+        self._on_damaged = on_damaged
         self._on_quarantine = on_quarantine
         self._quarantine_dir = quarantine_dir
         self._now_ms = now_ms
         self._loop: asyncio.AbstractEventLoop
         self._failed = False
         self.is_full = False  # Whether the thread is waiting for disk space.
+        self.marker_file = MarkerFile(database)
+        self.timer = OperationTimer()
+        self._is_replicated = self.marker_file.marker.is_replicated  # The last value submitted.
+        self._can_shrink = database.can_shrink()
+        self._is_space_low = False
+        self._is_upkeep_queued = False  # At most one task for the marker or for space is queued.
         # The last records that were passed to `persist` and to `apply`. A snapshot resets both.
         self._appended_seq = database.last().seq
         self._decided_seq = database.applied().seq
@@ -125,6 +145,7 @@ class Writer:
         self._log_first, self._log_count, self._log_bytes = database.log_size()
         self._watermark = self._pending_watermark = database.load_watermark()
         self._snapshot_count = 0
+        self._unused_bytes = database.unused_bytes()
         self._saving_watermark = False
         self._wal_bytes_left = CHECKPOINT_BYTES
         self.commits = 0
@@ -195,6 +216,34 @@ class Writer:
             self._saving_watermark = True
             self._submit(self._commit_watermark)
 
+    def set_replicated(self, *, is_replicated: bool) -> None:
+        """Record in the commit marker whether the replica has every acknowledged write."""
+        if is_replicated != self._is_replicated:
+            self._is_replicated = is_replicated
+            self._submit(partial(self.marker_file.record_replication, is_replicated=is_replicated))
+
+    def sync_marker(self, *, even_if_unchanged: bool) -> None:
+        """Make the commit marker durable in the background."""
+        if even_if_unchanged:
+            self._submit_upkeep(self._probe_disk)
+        elif not self.marker_file.is_synced:
+            self._submit_upkeep(self.marker_file.sync)
+
+    def release_space(self, *, is_space_low: bool) -> None:
+        """Take one step toward returning unused space to the file system, if there is any.
+
+        While space is low, the log is shortened too, because it contains copies of deleted values.
+        """
+        self._is_space_low = is_space_low
+        is_shrinkable = self._unused_bytes > (0 if is_space_low else MAX_UNUSED_BYTES)
+        if (self._can_shrink and is_shrinkable) or (is_space_low and self._trim_limit()):
+            self._submit_upkeep(self._release_space)
+
+    @property
+    def reusable_bytes(self) -> int:
+        """The unused space in a database file that cannot shrink."""
+        return 0 if self._can_shrink else self._unused_bytes
+
     def start_job(
         self,
         job: Callable[[Database], bool],
@@ -222,6 +271,7 @@ class Writer:
             self._stopping = True
             self._condition.notify()
         await self._loop.run_in_executor(None, self._thread.join)
+        self.marker_file.close()
 
     # Code that runs on the event loop
 
@@ -249,6 +299,17 @@ class Writer:
             self._submissions += 1
             self._condition.notify()
 
+    def _submit_upkeep(self, task: Callable[[], None]) -> None:
+        """Submit a periodic task, unless the thread has not finished the previous one."""
+
+        def run() -> None:
+            task()
+            self._is_upkeep_queued = False
+
+        if not (self._is_upkeep_queued or self._stopping):
+            self._is_upkeep_queued = True
+            self._submit(run)
+
     def _commit_inline(self) -> None:
         if not self._inline_ops or self._failed:
             return  # The batch was submitted to the thread, or the disk has failed.
@@ -259,11 +320,13 @@ class Writer:
                 self._inline_ops = ops
                 self._submit()
                 return
+            self._update_marker(ops)
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._fail(e)
             return
         self.inline_commits += 1
         elapsed_s = time.perf_counter() - started_s
+        self.timer.record_inline(elapsed_s)
         self._mean_commit_s += (elapsed_s - self._mean_commit_s) * _EWMA_WEIGHT
         if self._mean_commit_s > self._slow_commit_s:
             self._thread_commits_left = THREAD_COMMITS_AFTER_SLOW
@@ -321,7 +384,10 @@ class Writer:
     def _fail(self, error: Exception) -> None:
         if not self._failed:
             self._failed = True
-            self._on_failed(f"cannot write to the database: {error}")
+            if is_damage_error(error):
+                self._on_damaged(f"{self._database.path} is damaged: {error}")
+            else:
+                self._on_failed(f"cannot write to the database: {error}")
 
     def _on_thread_progress(self, submissions: int, number: int, applied_seq: int) -> None:
         """Handle a report of completed submissions and of commits up to operation `number`."""
@@ -329,7 +395,7 @@ class Writer:
         self._on_durable(number, applied_seq)
         if number:
             self._thread_commits_left = max(0, self._thread_commits_left - 1)
-            self._checkpoint_if_needed()
+        self._checkpoint_if_needed()
         if not self._unreported:
             self._thread_is_applying = False
             self._schedule_apply()
@@ -340,11 +406,12 @@ class Writer:
         try:
             while (work := self._wait_for_work()) is not None:
                 ops, tasks, submissions = work
-                for op in ops:
-                    if isinstance(op, InstallSnapshot):
-                        self._retry_until_space(partial(self._quarantine, op.begin))
+                installs = [op for op in ops if isinstance(op, InstallSnapshot)]
+                for op in installs:
+                    self._retry_until_space(partial(self._quarantine, op.begin), is_long=True)
                 if ops:
-                    self._retry_until_space(partial(self._write, ops))
+                    self._retry_until_space(partial(self._write, ops), is_long=bool(installs))
+                    self._retry_until_space(partial(self._update_marker, ops))
                     # If there are no tasks, report the commit and the submissions in one callback.
                     reported = 0 if tasks else submissions
                     self._call_on_loop(
@@ -369,9 +436,18 @@ class Writer:
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._call_on_loop(self._fail, e)
 
-    def _retry_until_space(self, work: Callable[[], None]) -> None:
-        """Run `work`, retrying while the disk is full. Raise `OSError` if the node stops first."""
-        while not self._try_transaction(work):
+    def _retry_until_space(self, work: Callable[[], None], *, is_long: bool = False) -> None:
+        """Run `work`, retrying while the disk is full. Raise `OSError` if the node stops first.
+
+        `is_long` marks work that takes long even on a healthy disk.
+        """
+        while True:
+            self.timer.is_running = not is_long
+            is_done = self._try_transaction(work)
+            self.timer.is_running = False
+            self.timer.finished_count += 1
+            if is_done:
+                break
             if not self.is_full:
                 self.is_full = True
                 log.error("the disk is full: writes are paused until space is available")
@@ -447,6 +523,29 @@ class Writer:
                     self._snapshot_count += 1
                     self._watermark = self._pending_watermark = self._database.load_watermark()
 
+    def _update_marker(self, ops: Sequence[PersistOp]) -> None:
+        """Record the committed operations in the commit marker."""
+        if any(isinstance(op, SaveState | InstallSnapshot) for op in ops):
+            self.marker_file.record_state(self._database)
+        elif appends := [op for op in ops if isinstance(op, AppendLog)]:
+            self.marker_file.record_append(appends[-1].records[-1].seq, self._watermark)
+
+    def _probe_disk(self) -> None:
+        """Write and sync, because the sync of an unchanged file need not reach the disk."""
+        self.marker_file.record_state(self._database)
+
+    def _release_space(self) -> None:
+        # On a full disk, a later tick tries again. Waiting for space here would block deletions.
+        self._try_transaction(self._trim_and_shrink)
+
+    def _trim_and_shrink(self) -> None:
+        with self._database.transaction(fsync=False):
+            self._trim_log()
+            if self._can_shrink:
+                self._database.shrink(SHRINK_BYTES)
+        self._unused_bytes = self._database.unused_bytes()
+        self._wal_bytes_left = -1  # The file shrinks at the next checkpoint.
+
     def _persist(self, op: PersistOp) -> None:
         self._wal_bytes_left -= 2 * PAGE_BYTES
         match op:
@@ -484,15 +583,24 @@ class Writer:
             self._save_watermark()
             self._trim_log()
         self._backlog.confirm_batch()
+        self._unused_bytes = self._database.unused_bytes()
 
-    def _trim_log(self) -> None:
-        """Delete some old records if the log is too long. Keep unapplied and unaudited ones."""
-        if self._log_count <= MAX_LOG_RECORDS and self._log_bytes <= MAX_LOG_BYTES:
-            return
+    def _trim_limit(self) -> int:
+        """Return the record before which to trim the log, or 0 if nothing should be trimmed.
+
+        Records that are not applied or not audited are kept.
+        """
+        max_bytes = LOW_SPACE_LOG_BYTES if self._is_space_low else MAX_LOG_BYTES
+        if self._log_count <= MAX_LOG_RECORDS and self._log_bytes <= max_bytes:
+            return 0
         below_seq = min(
             self._log_first + TRIM_RECORDS, self._backlog.applied_seq, self._watermark.record + 1
         )
-        if below_seq > self._log_first:
+        return below_seq if below_seq > self._log_first else 0
+
+    def _trim_log(self) -> None:
+        """Delete some old records if the log is too long."""
+        if below_seq := self._trim_limit():
             below_seq = self._database.limit_trim(below_seq, TRIM_BYTES)
             count, size = self._database.trim_log(below_seq)
             self._log_first = below_seq

@@ -29,7 +29,16 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from secure_store.core.audit import Checkpoint
-from secure_store.core.messages import DISK_FULL, Hello, LeaseRequest, Message, Welcome
+from secure_store.core.messages import (
+    DISK_FULL,
+    DISK_SLOW,
+    Hello,
+    LeaseRequest,
+    Message,
+    Resign,
+    TakeoverOffer,
+    Welcome,
+)
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address
@@ -41,6 +50,12 @@ log = logging.getLogger(__name__)
 
 PEER_PATH = "/peer/stream"
 LEASE_VERSION = 2  # The protocol version that added `LeaseRequest` and `LeaseGrant`.
+STEP_DOWN_VERSION = 3  # The protocol version that added `TakeoverOffer` and `Resign`.
+_MIN_VERSIONS: dict[type, int] = {
+    LeaseRequest: LEASE_VERSION,
+    TakeoverOffer: STEP_DOWN_VERSION,
+    Resign: STEP_DOWN_VERSION,
+}
 NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"  # "It" is the peer's certificate.
 SELF_CONNECTION = "This is the node itself"
 CONNECTION_BROKEN = "the connection breaks"  # The peer closed it without giving a reason.
@@ -98,7 +113,8 @@ class _LinkInfo:
 class ReplicationLinks:
     """The links to the peer. Use it only on the event loop.
 
-    While `is_full()` returns True, this node rejects its primary and reports a full disk.
+    While `is_full()` returns True, this node rejects its primary and reports a full disk. While
+    `is_slow()` does, it keeps an open link but rejects new ones.
     """
 
     def __init__(
@@ -110,8 +126,10 @@ class ReplicationLinks:
         on_down: Callable[[int], None],
         on_frame: Callable[[int, Sequence[WireMessage]], None],
         is_full: Callable[[], bool] = lambda: False,
+        is_slow: Callable[[], bool] = lambda: False,
         clock: ClusterClock | None = None,
     ) -> None:
+        self._is_slow = is_slow
         self._is_full = is_full
         self._tls = tls
         self._monitor = monitor
@@ -128,7 +146,7 @@ class ReplicationLinks:
                 key_of=lambda incarnation: incarnation.name,
                 admit=self._admit,
                 client_ssl=lambda: tls.client,
-                versions=(1, LEASE_VERSION),
+                versions=(1, STEP_DOWN_VERSION),
                 on_up=self._on_link_up,
                 on_down=self._on_link_down,
                 on_batch=self._on_batch,
@@ -157,8 +175,8 @@ class ReplicationLinks:
     def send(self, number: int, message: WireMessage) -> None:
         """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
         link = self._usable.get(number)
-        if link is None or (link.version < LEASE_VERSION and isinstance(message, LeaseRequest)):
-            return  # An earlier release grants no lease, so the pair never starts using a witness.
+        if link is None or link.version < _MIN_VERSIONS.get(type(message), 0):
+            return  # An earlier release does not know the message. No safety rule depends on it.
         if not link.send(message):
             # The send queue is full. The reason keeps its released wording.
             self.close(number, "the link does not keep up")
@@ -220,9 +238,10 @@ class ReplicationLinks:
             return CONNECTION_BROKEN if certificate is None else NOT_PINNED
         if incarnation == self._incarnation:
             return SELF_CONNECTION
-        if self._is_full():
-            self._monitor.set_reason(DISK_FULL)
-            return DISK_FULL
+        if self._is_full() or self._is_slow():
+            reason = DISK_FULL if self._is_full() else DISK_SLOW
+            self._monitor.set_reason(reason)
+            return reason
         return None
 
     def _on_link_up(self, link: _Link) -> None:
@@ -273,7 +292,8 @@ class ReplicationLinks:
         self._monitor.set_reason(f"cannot {verb} {url}: {reason}")
         if is_distrusted:
             await asyncio.to_thread(_send_alert, url, self._tls.anonymous)
-        while reason == DISK_FULL:  # Poll /readyz, because each link attempt costs an audit entry.
+        # Poll /readyz, because each link attempt costs an audit entry.
+        while reason in (DISK_FULL, DISK_SLOW):
             await asyncio.sleep(PROBE_INTERVAL_S)
             reason = (await self._probe(url + "/readyz")).reason
 

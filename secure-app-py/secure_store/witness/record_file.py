@@ -1,7 +1,13 @@
-"""The file in which the witness stores its record."""
+"""The two files in which the witness stores its record.
+
+An outdated record could list a replica that has since been withdrawn, and so elect a node that
+lacks acknowledged writes. The witness therefore writes the record to two files before it acts on
+it. If one of them is damaged, missing or an older copy, the other still has every promise.
+"""
 
 from __future__ import annotations
 
+import logging
 import secrets
 from pathlib import Path
 
@@ -9,30 +15,51 @@ import msgspec
 
 from secure_store.config import ConfigError
 from secure_store.core.witness import WitnessRecord
-from secure_store.vendor.nodekit.system.files import write_durably
+from secure_store.vendor.nodekit.formats import checked_json
+from secure_store.vendor.nodekit.system.files import set_aside, write_durably
+
+log = logging.getLogger(__name__)
 
 FILE_NAME = "witness.json"
+COPY_NAME = "witness.copy.json"  # Earlier releases did not write this file.
 
 
 def load_record(data_dir: Path) -> WitnessRecord:
-    """Return the stored record, or store and return a new one with a new witness ID.
+    """Return the newest intact record, and store it in both files.
+
+    Without one, the witness starts with a new ID, so that the nodes must enroll it again.
 
     Raises:
-        ConfigError: The file is corrupt, or cannot be read or created.
+        ConfigError: A file is not accessible or cannot be written.
     """
-    path = data_dir / FILE_NAME
     try:
-        if not path.exists():
-            save_record(data_dir, WitnessRecord(secrets.token_hex(8)))
-        return msgspec.json.decode(path.read_bytes(), type=WitnessRecord)
+        stored = [_read_or_set_aside(data_dir / name) for name in (FILE_NAME, COPY_NAME)]
+        records = [record for record in stored if record is not None]
+        if len({record.witness_id for record in records}) == 1:
+            newest = max(records, key=lambda record: (record.epoch, record.revision))
+        else:
+            newest = WitnessRecord(secrets.token_hex(8))
+        if stored != [newest, newest]:
+            save_record(data_dir, newest)
     except OSError as e:
-        raise ConfigError(f"{path}: {e.strerror}") from None
-    except (msgspec.MsgspecError, UnicodeDecodeError) as e:
-        raise ConfigError(
-            f"{path} is corrupt ({e}): delete it, and the nodes will enroll this witness again"
-        ) from None
+        raise ConfigError(f"{e.filename or data_dir}: {e.strerror}") from None
+    return newest
+
+
+def _read_or_set_aside(path: Path) -> WitnessRecord | None:
+    try:
+        return checked_json.decode(path.read_bytes(), WitnessRecord)
+    except FileNotFoundError:
+        return None
+    except PermissionError:
+        raise
+    except (OSError, msgspec.DecodeError) as e:
+        directory = set_aside(path.parent, [path])
+        log.warning("%s is damaged (%s), and was moved to %s", path, e, directory)
+        return None
 
 
 def save_record(data_dir: Path, record: WitnessRecord) -> None:
-    """Replace the stored record atomically and durably, or raise `OSError`."""
-    write_durably(data_dir / FILE_NAME, msgspec.json.encode(record))
+    """Replace the record in both files atomically and durably, or raise `OSError`."""
+    for name in (FILE_NAME, COPY_NAME):
+        write_durably(data_dir / name, checked_json.encode(record))

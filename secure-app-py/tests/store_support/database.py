@@ -62,6 +62,7 @@ def read_contents(database: Database) -> list[object]:
     database.check_rows()
     return [
         database.load_state(),
+        database.state_saves(),
         database.applied(),
         database.last(),
         database.token_key(),

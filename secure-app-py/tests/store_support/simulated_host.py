@@ -46,6 +46,7 @@ class Host(Machine):
             directory, it survives `erase`.
         flags: Additional flags for the next start, by name.
         log: The messages that its processes have logged at level INFO or above, with their times.
+        refusal: The error with which the latest process has refused to start, or "".
         sighup_handler: The running process's handler of SIGHUP.
         node: The latest node that has started, for the state that no route shows.
     """
@@ -63,6 +64,7 @@ class Host(Machine):
         self.files = root / name
         self.flags: dict[str, str] = {}
         self.log: list[tuple[float, str]] = []
+        self.refusal = ""
         self.sighup_handler: Callable[[], None] = lambda: None
         self.node: StoreNode
         self.append_only_files = ["audit/audit.log"]

@@ -61,12 +61,14 @@ class SimulatedPair:
     Attributes:
         hosts: The machines that the pair uses. The witness is among them only if it is enabled.
         expected_errors: Texts of the errors that a process may log without ending the run.
+        expects_refusals: Whether a node may refuse to start without ending the run.
     """
 
     def __init__(self, loop: StreamLoop, root: Path, stack: ExitStack, has_witness: bool) -> None:
         self.loop = loop
         self.root = root
         self.expected_errors: list[str] = []
+        self.expects_refusals = False
         self.a = Host(loop, "a", "10.0.0.1", root, self._run_node)
         self.b = Host(loop, "b", "10.0.0.2", root, self._run_node)
         self.witness = Host(loop, "witness", "10.0.0.3", root, self._run_witness)
@@ -161,10 +163,19 @@ class SimulatedPair:
             policies_file=node.files / "policies.json",
         )
         settings = config.parse(flags, {})
-        directory = open_data_dir(settings.data_dir, Identity("secure_store", node.name))
-        self._stack.enter_context(closing(directory))
-        keyring, files = server.load_keyring(settings), AccessFiles(settings)
-        return await server.serve(settings, node.bind(PORT), keyring, files, generated_cert=False)
+        node.refusal = ""
+        try:
+            directory = open_data_dir(settings.data_dir, Identity("secure_store", node.name))
+            self._stack.enter_context(closing(directory))
+            keyring, files = server.load_keyring(settings), AccessFiles(settings)
+            sock = node.bind(PORT)
+            return await server.serve(settings, sock, keyring, files, generated_cert=False)
+        except config.ConfigError as error:
+            if not self.expects_refusals:
+                raise
+            node.refusal = str(error)
+            self.note(f"{node} refuses to start: {error}")
+            return 2
 
     async def _run_witness(self, host: Host) -> int:
         pins = [f"--peer_cert={node.files / 'pinned.crt'}" for node in self.nodes]

@@ -80,7 +80,7 @@ class StubService:
     def __init__(self) -> None:
         self.audit = StubAudit()
         self.authenticator = self.authorizer = self.audit_access = self
-        self.routing = self.reader = self.writes = self
+        self.routing = self.reader = self.writes = self.disk = self
         self.metrics, self.limiter = Metrics(), AuthFailureLimiter()
         self.tokens = {"good": ADMIN, "limited": LIMITED}
         self.is_primary = True
@@ -130,6 +130,12 @@ class StubService:
         if key == "broken":
             raise CorruptDataError("flipped")
         return (7, b'{"x":[1,"\\u00e9"]}') if key in ("a", "a/b-c.d~e:f@g_h") else None
+
+    def report_error(self, error: Exception) -> bool:
+        return isinstance(error, CorruptDataError)
+
+    def can_repair(self) -> bool:
+        return False
 
     def is_degraded(self) -> bool:
         return self.degraded

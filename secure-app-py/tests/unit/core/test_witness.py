@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from secure_store.config import ConfigError
 from secure_store.core import witness
 from secure_store.core.effects import DurableState
 from secure_store.core.messages import Role
 from secure_store.core.witness import LEASE_MS, Claim, Outcome, Renew, WitnessRecord, WitnessState
-from secure_store.witness.record_file import load_record, save_record
+from secure_store.witness.record_file import COPY_NAME, FILE_NAME, load_record, save_record
 
 IN_STEP = WitnessRecord("w", "cluster", epoch=1, primary_id="a", revision=2, replica_id="b")
 FIXTURE = Path(__file__).parents[2] / "fixtures" / "witness"
@@ -73,18 +73,28 @@ def test_witness_serves_only_one_cluster() -> None:
     assert (verdict.outcome, state.record) == (Outcome.REJECTED, IN_STEP)
 
 
-def test_record_survives_restart_and_corruption_is_reported(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", [FILE_NAME, COPY_NAME])
+def test_record_survives_damage_to_either_file(tmp_path: Path, name: str) -> None:
     assert load_record(tmp_path) == load_record(tmp_path)
     save_record(tmp_path, IN_STEP)
+    older_content = (tmp_path / name).read_bytes()
+    withdrawn = msgspec.structs.replace(IN_STEP, revision=IN_STEP.revision + 1, replica_id="")
+    save_record(tmp_path, withdrawn)
+    flipped = (tmp_path / name).read_bytes().replace(b'"epoch":', b'"epoch":7')
+    for content in (older_content, flipped, b"", b'{"witness_id":"\xff"}'):
+        (tmp_path / name).write_bytes(content)
+        assert load_record(tmp_path) == withdrawn
+
+
+def test_witness_without_intact_record_gets_new_id(tmp_path: Path) -> None:
+    (tmp_path / FILE_NAME).write_bytes(b"{")
+    assert load_record(tmp_path).cluster_id == ""
+    assert (tmp_path / "damaged-1" / FILE_NAME).read_bytes() == b"{"
+
+
+def test_first_format_of_record_opens(tmp_path: Path) -> None:
+    shutil.copy(FIXTURE / FILE_NAME, tmp_path)
     assert load_record(tmp_path) == IN_STEP
-    for content in (b"", b"{", b'{"witness_id":"w","epoch":-1}', b'{"witness_id":"\xff"}'):
-        (tmp_path / "witness.json").write_bytes(content)
-        with pytest.raises(ConfigError, match="corrupt"):
-            load_record(tmp_path)
-
-
-def test_first_format_of_record_opens() -> None:
-    assert load_record(FIXTURE) == IN_STEP
 
 
 def test_first_format_of_node_state_with_witness_opens() -> None:

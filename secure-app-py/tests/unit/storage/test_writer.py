@@ -59,6 +59,7 @@ class WriterHarness:
             self.database,
             on_durable=self._durable,
             on_failed=self.failures.append,
+            on_damaged=self.failures.append,
             on_quarantine=lambda _: None,
             quarantine_dir=path,
             now_ms=lambda: 0,

@@ -1,0 +1,207 @@
+"""The node's view of its own disk: slow syncs, free space and damaged data.
+
+On each tick, the monitor passes a `DiskCondition` to the state machine, which decides whether the
+roles change (see `core/step_down.py`). The monitor also starts the repair of a running node, and
+the release of unused space.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from math import inf
+
+from secure_store.config import Config, command_line
+from secure_store.core.effects import DiskCondition
+from secure_store.core.messages import DISK_FULL, DISK_SLOW, Mode, Role
+from secure_store.core.pair import Phase
+from secure_store.node.engine import TICK_INTERVAL_S, Engine
+from secure_store.node.write_gate import WriteGate
+from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.damage import is_damage_error
+from secure_store.storage.keyring import Keyring
+from secure_store.storage.scan import Scan
+
+log = logging.getLogger(__name__)
+
+TICK_MS = round(TICK_INTERVAL_S * 1000)
+SLOW_SYNC_MS = 500  # A shorter sync does not affect any timeout.
+STALL_MS = 1_000  # A commit that takes this long is a fault.
+AUDIT_FAULT_MS = 300  # How long the audit log must stay unavailable to count as a fault.
+RECOVERY_MS = 3_000  # A slow disk counts as healthy again after this long without a slow sync.
+MARKER_SYNC_INTERVAL_MS = 1_000
+SCAN_INTERVAL_S = 60.0  # The pause before each pass of the scan.
+SCAN_PAUSE_S = 0.25  # The pause between two batches, each of which takes about 2 ms.
+
+
+class DiskMonitor:
+    """The source of the node's `DiskCondition`. Use it only on the event loop.
+
+    Stalls are counted in ticks, so that a suspended process does not blame its disk.
+
+    Attributes:
+        damage: A description of the damaged data, or "" if none is known. It may contain a key's
+            name, so only the log shows it.
+        scans: The number of passes that the background scan has completed.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        engine: Engine,
+        writes: WriteGate,
+        audit: AuditLog,
+        request_repair: Callable[[str], None],
+    ) -> None:
+        self._path = config.data_dir / "store.db"
+        self._engine = engine
+        self._writes = writes
+        self._audit = audit
+        self._request_repair = request_repair
+        self.damage = ""
+        self.scans = 0
+        # The writer's count of finished operations at the previous tick, and for how long the
+        # current operation has been running.
+        self._finished_count = 0
+        self._stall_ms = 0
+        # The longest sync since the disk became slow, or 0 while it is healthy, and the time of the
+        # latest slow sync.
+        self._sync_delay_ms = 0
+        self._slow_at_ms = -inf
+        self._audit_failure_ms = 0  # For how long the audit log has been unavailable.
+        self._next_marker_sync_ms = 0
+
+    # Ticks
+
+    def check(self, now_ms: int) -> DiskCondition:
+        """Measure the disk, start the work that is due, and return the disk's condition."""
+        writer, state = self._engine.writer, self._engine.state
+        self._measure_syncs(now_ms)
+        is_audit_failing = self._audit.unavailable_reason() is not None
+        self._audit_failure_ms = self._audit_failure_ms + TICK_MS if is_audit_failing else 0
+        if now_ms >= self._next_marker_sync_ms:
+            self._next_marker_sync_ms = now_ms + MARKER_SYNC_INTERVAL_MS
+            # A node without a link commits nothing, so only this shows that its disk has recovered.
+            writer.sync_marker(even_if_unchanged=self._sync_delay_ms > 0)
+        has_spare_space = self._writes.has_spare_space()
+        writer.release_space(is_space_low=not has_spare_space)
+        # Until the primary is known to be there, the damaged copy is better than none.
+        if self.damage and state.session is not None and state.session.phase is Phase.FOLLOWING:
+            self._request_repair(self.damage)
+        return DiskCondition(self._fault(), self._sync_delay_ms, has_spare_space, bool(self.damage))
+
+    def _measure_syncs(self, now_ms: int) -> None:
+        timer = self._engine.writer.timer
+        is_stalled = timer.is_running and timer.finished_count == self._finished_count
+        self._finished_count = timer.finished_count
+        self._stall_ms = self._stall_ms + TICK_MS if is_stalled else 0
+        previous_delay_ms = self._sync_delay_ms
+        delay_ms = max(self._stall_ms, timer.take_longest_inline_ms())
+        if delay_ms >= SLOW_SYNC_MS:
+            self._sync_delay_ms, self._slow_at_ms = max(self._sync_delay_ms, delay_ms), now_ms
+        elif now_ms - self._slow_at_ms >= RECOVERY_MS:
+            self._sync_delay_ms = 0
+        if previous_delay_ms < STALL_MS <= self._sync_delay_ms:
+            log.warning("the disk of %s is slow or hung: a sync takes over 1 s", self._path.parent)
+        elif self._sync_delay_ms < STALL_MS <= previous_delay_ms:
+            log.warning("the disk of %s is fast again", self._path.parent)
+
+    def _fault(self) -> str:
+        if self._stall_ms >= STALL_MS:
+            return DISK_SLOW
+        if self._writes.is_disk_full():
+            return DISK_FULL
+        if self._audit_failure_ms >= AUDIT_FAULT_MS:
+            return "Audit log unavailable"
+        return "Stored data is damaged" if self.damage else ""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether a sync has recently taken at least `STALL_MS`."""
+        return self._sync_delay_ms >= STALL_MS
+
+    def rejects_links(self) -> bool:
+        """Return whether this is a replica whose disk is too slow to accept a new link.
+
+        Each link makes the primary's writes wait for the replica again, for up to a second.
+        """
+        desired = self._engine.state.desired
+        # In `strict` mode, a slow replica is better than none.
+        is_optional = desired.role is Role.REPLICA and desired.mode is Mode.AVAILABLE
+        return self.is_slow and is_optional
+
+    # Damage
+
+    def report_error(self, error: Exception) -> bool:
+        """Record the damage that an error of a read shows. Return False if it shows none."""
+        if not is_damage_error(error):
+            return False
+        self.report_damage(str(error))
+        return True
+
+    def report_damage(self, description: str) -> None:
+        """Record that some stored data is damaged, although the node can keep running."""
+        damage = f"{self._path} is damaged: {description}"
+        if not self.damage:
+            log.error("%s. %s", damage, self._describe_remedy())
+        self.damage = damage
+
+    def can_repair(self) -> bool:
+        """Return whether the other node is connected and has every write."""
+        session = self._engine.state.session
+        return session is not None and session.phase in (Phase.LIVE, Phase.FOLLOWING)
+
+    def _describe_remedy(self) -> str:
+        peer_id = self._engine.state.desired.peer_id
+        if peer_id:
+            return f"This node repairs itself as soon as {peer_id} is connected and has every write"
+        return f"Run {command_line('doctor')}, and see 'Damaged files' in docs/operating.md"
+
+    async def scan_forever(self, keyring: Keyring) -> None:
+        """Verify all stored rows slowly and repeatedly, until canceled."""
+        while True:
+            await asyncio.sleep(SCAN_INTERVAL_S)
+            scan, previous_damage = Scan(self._path, keyring), self.damage
+            await asyncio.to_thread(scan.run_batch)
+            while not scan.is_finished:
+                await asyncio.sleep(SCAN_PAUSE_S)
+                await asyncio.to_thread(scan.run_batch)
+            self.scans += 1
+            if scan.damage:
+                self.report_damage(scan.damage)
+            elif self.damage and self.damage is previous_damage:
+                self.damage = ""  # The damaged rows have been deleted.
+                log.warning("%s no longer contains damaged rows", self._path)
+
+    # Reports
+
+    def problem(self) -> str | None:
+        """Return a description of the disk's problem that reveals no key, or None."""
+        state = self._engine.state
+        if state.desired.repair is not None:
+            peer_id, target_seq = state.desired.peer_id, state.desired.first_copy_seq
+            if state.session is None:
+                return f"Repairing store.db: waiting for {peer_id}, which has the intact copy."
+            if state.session.phase is Phase.INSTALLING:
+                return (
+                    f"Repairing store.db: {state.session.rows_staged} rows copied from {peer_id}."
+                )
+            return (
+                f"Repairing store.db: {state.visible_seq} of {target_seq} records copied from "
+                f"{peer_id}."
+            )
+        if self.damage:
+            return f"store.db is damaged. {self._describe_remedy()}."
+        if self.is_slow:
+            return "The disk is slow or hung: a sync takes over 1 s."
+        return "The disk is full." if self._writes.is_disk_full() else None
+
+    def gauges(self) -> dict[str, int]:
+        """Return the metrics of the disk."""
+        return {
+            "disk_slow": int(self.is_slow),
+            "disk_full": int(self._writes.is_disk_full()),
+            "disk_damaged": int(bool(self.damage) or self._engine.state.desired.repair is not None),
+            "disk_scans": self.scans,
+        }

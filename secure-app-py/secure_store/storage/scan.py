@@ -1,0 +1,84 @@
+"""A pass over the database that decrypts every row, to find damage before a read does."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from secure_store.config import ConfigError
+from secure_store.core.kv import CorruptDataError
+from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
+from secure_store.storage.database import Database
+from secure_store.storage.keyring import Keyring
+from secure_store.storage.row_tables import TABLES, Table
+
+BATCH_ROWS = 256
+BATCH_BYTES = 1 << 20
+
+
+class Scan:
+    """One pass over all tables.
+
+    Each batch opens its own connection. It therefore reads the files instead of SQLite's cache, and
+    holds no transaction that would keep the write-ahead log from being reused.
+
+    Attributes:
+        is_finished: Whether the pass has reached the end or has found damage.
+        damage: A description of the damage, or "" if none was found.
+    """
+
+    def __init__(self, path: Path, keyring: Keyring) -> None:
+        self._path = path
+        self._keyring = keyring
+        self._table_index = 0
+        self._last_sort_value: Any = TABLES[0].before_first
+        self.is_finished = False
+        self.damage = ""
+
+    def run_batch(self, max_rows: int = BATCH_ROWS, max_bytes: int = BATCH_BYTES) -> None:
+        """Verify the next rows. This blocks, and raises any error that is not damage."""
+        try:
+            if not self._path.is_file():
+                raise CorruptDataError("the file is missing")
+            with closing(Database(self._path, self._keyring)) as database:
+                database.begin_read()
+                self._verify_rows(database, max_rows, max_bytes)
+        except (ConfigError, *DATABASE_ERRORS) as e:
+            cause = e.__cause__ if isinstance(e, ConfigError) else e
+            if not (is_damage_error(cause) or isinstance(cause, UnicodeDecodeError)):
+                raise
+            self.is_finished, self.damage = True, str(cause)
+
+    def _verify_rows(self, database: Database, rows_left: int, bytes_left: int) -> None:
+        for table in TABLES[self._table_index :]:
+            if self._last_sort_value is None:
+                self._last_sort_value = table.before_first
+            with closing(database.db.execute(table.scan_sql, (self._last_sort_value,))) as rows:
+                for *identity, ciphertext in rows:
+                    _verify_row(database, table, identity, ciphertext)
+                    self._last_sort_value = identity[0]
+                    rows_left, bytes_left = rows_left - 1, bytes_left - len(ciphertext)
+                    if rows_left <= 0 or bytes_left <= 0:
+                        return
+            self._table_index += 1
+            self._last_sort_value = None  # The next table has not been started.
+        self.is_finished = True
+
+
+def _verify_row(database: Database, table: Table, identity: list[Any], ciphertext: bytes) -> None:
+    try:
+        database.keyring.decrypt(table.aad(*identity), ciphertext)
+        # A read finds a value through an index, which the table's own order does not use.
+        if table.name == "vals" and database.value_row_id(*identity[1:]) != identity[0]:
+            raise CorruptDataError("the index of the values is wrong")
+    # Corruption can change the SQLite type of a column.
+    except (CorruptDataError, TypeError, AttributeError) as e:
+        raise CorruptDataError(f"row {identity} of the table {table.name!r}: {e}") from None
+
+
+def scan_database(path: Path, keyring: Keyring) -> str:
+    """Run a whole pass at full speed. Return a description of the damage, or "" if it has none."""
+    scan = Scan(path, keyring)
+    scan.run_batch(1 << 62, 1 << 62)
+    return scan.damage

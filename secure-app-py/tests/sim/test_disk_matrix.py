@@ -1,0 +1,22 @@
+"""A sample of the matrix of damaged files. `DISK_MATRIX=all` runs every case."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from store_support.disk_matrix import DATABASE_FILES, Case, list_cases, run_case
+from testkit.damage import sample_matrix
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+CASES = [
+    *sample_matrix([case for case in list_cases() if case.file in DATABASE_FILES[:2]], 12),
+    *sample_matrix([case for case in list_cases() if case.file not in DATABASE_FILES[:2]], 8),
+]
+
+
+@pytest.mark.parametrize("case", CASES, ids=str)
+def test_damaged_file_loses_no_write(case: Case, tmp_path: Path) -> None:
+    run_case(case, tmp_path)
