@@ -315,6 +315,7 @@ async def test_requests_are_rejected_while_audit_log_is_unwritable(
     assert (await pair.get(a, "/readyz")).status == 503
 
     a.sync_error, a.sync_s = None, sync_s
-    await pair.until_written(a, "k", 1, 2)
+    # The sync that hangs still takes its two seconds, during which the replica takes over.
+    await pair.until_written(pair.b if fault == "hangs" else a, "k", 1, 2)
     await pair.stop(*pair.nodes)
     assert pair.run_command(a, "audit", "verify").returncode == 0

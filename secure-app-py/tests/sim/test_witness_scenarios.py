@@ -170,13 +170,14 @@ async def test_writes_and_watches_continue_when_primary_is_cut_off(
         async with pair.client() as store, aclosing(store.watch(last_id="unknown")) as changes:
             assert (await anext(changes)).kind == "lost"  # The stream is now open.
             await store.set("k", 0)
+            assert (await anext(changes)).value == 0  # The client now has a position to resume at.
             for name in lost:
                 pair.loop.net.blackhole_between("a", name)
             async with asyncio.timeout(GUARANTEED_FAILOVER_S):
                 assert [(await store.set("k", n)).version for n in (1, 2)] == [2, 3]
             assert await store.get("k") == Entry(2, 3, stale=False)
             async with asyncio.timeout(10):
-                assert [(await anext(changes)).value for _ in range(3)] == [0, 1, 2]
+                assert [(await anext(changes)).value for _ in range(2)] == [1, 2]
 
     await pair.loop.process("client").spawn(use_store())
 
