@@ -20,6 +20,10 @@ _GAUGES = frozenset(
         "view",
         "backups_in_sync",
         "has_majority",
+        "disk_slow",
+        "disk_full",
+        "disk_damaged",
+        "disk_repairs",
     }
 )
 _LABELS = {"states": ("state",), "latency_ms": ("of", "quantile")}

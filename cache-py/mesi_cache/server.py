@@ -54,6 +54,8 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
     )
     process.tune_garbage_collector()
     await stop.wait()
+    if member.node.has_refused:
+        return 2
     if halted.is_set():
         log.error("halted after a fatal error")
         return 1

@@ -348,6 +348,10 @@ class NodeMetrics(msgspec.Struct):
         view: A number that increases with every failure and recovery. Example: 3
         backups_in_sync: 1 if every key has a running home and backup, or else 0. Example: 1
         has_majority: 0 if this node cannot reach a majority of the members, or else 1. Example: 1
+        disk_slow: 1 while a sync hangs or takes at least 800 ms, or else 0. Example: 0
+        disk_full: 1 while the disk has space only for deletes, or else 0. Example: 0
+        disk_damaged: 1 while damaged data has not been replaced, or else 0. Example: 0
+        disk_repairs: The number of files that were repaired since the start. Example: 0
         stored_bytes: The size of the stored data. Present only with `--store_bytes`. Example: 4096
     """
 
@@ -383,4 +387,8 @@ class NodeMetrics(msgspec.Struct):
     view: int
     backups_in_sync: int
     has_majority: int
+    disk_slow: int
+    disk_full: int
+    disk_damaged: int
+    disk_repairs: int
     stored_bytes: int = 0

@@ -74,6 +74,7 @@ from mesi_cache.core.replication.messages import (
     ReplicationMessage,
 )
 from mesi_cache.core.replication.state import ViewState
+from mesi_cache.core.replication.view import View
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
@@ -499,32 +500,41 @@ class Machine:
 
         `epoch` must be durable too, and it must be new if `starts_new_term` is true.
         """
-        replication, is_new_term = self.replication, self.starts_new_term(state)
+        replication = self.replication
         if not replication.is_running or state.members_version != self.membership.members.version:
             return
         if state.view is not None and state.view.number > replication.view.number:
-            had_view = bool(replication.view.number)
-            replication.install(step, state.view)
-            self._apply_view()
-            if is_new_term:
-                # Peers ignore the requests that are resubmitted below until they have a heartbeat.
-                replication.advance(step)
-                self._begin_epoch(step, epoch, 0.0, ())
-            elif not had_view:
-                self.cache.limit_existing_leases()
+            self._install(step, state.view, epoch)
         replication.agreement.on_saved(step, state)
         replication.advance(step)
         self.sync_with_replication(step)
 
-    def restart_blank(self, step: Step, epoch: int) -> None:
-        """Continue as a new process whose main memory is about to be emptied.
+    def install_unsaved(self, step: Step, view: View, epoch: int) -> None:
+        """Switch to `Replication.unsaved_view`. `epoch` must be new if the view's term is."""
+        self._install(step, view, epoch)
+        self.replication.advance(step)
+        self.sync_with_replication(step)
+
+    def _install(self, step: Step, view: View, epoch: int) -> None:
+        replication, previous = self.replication, self.replication.view
+        replication.install(step, view)
+        self._apply_view()
+        if view.term > previous.term:
+            # Peers ignore the requests that are resubmitted below until they have a heartbeat.
+            replication.advance(step)
+            self._begin_epoch(step, epoch, 0.0, ())
+        elif not previous.number:
+            self.cache.limit_existing_leases()
+
+    def restart_empty(self, step: Step, epoch: int, state: ViewState) -> None:
+        """Continue from `state` as a new process whose main memory is about to be emptied.
 
         The machine must be suspended, and `epoch` must be new and durable.
         """
         self._incarnation = epoch
         self.directory.outcomes.clear()
         self.placement = Placement(list(self.membership.members.names))
-        self._reset_replication(ViewState(is_blank=True))
+        self._reset_replication(state)
         until_ms = max(self.directory.grants_from_ms, step.now_ms + self.settings.lease_ms)
         self._begin_epoch(step, epoch, until_ms, self._other_members(self.membership.members))
 

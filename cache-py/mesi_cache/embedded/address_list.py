@@ -13,10 +13,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
-
-from mesi_cache.config import Config
-from mesi_cache.storage.members_file import MEMBERS_FILE, StoredMembership
+from mesi_cache.config import Config, ConfigError
+from mesi_cache.storage.members_file import StoredMembership, membership_file
 from mesi_cache.vendor.nodekit.system import files
 
 _TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})
@@ -71,7 +69,6 @@ def _read_member_urls(slot: Config) -> set[str]:
 def read_membership(directory: Path) -> StoredMembership | None:
     """Return the member list in a data directory, or None if it is absent or unreadable."""
     try:
-        content = (directory / MEMBERS_FILE).read_bytes()
-        return msgspec.json.decode(content, type=StoredMembership)
-    except (OSError, msgspec.MsgspecError):
+        return membership_file(directory).read()
+    except (OSError, ConfigError):
         return None  # Opening this slot reports an unreadable file. The other slots stay usable.

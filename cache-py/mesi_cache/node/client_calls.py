@@ -14,6 +14,7 @@ from mesi_cache.core.directory.write_sessions import cancel_operation
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.records import (
     Claim,
+    Delete,
     IdempotencyKey,
     IncrExisting,
     Operation,
@@ -24,6 +25,7 @@ from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteRes
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.executor import STOPPING, StepExecutor
+from mesi_cache.storage.disk_reserve import DISK_FULL
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX
 from mesi_cache.vendor.nodekit.observability.metrics import Latency
@@ -104,7 +106,8 @@ class ClientCalls:
         executor = self._executor
         step = executor.step()
         reason = self._rejection_reason(1) or (
-            operation is not None and self._write_rejection_reason(key, write_id, step.now_ms)
+            operation is not None
+            and self._write_rejection_reason(key, operation, write_id, step.now_ms)
         )
         if reason:
             listener.set_result(Unavailable(True, reason))
@@ -158,9 +161,13 @@ class ClientCalls:
             return _UNSUPPORTED
         claim = Claim(idempotency_key.fingerprint.encode(), CLAIM_TTL_MS)
         response = await self._submit(CLAIM_PREFIX + idempotency_key.name, claim, None)
-        if not isinstance(response, WriteResult):
+        if isinstance(response, Unavailable) and DISK_FULL in response.reason:
+            # A delete must be able to free the disk. Its key's home still applies it only once.
+            if not isinstance(operation, Delete):
+                return Unavailable(True, response.reason)
+        elif not isinstance(response, WriteResult):
             return Unavailable(True, "The home of the Idempotency-Key is not responding")
-        if response.outcome.value != claim.value:
+        elif response.outcome.value != claim.value:
             return WriteResult(REUSED)
         (response,) = await self._submit_many([(key, operation, idempotency_key, None)])
         return _TOO_MANY_KEYS if response == WriteResult(FULL) else response
@@ -233,7 +240,7 @@ class ClientCalls:
         for key, operation, idempotency_key, write_id in calls:
             future: asyncio.Future[Response] = loop.create_future()
             if operation is not None and (
-                reason := self._write_rejection_reason(key, write_id, step.now_ms)
+                reason := self._write_rejection_reason(key, operation, write_id, step.now_ms)
             ):
                 future.set_result(Unavailable(True, reason))
             else:
@@ -261,11 +268,15 @@ class ClientCalls:
             return "Too many requests in flight"
         return self._non_member_reason() or self.conflicts.describe()
 
-    def _write_rejection_reason(self, key: str, write_id: WriteId | None, at_ms: float) -> str:
+    def _write_rejection_reason(
+        self, key: str, operation: Operation, write_id: WriteId | None, at_ms: float
+    ) -> str:
         """Return why this node must reject a write without sending it to its home, or else ""."""
         if write_id is not None and self.machine.replication.may_have_old_requests(at_ms):
             return "This node was paused for a long time, so the request may be outdated"
         reason = self._memory.write_block_reason
+        if reason and isinstance(operation, Delete) and self._memory.log.accepts_deletes:
+            return ""
         return reason if reason and self.machine.placement.home(key) == self._me else ""
 
 

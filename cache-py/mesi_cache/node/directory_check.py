@@ -135,7 +135,7 @@ class DirectoryCheck:
         epoch = await memory.epoch_file.advance()
         self._driver.begin_epoch(epoch)
         step = self._driver.step()
-        machine.restart_blank(step, epoch)
+        machine.restart_empty(step, epoch, ViewState(is_blank=True))
         self._driver.execute(step)
         await memory.transfer.set_aside(directory / OUTDATED_DIRECTORY)
         data_since = max(epoch, recorded)

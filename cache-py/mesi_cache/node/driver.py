@@ -20,8 +20,14 @@ class Driver(Protocol):
     def begin_epoch(self, epoch: int) -> None:
         """Discard the messages and loads of the previous epoch, and announce the new one."""
 
+    def stop_waiting_for_log(self) -> None:
+        """Release the steps that wait for the log, after a new epoch in which no key is held."""
+
     def load_locally(self, keys: Sequence[str]) -> None:
         """Load `keys` from this node's own main memory."""
 
     def halt(self) -> None:
         """Stop the node after a fatal error."""
+
+    def refuse_damaged_data(self) -> None:
+        """Stop the node, because its files are damaged and no other member can replace them."""

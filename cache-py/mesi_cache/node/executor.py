@@ -34,6 +34,7 @@ from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.node.watchers import LineWatchers
 from mesi_cache.storage.checkpoints import SaveInputs
+from mesi_cache.storage.damage import describe_refusal
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
 from mesi_cache.transport.peers import Peers
@@ -56,6 +57,7 @@ class StepExecutor:
         is_stopping: Whether the node is shutting down or has halted. It then rejects new calls.
         is_halted: Whether a fatal error has occurred. No effect leaves the node afterward, and the
             core's state must not be saved, because it may include writes that were never logged.
+        has_refused: Whether the node has halted because of damage that an operator must resolve.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class StepExecutor:
         self.watchers = LineWatchers()
         self.is_stopping = False
         self.is_halted = False
+        self.has_refused = False
         # Resolved when `calls` is empty. None until the shutdown waits for that.
         self._drained: asyncio.Future[None] | None = None
         self._commit_queue = CommitQueue()
@@ -116,7 +119,10 @@ class StepExecutor:
     def step(self) -> Step:
         """Create an empty step at the current time, and update the core's view of storage."""
         memory = self._memory
-        self._machine.directory.write_block_reason = memory.write_block_reason
+        directory = self._machine.directory
+        directory.write_block_reason = reason = memory.write_block_reason
+        if reason:
+            directory.accepts_deletes = memory.log.accepts_deletes
         return Step(now_ms(), memory.clock.now_ms())
 
     def run(
@@ -272,6 +278,15 @@ class StepExecutor:
         self._ready_records.clear()
         self._peers.set_epoch(epoch)
 
+    def stop_waiting_for_log(self) -> None:
+        """Release the queued steps without their messages, because this member holds no key.
+
+        A client's response never reveals a write that the key's home has not committed.
+        """
+        self._commit_queue.discard_messages()
+        for step in list(self._commit_queue.pop_committed(self._memory.log.appended)):
+            self._release(step)
+
     def _drain_loopback(self) -> None:
         """Feed the core the messages that this member sent to itself, and any loaded records."""
         if self._draining_loopback:
@@ -330,6 +345,14 @@ class StepExecutor:
         self.is_stopping = self.is_halted = True
         self.stop()
         self._on_halt()
+
+    def refuse_damaged_data(self) -> None:
+        """Halt, because the files are damaged and no other member can replace them."""
+        loss = self._machine.replication.agreement.state.loss
+        if loss is not None and not self.is_halted:
+            log.error("%s", describe_refusal(loss.description, self._memory.directory))
+            self.has_refused = True
+            self.halt()
 
     def _halt_for(self, violation: InvariantViolation) -> None:
         if not self.is_halted:

@@ -42,6 +42,7 @@ class Failover:
         self._tasks = BackgroundTasks("replication", driver.halt)
         self._exports: set[tuple[str, CopyRequest]] = set()  # The requests that are being served.
         self._pruned_view: View | None = None  # The latest view whose `Step.prune` is complete.
+        self._discarded_view: View | None = None  # See `discard_keys_if_replaced`.
         # Since when the other members have been storing the keys of a failed one, or None.
         self.degraded_since_ms: float | None = None
 
@@ -70,10 +71,11 @@ class Failover:
         """Store `state`, and report that to the core. Retry for as long as the disk is full."""
         machine, memory, has_warned = self._machine, self._memory, False
         while replication.is_running:
-            is_new_term = machine.starts_new_term(state)
             try:
                 await memory.replication_file.update(lambda stored: replace(stored, views=state))
-                epoch = await memory.epoch_file.advance() if is_new_term else machine.epoch
+                epoch = (
+                    await memory.epoch_file.advance() if machine.starts_new_term(state) else None
+                )
             except OSError as e:
                 if not has_warned:
                     log.warning("cannot store the view, will retry: %s", e.strerror or e)
@@ -81,7 +83,8 @@ class Failover:
                 await asyncio.sleep(SAVE_RETRY_S)
                 continue
             if replication.is_running:
-                self._install(replication, state, epoch if is_new_term else None)
+                # `install_unsaved_view` may have started the term in the meantime.
+                self._install(replication, state, epoch if machine.starts_new_term(state) else None)
             return
 
     def _install(self, replication: Replication, state: ViewState, new_epoch: int | None) -> None:
@@ -96,6 +99,33 @@ class Failover:
         self._driver.execute(step)
         if replication.view is not previous_view:
             self._log_view(previous_view, replication.view)
+        if replication.is_beyond_repair:
+            self._driver.refuse_damaged_data()
+
+    def install_unsaved_view(self) -> None:
+        """Switch to a view that excludes this withdrawn member, without waiting for the disk."""
+        machine, previous_view = self._machine, self._machine.replication.view
+        view, epoch = machine.replication.unsaved_view, machine.epoch
+        if view is None:
+            return
+        if view.term > previous_view.term:
+            if (spare_epoch := self._memory.epoch_file.take_spare()) is None:
+                return
+            epoch = spare_epoch
+            self._driver.begin_epoch(epoch)
+        step = self._driver.step()
+        machine.install_unsaved(step, view, epoch)
+        self._driver.stop_waiting_for_log()
+        self._driver.execute(step)
+        self._log_view(previous_view, view)
+
+    def discard_keys_if_replaced(self) -> None:
+        """Delete all keys to free space, if each of them has two holders without this member."""
+        replication, me = self._machine.replication, self._machine.settings.me
+        view = replication.view
+        if view.is_settled and me not in view.base and view is not self._discarded_view:
+            self._discarded_view = view
+            self._tasks.spawn(self._prune(replication, view.number))
 
     def _log_view(self, previous: View, view: View) -> None:
         def describe(names: set[str]) -> str:
@@ -139,7 +169,9 @@ class Failover:
     async def _copy_in(self, replication: Replication, home: str, page: CopyPage) -> None:
         if not replication.is_current(page.view_number):
             return
-        await self._memory.transfer.import_page(page.rows, page.last_uses)
+        await self._memory.transfer.import_page(
+            page.rows, page.last_uses, lambda: replication.is_current(page.view_number)
+        )
         step = self._driver.step()
         replication.page_stored(step, home, page)
         self._driver.execute(step)

@@ -115,7 +115,10 @@ class KeyListing:
         If the members disagreed on the assignment, a key could be missing from every part.
         """
         if self._scope_id() == request.scope:
-            keys = await self._memory.loader.list_keys(request.prefix, request.after, PAGE_SIZE)
+            try:
+                keys = await self._memory.loader.list_keys(request.prefix, request.after, PAGE_SIZE)
+            except StoreUnavailableError:  # The file is busy or damaged. The caller retries.
+                return KeysResponse(request.request_id, None)
             if self._scope_id() == request.scope:
                 return KeysResponse(request.request_id, keys, now_ms())
         return KeysResponse(request.request_id, None)

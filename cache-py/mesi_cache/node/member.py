@@ -22,7 +22,7 @@ from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
 from mesi_cache.storage.data_dir import DataDir, DirectoryInUseError, Identity, open_directory
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.members_file import fingerprint
+from mesi_cache.storage.members_file import fingerprint, membership_file
 from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
@@ -262,8 +262,12 @@ def bind(addr: Address, flag: str) -> socket.socket:
 
 
 def _lock_directory(config: Config) -> DataDir:
+    def is_own() -> bool:
+        stored = membership_file(config.data_dir).read()
+        return stored is not None and stored.addresses.get(stored.me) == config.url
+
     try:
-        return open_directory(config.data_dir, identity(config))
+        return open_directory(config.data_dir, identity(config), is_own)
     except DirectoryInUseError as e:
         raise SlotInUseError(str(e)) from None
 

@@ -210,6 +210,9 @@ class MembershipChanges:
     def execute(self, step: Step) -> None:
         """Start background tasks for the membership effects of `step`."""
         if step.adopt is not None and self._is_newer(step.adopt):
+            if self._machine.replication.is_damaged:  # The change discards the keys' backups.
+                self._driver.refuse_damaged_data()
+                return
             self._adopting = step.adopt
             self._adoption = self._tasks.spawn(self._adopt(step.adopt))
         for target, request in step.hand_over:

@@ -35,6 +35,7 @@ from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.conflicts import PEERS_MISMATCH, Conflicts
 from mesi_cache.node.directory_check import DirectoryCheck
+from mesi_cache.node.disk_watch import DiskWatch
 from mesi_cache.node.eviction import Evictor
 from mesi_cache.node.executor import STOPPING, StepExecutor
 from mesi_cache.node.failover import Failover
@@ -42,9 +43,11 @@ from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.key_listing import KeyListing
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.peer_dispatch import PeerDispatcher
+from mesi_cache.node.repair import DatabaseRepair
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.scan import scan_forever
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import WireMessage
@@ -55,6 +58,7 @@ log = logging.getLogger(__name__)
 MAX_EVICTIONS_AT_STOP = 10_000
 STARTUP_GRACE_MS = 20  # Added to the wait for leases from before a restart.
 DRAIN_TIMEOUT_S = 1.0  # How long a stopping node waits for the calls in flight.
+REPAIRING = "Replacing a damaged database"
 _FREQUENT_TYPES = frozenset(get_args(Replicate | Replicated | Relay | ToHome | ToCache))
 
 
@@ -152,6 +156,10 @@ class NodeDriver(ClientCalls):
         if memory.unsaved.usage is not None:
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
             self._tasks.spawn(evictor.run(memory.unsaved.usage))
+        self._disk_watch = DiskWatch(machine, memory, executor, self._failover, self._tasks)
+        self._repair = DatabaseRepair(machine, memory, executor)
+        for activity in (self._disk_watch.run(), self._repair.run(), scan_forever(memory)):
+            self._tasks.spawn(activity)
         executor.schedule_tick()
 
     def _wait_for_leases(self) -> None:
@@ -216,7 +224,12 @@ class NodeDriver(ClientCalls):
         self._metrics.peer_messages_dropped = links.dropped
         self._metrics.peer_replication_messages = self._require_peers().replication_messages_sent
         self._metrics.peers_connected = len(links.outgoing)
-        return self._inspection.metrics_json()
+        return self._inspection.metrics_json() | {
+            "disk_slow": int(self._disk_watch.is_slow),
+            "disk_full": int(self._memory.log.is_full),
+            "disk_damaged": int(bool(self._memory.damage) or self.machine.replication.is_damaged),
+            "disk_repairs": len(self._memory.repairs),
+        }
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
@@ -248,6 +261,8 @@ class NodeDriver(ClientCalls):
             return STOPPING
         if reason := self.membership.rejection_reason():
             return reason
+        if self.machine.replication.is_withdrawn and not self.machine.replication.is_in_view:
+            return self._disk_watch.withdrawal_reason or self._repair.warning or REPAIRING
         is_looking = self.membership.is_discovering or not self._directory_check.is_verified
         if is_looking or not self._require_peers().has_tried_all:
             return "Looking for the other members"
@@ -270,8 +285,10 @@ class NodeDriver(ClientCalls):
         return [
             *self._config.token_warnings(self._config.addr),
             *self._memory.warnings,
+            *self._memory.repairs.values(),
+            *self._disk_watch.warnings(),
             *self._backup_status.warnings(now_ms(), self._config.copies),
-            *filter(None, (self._directory_check.warning,)),
+            *filter(None, (self._directory_check.warning, self._repair.warning)),
             *self._require_peers().links.clock_warnings(),
         ]
 
@@ -374,6 +391,11 @@ class NodeDriver(ClientCalls):
         """Whether the other members serve all keys without this node."""
         replication = self.machine.replication
         return replication.view.has_backups and not replication.is_in_view
+
+    @property
+    def has_refused(self) -> bool:
+        """Whether the node has halted because of damage that an operator must resolve."""
+        return self._executor.has_refused
 
     async def abandon(self) -> None:
         """Cancel all background work after `stop` has timed out.

@@ -12,8 +12,9 @@ from mesi_cache.config import Config
 from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.storage.commit_log import CommitLog, wait_and_clear
 from mesi_cache.storage.disk_reserve import DISK_FULL
+from mesi_cache.storage.file_store import FileStore
 from mesi_cache.storage.read_cache import ReadCache
-from mesi_cache.storage.store import Store, StoreUnavailableError
+from mesi_cache.storage.store import LogStart, Store, StoreUnavailableError
 from mesi_cache.storage.unsaved import UnsavedWrites
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,8 @@ class Checkpointer:
         self._read_cache = read_cache
         self._poll_interval_s = min(config.flush_ms / 1000, CHECKPOINT_INTERVAL_S)
         self._has_origin = config.has_origin
+        self._directory = config.data_dir
+        self._was_full = False  # As of the latest log message.
         self._inputs = SaveInputs()
         self.has_probed_store = not store.needs_save
         self._save_error = ""  # Why the last save failed, or "" if it succeeded.
@@ -84,16 +87,35 @@ class Checkpointer:
                 if self._unsaved.count or self._store.needs_save or self._needs_sweep:
                     await self.checkpoint()
                 self.has_probed_store = True
-                await self._log.restore_reserve()
+                await self._manage_space()
                 checkpoint_at = loop.time() + CHECKPOINT_INTERVAL_S
                 # One save removes a limited number of rows, so that it stays short.
                 if self._needs_sweep and not (self._save_error or self._has_origin):
                     checkpoint_at, interval_s = loop.time(), SWEEP_INTERVAL_S
-            elif self._log.awaits_save:
-                await self.save()
             elif self._log.needs_checkpoint:
                 await self.checkpoint()
+                await self._manage_space()
+            elif self._log.awaits_save:
+                await self.save()
             await wait_and_clear(self._log.save_requested, interval_s)
+
+    async def _manage_space(self) -> None:
+        """Return the space of deleted values, and determine whether the disk is full."""
+        if not isinstance(self._store, FileStore):
+            return
+        try:
+            is_copying = not self._inputs.may_collect()
+            space = await self._store.reclaim_space(self._directory, expects_growth=is_copying)
+        except (StoreUnavailableError, FileNotFoundError) as e:  # A save reports either of these.
+            log.debug("cannot measure the free space: %s", e)
+            return
+        self._log.record_space(space)
+        await self._log.adjust_reserve(space.free_bytes)
+        if self._log.is_full and not self._was_full:
+            log.warning("%s at %s: accepting only deletes", DISK_FULL, self._directory)
+        elif self._was_full and not self._log.is_full:
+            log.info("the disk at %s has space again", self._directory)
+        self._was_full = self._log.is_full
 
     @property
     def _needs_sweep(self) -> bool:
@@ -107,23 +129,28 @@ class Checkpointer:
         """
         async with self._checkpoint_lock:
             # Do not rotate while saves fail, because old segments cannot be deleted.
-            last_segment = None if self._save_error else await self._log.rotate()
-            if not await self.save() or last_segment is None:
+            log_start = None if self._save_error else await self._log.rotate()
+            if not await self.save(log_start) or log_start is None:
                 return False
-            await self._log.drop(last_segment)
+            await self._log.drop(log_start)
             return True
 
-    async def save(self) -> bool:
+    async def save(self, log_start: LogStart | None = None) -> bool:
         """Save the unsaved writes. Return False if the store or a full disk prevents that.
 
         The log is synced first. Recovery prefers a logged record to a stored one, so a log that has
         lost its end would otherwise replace a saved write with an earlier one.
+
+        Args:
+            log_start: A result of `CommitLog.rotate`, which the store records with the writes.
         """
         async with self._save_lock:
             if self._log.is_stalled:
                 return False
             position, inputs = self._log.appended, self._inputs
-            batch = self._unsaved.batch(inputs.applied_rows(), may_collect=inputs.may_collect())
+            batch = self._unsaved.batch(
+                inputs.applied_rows(), log_start, may_collect=inputs.may_collect()
+            )
             await self._log.sync()
             try:
                 await self._store.save(batch)

@@ -15,6 +15,8 @@ from pathlib import Path
 
 from mesi_cache.config import Config
 from mesi_cache.core.records import LogEntry
+from mesi_cache.storage.free_space import MIN_FREE_BYTES, DiskSpace
+from mesi_cache.storage.store import LogStart
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
@@ -22,7 +24,7 @@ from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
 log = logging.getLogger(__name__)
 
 CHECKPOINT_BYTES = 8 << 20
-MIN_FREE_BYTES = 1 << 20  # The space that must remain free next to the disk reserve.
+UNMEASURED_HEADROOM_BYTES = 1 << 50
 
 
 class CommitPoint(Enum):
@@ -51,6 +53,8 @@ class CommitLog:
         appended: The position of the latest entries, or 0 if there are none.
         committed: The position up to which writes may be revealed. It never exceeds `appended`.
         save_requested: Set when a write waits for a save, or the segment needs a checkpoint.
+        headroom_bytes: How much more may be logged. It is 0 or negative if the disk is full.
+        used_bytes: The size of the stored data, as of the latest measurement.
     """
 
     def __init__(self, config: Config, write_log: WriteLog | None, writer: Executor) -> None:
@@ -64,6 +68,10 @@ class CommitLog:
         self.appended = 0
         self.committed = 0
         self._synced = 0  # The position up to which the log survives a power failure.
+        self._syncing_count = 0  # The number of syncs that wait for the writer thread.
+        self.headroom_bytes = UNMEASURED_HEADROOM_BYTES
+        self.used_bytes = 0
+        self._saved_offset = write_log.recovered_start.offset if write_log else 0  # See `LogStart`.
         self._dropped_segment = 0  # The segments up to this number have been deleted.
         self._sync_requested = asyncio.Event()
         self.save_requested = asyncio.Event()
@@ -79,14 +87,14 @@ class CommitLog:
         """Write `entries` without a sync, or buffer them on a full disk. Return their position."""
         write_log = self._active
         if write_log is not None:
-            write_log.append(entries)
+            self.headroom_bytes -= write_log.append(entries)
+            if write_log.size > min(CHECKPOINT_BYTES, self.headroom_bytes):
+                self.save_requested.set()
         self.appended += 1
         if self._commit_request is not None:
             self._commit_request.set()
         elif write_log is None or not write_log.has_backlog:
             self.committed = self.appended
-            if write_log is not None and write_log.size > CHECKPOINT_BYTES:
-                self.save_requested.set()
         return self.appended
 
     def notify_commits(self, on_committed: Callable[[], None]) -> None:
@@ -112,7 +120,11 @@ class CommitLog:
 
     async def _sync(self, write_log: WriteLog) -> None:
         position = self.appended  # Entries that are appended during this sync share the next one.
-        await asyncio.get_running_loop().run_in_executor(self._writer, write_log.sync)
+        self._syncing_count += 1
+        try:
+            await asyncio.get_running_loop().run_in_executor(self._writer, write_log.sync)
+        finally:
+            self._syncing_count -= 1
         self._synced = max(self._synced, position)
         if self._commit_point is CommitPoint.SYNC:
             self._commit_up_to(position)
@@ -137,25 +149,33 @@ class CommitLog:
         """Whether a write is uncommitted until the backing store has it."""
         return self._commit_point is CommitPoint.SAVE and self.appended > self.committed
 
+    @property
+    def awaited_position(self) -> int:
+        """The first position that waits for a sync or a save, or 0 if none does."""
+        if self._syncing_count:
+            return self._synced + 1
+        return self.committed + 1 if self.appended > self.committed else 0
+
     # --- Segments ---
 
     @property
     def needs_checkpoint(self) -> bool:
         """Whether the current segment is so large that it should not wait for the interval."""
-        return self._segments is not None and self._segments.size > CHECKPOINT_BYTES
+        limit_bytes = max(0, min(CHECKPOINT_BYTES, self.headroom_bytes))
+        return self._segments is not None and self._segments.size > limit_bytes
 
-    async def rotate(self) -> int | None:
+    async def rotate(self) -> LogStart | None:
         """Start a new segment unless the current one is empty.
 
         Returns:
-            The number of the last segment that receives no further entries, or None if no segment
-            could be started.
+            The start of the segment that receives further entries, or None if no segment could be
+            started.
         """
         write_log, loop = self._segments, asyncio.get_running_loop()
         if write_log is None:
-            return 0
+            return LogStart()
         if not write_log.size:
-            return write_log.previous_segment
+            return write_log.current_start
         try:
             await loop.run_in_executor(self._writer, write_log.prepare)
         except OSError as e:  # No space or file descriptors. Keep using this segment.
@@ -166,19 +186,19 @@ class CommitLog:
             return None
         write_log.rotate()
         await self._sync(write_log)
-        return write_log.previous_segment
+        return write_log.current_start
 
-    async def drop(self, last_segment: int) -> None:
-        """Delete the segments up to a result of `rotate`. The store must have their entries."""
-        write_log = self._segments
+    async def drop(self, start: LogStart) -> None:
+        """Delete the segments before a result of `rotate`. The store must have their entries."""
+        write_log, last_segment = self._segments, start.segment - 1
         if write_log is None or last_segment <= self._dropped_segment:
             return
-        if last_segment > write_log.previous_segment:
+        if start > write_log.current_start:
             raise InvariantViolation(
                 f"only closed log segments may be deleted, but segment {last_segment} is in use"
             )
         await asyncio.get_running_loop().run_in_executor(self._writer, write_log.drop, last_segment)
-        self._dropped_segment = last_segment
+        self._dropped_segment, self._saved_offset = last_segment, start.offset
 
     def copy_to(self, directory: Path) -> None:
         """Copy all segments into `directory`. This blocks on disk I/O."""
@@ -194,20 +214,37 @@ class CommitLog:
 
     @property
     def is_full(self) -> bool:
-        """Whether the disk reserve has been released, so that new writes must be rejected."""
-        return self._segments is not None and not self._segments.reserve.is_allocated
+        """Whether the disk has so little space that only deletes may be accepted."""
+        segments = self._segments
+        return segments is not None and (
+            self.headroom_bytes <= 0 or not segments.reserve.is_allocated
+        )
 
     @property
     def is_stalled(self) -> bool:
         """Whether the disk is full and the reserve was not enough for the writes in progress."""
         return self._segments is not None and self._segments.has_backlog
 
-    async def restore_reserve(self) -> None:
-        """Allocate the disk reserve again, if it was released and there is space for it."""
-        if self._segments is not None and self.is_full:
-            await asyncio.get_running_loop().run_in_executor(
-                self._writer, self._segments.reserve.allocate, MIN_FREE_BYTES
-            )
+    @property
+    def accepts_deletes(self) -> bool:
+        """Whether the disk is full, but still has room for the deletes that would free it."""
+        return self.is_full and not self.is_stalled
+
+    def record_space(self, space: DiskSpace) -> None:
+        """Compute the headroom from a new measurement."""
+        if self._segments is not None:
+            self.headroom_bytes = space.headroom(self._segments.written_offset - self._saved_offset)
+            self.used_bytes = space.used_bytes
+
+    async def adjust_reserve(self, free_bytes: int) -> None:
+        """Release the disk reserve if deletes need it, and restore it once there is space."""
+        if self._segments is None:
+            return
+        reserve, loop = self._segments.reserve, asyncio.get_running_loop()
+        if not reserve.is_allocated:
+            await loop.run_in_executor(self._writer, reserve.allocate, MIN_FREE_BYTES)
+        elif free_bytes < MIN_FREE_BYTES // 4:
+            await loop.run_in_executor(self._writer, reserve.release)
 
 
 async def wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:

@@ -6,13 +6,29 @@ by `members_file.py`.
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
+from mesi_cache.storage.damage import set_aside
 from mesi_cache.storage.ownership import create_directory, remove_unfinished_files
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
+
+log = logging.getLogger(__name__)
+
+# The files that a node can recreate, because they hold nothing that it must remember.
+_DISPOSABLE_FILES = (
+    "lock",
+    "clock.json",
+    "memory.db-shm",
+    "probe.bin",
+    "progress.bin",
+    "reserve.bin",
+    "reserve-start.bin",
+)
 
 
 class DirectoryInUseError(ConfigError):
@@ -40,8 +56,16 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 DataDir = data_dir.DataDir[Identity]
 
 
-def open_directory(path: Path, identity: Identity) -> DataDir:
+def open_directory(
+    path: Path, identity: Identity, is_own: Callable[[], bool] = lambda: False
+) -> DataDir:
     """Lock the data directory for `identity`, and create it if necessary.
+
+    Args:
+        path: The data directory.
+        identity: This node's identity.
+        is_own: Returns whether the other files show that the directory belongs to this node. If so,
+            a damaged `identity.json` is replaced.
 
     Raises:
         ConfigError: The directory belongs to another node, is in use, or is not accessible. Nothing
@@ -55,6 +79,7 @@ def open_directory(path: Path, identity: Identity) -> DataDir:
 
     try:
         create_directory(path)
+        _set_aside_unusable_files(path, is_own)
         directory = data_dir.DataDir.open(path, Identity, check_owner)
     except OSError as e:
         raise ConfigError(f"{path}: {e.strerror or e}") from e
@@ -66,10 +91,27 @@ def open_directory(path: Path, identity: Identity) -> DataDir:
         remove_unfinished_files(path)
         if directory.identity is None:
             directory.claim(identity)
+        else:
+            directory.add_identity_checksum()
     except OSError as e:
         directory.close()
         raise ConfigError(f"{e.filename or path}: {e.strerror or e}") from e
     return directory
+
+
+def _set_aside_unusable_files(path: Path, is_own: Callable[[], bool]) -> None:
+    unusable = [path / name for name in _DISPOSABLE_FILES if (path / name).is_dir()]
+    try:
+        data_dir.stored_identity(path, Identity)
+    except data_dir.DamagedIdentityError as e:
+        if not is_own():
+            raise ConfigError(
+                f"{e}. If {path} belongs to this node, move that file away and start the node again"
+            ) from e
+        unusable.append(path / "identity.json")
+    if unusable:
+        names, target = ", ".join(map(str, unusable)), set_aside(path, unusable)
+        log.warning("%s is damaged, and will be rewritten. The old file is in %s", names, target)
 
 
 def _describe(identity: Identity) -> str:

@@ -6,16 +6,17 @@ import asyncio
 import logging
 import time
 from concurrent.futures import Executor
-from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
-from mesi_cache.config import Config, ConfigError
-from mesi_cache.vendor.nodekit.system.files import write_durably
+from mesi_cache.config import Config
+from mesi_cache.storage.mirrored_file import MirroredFile
 
 log = logging.getLogger(__name__)
 
 YEAR_2020_S = 1_577_836_800  # Epochs count tenths of a second since this Unix time.
+SPARE_EPOCHS = 2  # A restart skips this many epochs, so that they can be used without a write.
 
 
 class EpochRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -23,6 +24,7 @@ class EpochRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     epoch: int
     longest_lease_ms: int
+    database: str = ""  # The SQLite file of this run. Empty if there is none, or it is not known.
 
 
 class EpochFile:
@@ -32,16 +34,20 @@ class EpochFile:
         is_new: Whether no node has run from this directory before.
         lease_wait_ms: How long the leases from before this start may last. It is 0 at the first
             start, and after a shutdown that left no valid lease behind.
+        previous_database: The SQLite file of the previous run, or "".
+        epoch: The latest epoch that was issued. It only increases, and it exceeds the stored one by
+            at most `SPARE_EPOCHS`.
 
     Raises:
-        ConfigError: The file is not readable.
+        ConfigError: Both copies of the file are damaged.
     """
 
-    def __init__(self, config: Config, writer: Executor) -> None:
-        self._path = config.data_dir / "started.json"
+    def __init__(self, config: Config, writer: Executor, database: str) -> None:
+        self.file = MirroredFile(config.data_dir / "started.json", EpochRecord)
         self._writer = writer
         self._lease_ms = config.lease_ms
-        previous = _read_record(self._path)
+        previous = self.file.read()
+        self.previous_database = previous.database if previous else ""
         self.is_new = previous is None
         self.lease_wait_ms = previous.longest_lease_ms if previous else 0
         # The record keeps the longest earlier lease until `reset_longest_lease` is called, because
@@ -49,24 +55,30 @@ class EpochFile:
         self._record = EpochRecord(
             _incarnation(previous.epoch if previous else 0),
             max(config.lease_ms, self.lease_wait_ms),
+            database,
         )
+        self.epoch = self._record.epoch
         self._lock = asyncio.Lock()  # A concurrent update could otherwise restore an old epoch.
-
-    @property
-    def epoch(self) -> int:
-        """The latest stored epoch. It only increases."""
-        return self._record.epoch
 
     def save(self) -> None:
         """Store the epoch of this start. This blocks on disk I/O."""
-        write_durably(self._path, msgspec.json.encode(self._record))
+        self.file.write(self._record)
 
     async def advance(self) -> int:
         """Store and return a new epoch. Concurrent calls return in the order of their epochs."""
         async with self._lock:
-            await self._replace(EpochRecord(self.epoch + 1, self._record.longest_lease_ms))
-            await self.wait_for_clock()
+            while self._record.epoch <= self.epoch:  # `take_spare` may issue the stored epoch.
+                await self._store(replace(self._record, epoch=self.epoch + 1))
+                await self.wait_for_clock()
+            self.epoch = self._record.epoch
             return self.epoch
+
+    def take_spare(self) -> int | None:
+        """Return a new epoch without waiting for the disk, or None if none is left."""
+        if self.epoch >= self._record.epoch + SPARE_EPOCHS:
+            return None
+        self.epoch += 1
+        return self.epoch
 
     async def wait_for_clock(self) -> None:
         """Wait until the wall clock has passed the epoch, before any peer learns the epoch.
@@ -74,7 +86,7 @@ class EpochFile:
         This ensures that a restart on an empty disk gets a higher epoch, however soon it happens.
         The method does not wait for a clock that has been set back.
         """
-        ahead_s = YEAR_2020_S + (self.epoch + 1) / 10 - time.time()
+        ahead_s = YEAR_2020_S + (self._record.epoch + 1) / 10 - time.time()
         if 0 < ahead_s < 1:
             await asyncio.sleep(ahead_s)
 
@@ -87,14 +99,12 @@ class EpochFile:
         if self._record.longest_lease_ms != longest_ms:
             try:
                 async with self._lock:
-                    await self._replace(EpochRecord(self.epoch, longest_ms))
+                    await self._store(replace(self._record, longest_lease_ms=longest_ms))
             except OSError as e:  # Harmless: the next start only waits longer.
-                log.warning("%s: %s", self._path, e.strerror or e)
+                log.warning("%s: %s", self.file.path, e.strerror or e)
 
-    async def _replace(self, record: EpochRecord) -> None:
-        await asyncio.get_running_loop().run_in_executor(
-            self._writer, write_durably, self._path, msgspec.json.encode(record)
-        )
+    async def _store(self, record: EpochRecord) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._writer, self.file.write, record)
         self._record = record
 
 
@@ -107,13 +117,4 @@ def _incarnation(previous: int) -> int:
     # counter bits. Scale it, so that new sequence numbers are above the old ones.
     if previous < 1 << 24:
         previous = (previous + 1) << 11
-    return max(previous + 1, int((time.time() - YEAR_2020_S) * 10))
-
-
-def _read_record(path: Path) -> EpochRecord | None:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=EpochRecord)
-    except FileNotFoundError:
-        return None
-    except (OSError, msgspec.MsgspecError) as e:
-        raise ConfigError(f"{path} is not readable: {e}") from e
+    return max(previous + SPARE_EPOCHS + 1, int((time.time() - YEAR_2020_S) * 10))

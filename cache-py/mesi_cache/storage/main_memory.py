@@ -3,34 +3,44 @@
 A write is first appended to the log. Once the log is as durable as the flags require, the node may
 send the messages and responses that reveal the write. A periodic checkpoint saves all logged
 records to the store and deletes the old log segments. The only disk I/O on the event loop is the
-unsynced write in `append`.
+two unsynced writes in `append`, to the log and to `progress.bin`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections.abc import Callable, Sequence
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import LogEntry
+from mesi_cache.core.replication.state import DataLoss, LossKind
 from mesi_cache.storage.checkpoints import Checkpointer, SaveInputs
-from mesi_cache.storage.commit_log import MIN_FREE_BYTES, CommitLog
+from mesi_cache.storage.commit_log import CommitLog
+from mesi_cache.storage.damage import ACCEPT_LOSS_FILE, set_database_aside
+from mesi_cache.storage.disk_probe import DiskProbe
 from mesi_cache.storage.disk_reserve import DISK_FULL, DiskReserve
 from mesi_cache.storage.epoch_file import EpochFile
 from mesi_cache.storage.executor import ExitSafeExecutor
+from mesi_cache.storage.file_store import FileStore, SqliteStore
+from mesi_cache.storage.free_space import MIN_FREE_BYTES
 from mesi_cache.storage.loader import Loader, OnLoaded
-from mesi_cache.storage.members_file import MembersFile, StoredMembership, own_name
+from mesi_cache.storage.members_file import MembersFile, StoredMembership, membership_file, own_name
 from mesi_cache.storage.read_cache import ReadCache
+from mesi_cache.storage.recovery import Recovered, Recovery
 from mesi_cache.storage.replication_file import ReplicationFile
-from mesi_cache.storage.sqlite_store import SqliteStore
-from mesi_cache.storage.store import RestoredState
-from mesi_cache.storage.store_factory import open_store
+from mesi_cache.storage.store import RestoredState, StoreUnavailableError
+from mesi_cache.storage.store_factory import database_path, open_store
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.storage.transfer import KeyTransfer
 from mesi_cache.storage.unsaved import UnsavedWrites
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
+from mesi_cache.vendor.nodekit.system import files
+
+log = logging.getLogger(__name__)
 
 MAX_UNSAVED_KEYS = 100_000
 READ_CACHE_BYTES = 16 << 20
@@ -42,6 +52,7 @@ class MainMemory:
     It is opened before the event loop starts, and used on the event loop afterward.
 
     Attributes:
+        directory: The data directory.
         epoch_file: The node's epoch, in `started.json`.
         members_file: The member list, in `members.json`.
         replication_file: The view and the votes, in `replication.json`.
@@ -53,33 +64,54 @@ class MainMemory:
         loader: Reads records.
         transfer: Exports, imports and deletes keys in bulk.
         restored: The outcomes that were recovered at the start. It is not updated afterward.
+        probe: Measures the disk's speed.
+        repairs: A report of the latest repair of each file in this run, by the file's name.
     """
 
     def __init__(self, config: Config) -> None:
-        self._data_dir = directory = config.data_dir
+        self.directory = directory = config.data_dir
         self._reader = ExitSafeExecutor(1, "store-reader")
         self._writer = ExitSafeExecutor(1, "store-writer")
         self._tasks: BackgroundTasks | None = None  # None until `start`.
-        self.epoch_file = EpochFile(config, self._writer)
+        database = database_path(config)
+        self.epoch_file = EpochFile(config, self._writer, str(database or ""))
         clock_record = load_clock_record(directory)
         self.clock = ClusterClock(
             clock_record, has_data=clock_record is None and not self.epoch_file.is_new
         )
         startup_reserve = DiskReserve.for_startup(directory)
         startup_reserve.release()
-        write_log, logged = None, list[LogEntry]()
-        if config.store != "memory":
-            write_log, logged = WriteLog.recover(directory, strict=config.fsync == "always")
-        me = own_name(config)
+        stored_members = membership_file(directory)
+        membership = stored_members.read()
+        me = own_name(config, membership)
+        self.replication_file = replication_file = ReplicationFile(
+            config, self.epoch_file.epoch, is_new=self.epoch_file.is_new
+        )
+        self.repairs = {
+            file.path.name: report
+            for file in (self.epoch_file.file, stored_members, replication_file.file)
+            if (report := file.repair())
+        }
+        recovered = Recovered()
+        if database is not None:
+            views, previous = replication_file.state.views, self.epoch_file.previous_database
+            is_current = membership is not None and membership.version == views.members_version
+            recovered = Recovery(config, me, database, previous, replication_file).run(
+                has_other_holders=is_current and views.has_other_holders(me)
+            )
+            self.repairs |= {database.name: recovered.report} if recovered.report else {}
+        logged = recovered.log.entries
         self.store = open_store(config, me, self._reader, self._writer, logged, self.clock.now_ms)
+        write_log = self._open_log(recovered)
         self.log = CommitLog(config, write_log, self._writer)
         self.unsaved = UnsavedWrites(logged, self.clock.now_ms)
         self.restored = self._restore_outcomes(logged)
-        self.members_file = MembersFile.open(config, me, {row[0] for row in self.restored.applied})
-        self.replication_file = ReplicationFile.open(
-            config, self.epoch_file.epoch, is_new=self.epoch_file.is_new
-        )
+        sources = {row[0] for row in self.restored.applied}
+        self.members_file = MembersFile.open(config, stored_members, me, sources)
+        replication_file.save()
+        files.unlink(directory / ACCEPT_LOSS_FILE, missing_ok=True)  # It applies to one start.
         self.epoch_file.save()  # This comes last, because the file marks the directory as used.
+        self.probe = DiskProbe(directory)
         startup_reserve.allocate()
         if write_log is not None:
             write_log.reserve.allocate(MIN_FREE_BYTES)
@@ -88,6 +120,7 @@ class MainMemory:
         if config.store_bytes is not None:
             unsaved.track_usage(store, config.store_bytes)
         cache = ReadCache(READ_CACHE_BYTES if isinstance(store, SqliteStore) else 0)
+        self._read_cache = cache
         self.checkpoints = Checkpointer(config, store, self.log, unsaved, cache)
         self.loader = Loader(store, unsaved, cache, self.checkpoints, has_origin=config.has_origin)
         self.transfer = KeyTransfer(store, self.log, unsaved, cache, self.checkpoints, self._writer)
@@ -103,6 +136,20 @@ class MainMemory:
             return cls(config)
         except OSError as e:
             raise ConfigError(f"{e.filename or config.data_dir}: {e.strerror or e}") from e
+        except StoreUnavailableError as e:
+            raise ConfigError(f"--store: {database_path(config)}: {e}") from e
+
+    def _open_log(self, recovered: Recovered) -> WriteLog | None:
+        if not isinstance(self.store, FileStore):
+            return None
+        file = self.store.file
+        if recovered.has_accepted_loss:
+            file.set_version_floor(int(time.time() * 1000))
+        write_log = WriteLog(self.directory, recovered.log, file.log_start, file.commit_count)
+        file.on_commit = write_log.progress.record_commit
+        if recovered.has_accepted_loss:
+            self.replication_file.record_loss(DataLoss(LossKind.ACCEPTED, recovered.report))
+        return write_log
 
     def _restore_outcomes(self, logged: Sequence[LogEntry]) -> RestoredState:
         stored = self.store.read_saved_state()
@@ -139,7 +186,7 @@ class MainMemory:
         tasks.spawn(self.log.run())
         tasks.spawn(self.checkpoints.run())
         tasks.spawn(self.loader.run(tasks, on_loaded))
-        tasks.spawn(run_clock(self.clock, self._data_dir, self._writer))
+        tasks.spawn(run_clock(self.clock, self.directory, self._writer))
 
     def append(self, entries: Sequence[LogEntry]) -> int:
         """Append `entries` to the log. If the disk is full, they are buffered.
@@ -181,6 +228,44 @@ class MainMemory:
         reason = self.checkpoints.outage_reason or (pending_count and "it is rejecting some writes")
         return f"The store has been unavailable for too long: {reason}" if reason else ""
 
+    # --- Damage ---
+
+    @property
+    def damage(self) -> str:
+        """The damage that has been found in the database since it was opened, or ""."""
+        return self.store.damage if isinstance(self.store, FileStore) else ""
+
+    async def wait_for_damage(self) -> None:
+        """Wait until `damage` is not empty."""
+        await (
+            self.store.is_damaged if isinstance(self.store, FileStore) else asyncio.Event()
+        ).wait()
+
+    async def replace_database(self) -> None:
+        """Set the damaged database aside, and continue with an empty one and an empty log."""
+        store, damage = self.store, self.damage
+        if not isinstance(store, FileStore):
+            raise TypeError("only a store with a file can be damaged")
+        path = store.file.path
+        async with self.checkpoints.paused():
+            target = await store.replace_file(lambda: set_database_aside(self.directory, path))
+            self.unsaved.discard()
+            self._read_cache.clear()
+            if self.unsaved.usage is not None:
+                self.unsaved.usage.clear()
+        self.repairs[path.name] = f"{damage}. The files were moved to {target}"
+        log.warning("%s: copying the keys again", self.repairs[path.name])
+        await self.checkpoints.empty_log()
+
+    async def repair_small_files(self) -> None:
+        """Rewrite the damaged copies of `started.json`, `members.json` and `replication.json`."""
+        loop = asyncio.get_running_loop()
+        for file in (self.epoch_file.file, self.members_file.file):
+            if report := await loop.run_in_executor(self._writer, file.repair):
+                self.repairs[file.path.name] = report
+        if report := await self.replication_file.repair():
+            self.repairs[self.replication_file.file.path.name] = report
+
     # --- Shutdown ---
 
     async def stop(self) -> None:
@@ -201,5 +286,6 @@ class MainMemory:
         self._writer.shutdown()
         self._reader.shutdown()
         self.replication_file.close()
+        self.probe.close()
         self.store.close()
         self.log.close()

@@ -18,8 +18,8 @@ import msgspec
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.storage.data_dir import Identity
+from mesi_cache.storage.mirrored_file import MirroredFile
 from mesi_cache.vendor.nodekit.system.data_dir import stored_identity
-from mesi_cache.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger(__name__)
 
@@ -66,16 +66,23 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MembersFile:
     """Access to `members.json`. `save` blocks on disk I/O."""
 
-    def __init__(self, path: Path, state: StoredMembership) -> None:
-        self._path = path
+    def __init__(self, file: MirroredFile[StoredMembership], state: StoredMembership) -> None:
+        self.file = file
         self.state = state
 
     @classmethod
-    def open(cls, config: Config, me: str, known_members: Iterable[str]) -> MembersFile:
+    def open(
+        cls,
+        config: Config,
+        file: MirroredFile[StoredMembership],
+        me: str,
+        known_members: Iterable[str],
+    ) -> MembersFile:
         """Read the file, or create it from the flags.
 
         Args:
             config: The node's configuration.
+            file: The result of `membership_file`.
             me: This member's name.
             known_members: Members that appear in main memory. They are used to migrate a data
                 directory from the first release, which stored no member list.
@@ -83,22 +90,18 @@ class MembersFile:
         Raises:
             ConfigError: The file is unreadable, or this node has left the cluster.
         """
-        path = config.data_dir / MEMBERS_FILE
-        try:
-            state = msgspec.json.decode(path.read_bytes(), type=StoredMembership)
-        except FileNotFoundError:
+        state = file.read()
+        if state is None:
             state = _initial_state(config, me, {*known_members})
-            members_file = cls(path, state)
+            members_file = cls(file, state)
             members_file.save(state)
             return members_file
-        except (OSError, msgspec.MsgspecError) as e:
-            raise ConfigError(f"{path} is not readable: {e}") from e
         if state.has_left:
             raise ConfigError(
                 f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
                 "start with --join"
             )
-        members_file = cls(path, state)
+        members_file = cls(file, state)
         members_file._apply_corrected_peers(config, has_data=any(known_members))
         return members_file
 
@@ -115,7 +118,7 @@ class MembersFile:
 
     def save(self, state: StoredMembership) -> None:
         """Write `state` durably."""
-        write_durably(self._path, msgspec.json.encode(state))
+        self.file.write(state)
         self.state = state
 
     def _apply_corrected_peers(self, config: Config, *, has_data: bool) -> None:
@@ -144,26 +147,23 @@ class MembersFile:
         )
 
 
-def own_name(config: Config) -> str:
+def membership_file(directory: Path) -> MirroredFile[StoredMembership]:
+    """Return the file `members.json` of a data directory."""
+    return MirroredFile(directory / MEMBERS_FILE, StoredMembership)
+
+
+def own_name(config: Config, stored: StoredMembership | None) -> str:
     """Return this member's name, which does not change when its address does.
 
     An initial member is named after its first URL. A member that joins later gets a timestamp
     suffix, which makes its name unique.
-
-    Raises:
-        ConfigError: `members.json` is unreadable.
     """
-    try:
-        return msgspec.json.decode(
-            (config.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership
-        ).me
-    except FileNotFoundError:
-        if config.join:
-            return f"{config.url}#{int(time.time()):x}"
-        identity = stored_identity(config.data_dir, Identity)
-        return identity.url if identity is not None and identity.url else config.url
-    except (OSError, msgspec.MsgspecError) as e:
-        raise ConfigError(f"{config.data_dir / MEMBERS_FILE} is not readable: {e}") from e
+    if stored is not None:
+        return stored.me
+    if config.join:
+        return f"{config.url}#{int(time.time()):x}"
+    identity = stored_identity(config.data_dir, Identity)
+    return identity.url if identity is not None and identity.url else config.url
 
 
 def is_initial_member(name: str) -> bool:

@@ -34,6 +34,7 @@ from dataclasses import dataclass, field, replace
 
 from mesi_cache.core.records import Record
 from mesi_cache.log_labels import label_key
+from mesi_cache.storage.file_store import FileStore
 from mesi_cache.storage.origins import (
     Origin,
     OriginValue,
@@ -45,7 +46,6 @@ from mesi_cache.storage.origins import (
 )
 from mesi_cache.storage.sqlite_store import (
     NEVER_MS,
-    FileStore,
     OriginVersion,
     PendingWriteBack,
     SentWrite,
@@ -300,7 +300,11 @@ class OriginStore(FileStore):
             await self._put(to_send, origin_versions, result, now_ms)
             removed = await self._delete_expired(expired, now_ms)
         local_batch = SaveBatch(
-            result.local, batch.applied, batch.idempotency_rows, batch.cluster_ms
+            result.local,
+            batch.applied,
+            batch.idempotency_rows,
+            batch.cluster_ms,
+            log_start=batch.log_start,
         )
         await self._write(
             self._file.save_with_origin,

@@ -13,24 +13,32 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from mesi_cache.vendor.nodekit.system import files
+
 # A data directory can contain other files too, whose owners must not change.
 _NODE_FILES = (
     "lock",
     "log-*.bin",
     "memory.db*",
     "reserve*.bin",
+    "progress.bin*",
+    "probe.bin",
     "outdated",
+    "damaged-*",
+    *(f"{name}.mirror.json*" for name in ("members", "replication", "started")),
     *(f"{name}.json*" for name in ("clock", "identity", "members", "replication", "started")),
 )
 
 
 def create_directory(path: Path) -> None:
-    """Create `path` and its parents. For root, each gets the owner of the directory above it."""
+    """Create `path` and its parents durably. For root, each gets the owner of its parent."""
     if not path.exists():
         create_directory(path.parent)
         with suppress(FileExistsError):  # Another worker was first.
             path.mkdir()
             _give_to_owner(path.parent, path.name)
+        with suppress(PermissionError):  # A sync needs read access, but mkdir does not.
+            files.sync_directory(path.parent)
 
 
 def give_files_to_owner(directory: Path) -> None:
@@ -44,7 +52,7 @@ def remove_unfinished_files(directory: Path) -> None:
     If root is killed before it has transferred such a file, the directory's owner cannot open the
     file, and every later write through it would fail.
     """
-    for path in directory.glob("*.json.new"):
+    for path in directory.glob("*.new"):
         if _is_node_file(path.name):
             path.unlink(missing_ok=True)
 

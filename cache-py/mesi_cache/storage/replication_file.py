@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
-from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.replication.state import ViewState
+from mesi_cache.config import Config
+from mesi_cache.core.replication.state import DataLoss, ViewState
 from mesi_cache.core.replication.view import COPIES
 from mesi_cache.storage.executor import ExitSafeExecutor
-from mesi_cache.vendor.nodekit.system.files import write_durably
+from mesi_cache.storage.mirrored_file import MirroredFile
 
 REPLICATION_FILE = "replication.json"
 
@@ -43,14 +42,8 @@ class StoredReplication(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 class ReplicationFile:
     """Access to `replication.json`."""
 
-    def __init__(self, path: Path, state: StoredReplication) -> None:
-        self._path = path
-        self._writer = ExitSafeExecutor(1, "view-writer")
-        self.state = state
-
-    @classmethod
-    def open(cls, config: Config, incarnation: int, *, is_new: bool) -> ReplicationFile:
-        """Read the file or create it, and store `--copies` if that was given.
+    def __init__(self, config: Config, incarnation: int, *, is_new: bool) -> None:
+        """Read the file, and apply `--copies` if that was given. `save` stores the result.
 
         Args:
             config: The node's configuration.
@@ -58,24 +51,30 @@ class ReplicationFile:
             is_new: Whether no node has run from this directory before.
 
         Raises:
-            ConfigError: The file is corrupt.
-            OSError: The file cannot be read or written.
+            ConfigError: Both copies of the file are damaged.
+            OSError: The file is not accessible.
         """
-        path = config.data_dir / REPLICATION_FILE
-        try:
-            stored = state = msgspec.json.decode(path.read_bytes(), type=StoredReplication)
-        except FileNotFoundError:
-            stored = None
+        self.file = MirroredFile(config.data_dir / REPLICATION_FILE, StoredReplication)
+        state = self._stored = self.file.read()
+        if state is None:
             # An existing directory without this file is from a release that had no backups.
             copies, data_since = (COPIES, incarnation) if is_new else (1, 0)
             state = StoredReplication(copies, ViewState(is_blank=True), data_since)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as e:
-            raise ConfigError(f"{path} is not readable: {e}") from e
         copies = 1 if config.has_origin else config.copies or state.copies
-        state = replace(state, copies=copies)
-        if state != stored:
-            write_durably(path, msgspec.json.encode(state))
-        return cls(path, state)
+        self.state = replace(state, copies=copies)
+        self._writer = ExitSafeExecutor(1, "view-writer")
+
+    def save(self) -> None:
+        """Store the state of this start. This blocks on disk I/O."""
+        self._update(lambda state: state)
+
+    def record_loss(self, loss: DataLoss) -> None:
+        """Store that main memory lacks writes. This blocks on disk I/O."""
+        self._update(lambda state: replace(state, views=replace(state.views, loss=loss)))
+
+    async def repair(self) -> str:
+        """Call `MirroredFile.repair` between updates."""
+        return await asyncio.get_running_loop().run_in_executor(self._writer, self.file.repair)
 
     async def update(self, change: Callable[[StoredReplication], StoredReplication]) -> None:
         """Apply `change` to the contents and store the result durably.
@@ -86,9 +85,9 @@ class ReplicationFile:
 
     def _update(self, change: Callable[[StoredReplication], StoredReplication]) -> None:
         state = change(self.state)
-        if state != self.state:
-            write_durably(self._path, msgspec.json.encode(state))
-            self.state = state
+        if state != self._stored:
+            self.file.write(state)
+            self.state = self._stored = state
 
     def close(self) -> None:
         """Wait for the update in progress."""

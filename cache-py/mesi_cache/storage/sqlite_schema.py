@@ -10,6 +10,8 @@ The tables are:
     applied       Outcomes by operation ID.
     retries       Outcomes by idempotency key.
     about         Metadata of the file, including the last marker sent to the origin.
+
+`row_checksums.py` adds a table of checksums for each of them, except `last_uses`.
 """
 
 # The names of tables and columns are part of the file format. Some differ from the Python names:
@@ -61,7 +63,3 @@ SET_LAST_USE = "REPLACE INTO last_uses SELECT key, ?2 FROM main_memory WHERE key
 COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
 COUNT_ORIGIN_VERSIONS = "SELECT count(*) FROM known"
 COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"
-SELECT_PENDING = (
-    "SELECT key, taken, tries, again_ms, sent, value, version, expires_ms "
-    "FROM owed JOIN main_memory USING (key)"
-)

@@ -12,16 +12,13 @@ reading, which WAL mode allows to run concurrently.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import os
+import shutil
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, TypeVar
@@ -29,9 +26,11 @@ from typing import Any, TypeVar
 import msgspec
 
 from mesi_cache.config import ConfigError
-from mesi_cache.core.directory.outcomes import outcome_filter
 from mesi_cache.core.records import Outcome, Record
+from mesi_cache.storage import free_space, row_checksums
 from mesi_cache.storage import sqlite_schema as sql
+from mesi_cache.storage.damage import DamageError
+from mesi_cache.storage.database_check import identify_files, require_access, schema_checksum
 from mesi_cache.storage.origin_address import is_same_origin
 from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
@@ -41,7 +40,7 @@ from mesi_cache.storage.store import (
     RESERVED_PREFIX,
     SWEEP_BATCH_SIZE,
     LastUses,
-    LoadResult,
+    LogStart,
     RestoredState,
     SaveBatch,
     SizeChange,
@@ -49,7 +48,6 @@ from mesi_cache.storage.store import (
     TimeSource,
     ValueInfo,
     bucket,
-    take_page,
     unix_ms,
     value_info,
 )
@@ -133,23 +131,34 @@ class SqliteFile:
         Raises:
             ConfigError: The file is unusable, or was created for another owner or store.
         """
+        self.path = path
         self.cluster_ms = cluster_ms
-        for file in (path, Path(f"{path}-wal"), Path(f"{path}-shm")):
-            # SQLite would open the database read-only, and fail at the first save.
-            if file.exists() and not os.access(file, os.R_OK | os.W_OK):
-                raise ConfigError(f"--store: {file}: Permission denied")
+        # Called on the writer thread with `commit_count`, after each durable transaction.
+        self.on_commit: Callable[[int], None] = lambda _: None
+        self.size_changes: deque[SizeChange] = deque(maxlen=0)  # See `track_sizes`.
+        self._owner, self._store = owner, store
+        self._open(store_moved=store_moved)
+
+    def _open(self, *, store_moved: bool = False) -> None:
+        path, owner, store = self.path, self._owner, self._store
+        require_access(path)
         try:
-            self._writer = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
-            self._reader = self._writer  # Keeps `close` safe if the setup fails.
+            self._writer = self._reader = self._connect()  # Keeps `close` safe if the setup fails.
+            has_checksums = row_checksums.has_checksums(self._writer)
+            if not has_checksums:  # This takes effect only in a new file. See `free_space.py`.
+                self._writer.execute("PRAGMA auto_vacuum=INCREMENTAL")
             self._writer.execute("PRAGMA journal_mode=WAL")
             # Log segments are deleted after a commit, so each commit must be durable.
             self._writer.execute("PRAGMA synchronous=FULL")
             self._writer.execute("PRAGMA fullfsync=ON")  # On macOS, fsync alone is not durable.
-            self._writer.executescript(sql.SCHEMA)
+            # Some builds overwrite freed pages, so a delete would need its value's size in the WAL.
+            self._writer.execute("PRAGMA secure_delete=FAST")
+            if not has_checksums:
+                self._create_or_migrate()
+            row_checksums.maintain_checksums(self._writer)
             metadata = dict(self._writer.execute("SELECT name, value FROM about"))
-            if not metadata:
-                metadata = {"owner": owner, "store": store, "met": "no"}
-                self._writer.executemany("INSERT INTO about VALUES (?, ?)", metadata.items())
+            self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
+            self.log_start = LogStart.from_metadata(metadata)  # As of the start.
             self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
             self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
             self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
@@ -161,9 +170,9 @@ class SqliteFile:
             self.marker = int(metadata.get("mark", "0"))  # The last marker sent to the origin.
             self._has_origin = store != "sqlite"
             self.next_sweep_ms = self._query_next_sweep_ms()
-            self.size_changes: deque[SizeChange] = deque(maxlen=0)  # See `track_sizes`.
             self._writer.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
-            self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
+            self._reader = self._connect()
+            self._file_ids = identify_files(path)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
         if metadata["owner"] != owner:
@@ -181,16 +190,55 @@ class SqliteFile:
             with self._transaction():
                 self._writer.execute("REPLACE INTO about VALUES ('store', ?)", (store,))
 
+    def _connect(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(self.path, check_same_thread=False, isolation_level=None)
+        row_checksums.register(connection)
+        return connection
+
+    def _create_or_migrate(self) -> None:
+        """Create the missing tables and all checksums, in one transaction."""
+        writer = self._writer
+        writer.executescript(f"BEGIN IMMEDIATE; {sql.SCHEMA}")
+        if not writer.execute("SELECT 1 FROM about").fetchall():
+            metadata = {"owner": self._owner, "store": self._store, "met": "no"}
+            writer.executemany("INSERT INTO about VALUES (?, ?)", metadata.items())
+        row_checksums.create_tables(writer)
+        writer.execute("INSERT INTO about VALUES ('schema', ?)", (schema_checksum(writer),))
+        row_checksums.add_checksums(writer)
+        writer.execute("COMMIT")
+
+    def replace_with_empty(self, set_aside: Callable[[], T]) -> T:
+        """Close the file, call `set_aside` to move it, and create a new one. No read may run."""
+        commit_count = self.commit_count
+        self.close()
+        result = set_aside()
+        self._open()
+        self.commit_count = commit_count
+        self.set_version_floor(0)  # Any transaction stores the count.
+        return result
+
     # --- Reading ---
 
     def read_records(self, keys: Sequence[str]) -> dict[str, Record]:
         """Return the stored records of `keys`, including tombstones."""
-        return {
-            key: Record(value, version, expires_ms)
-            for key, value, version, expires_ms in self._select(
-                "SELECT key, value, version, expires_ms FROM main_memory WHERE key IN", keys
-            )
-        }
+        rows = row_checksums.read_rows(self._reader, "main_memory", keys)
+        return {key: Record(value, version, expires_ms) for key, value, version, expires_ms in rows}
+
+    def verify_files(self) -> None:
+        """Raise `DamageError` if the database or its WAL has been deleted or replaced."""
+        commit_count = self.commit_count
+        if identify_files(self.path) != self._file_ids:
+            raise DamageError("the file or its WAL has been deleted or replaced")
+        self._reader.execute("PRAGMA shrink_memory")
+        rows = row_checksums.read_rows(self._reader, "about", ["commits"])
+        if (int(rows[0][1]) if rows else 0) < commit_count:
+            raise DamageError("it has lost its latest transactions")
+
+    def verify_page(self, table: str, after: object, limit: int) -> object:
+        """Verify rows that follow the key `after`. Return the next cursor, or None at the end."""
+        self._reader.execute("PRAGMA shrink_memory")  # Read the file, not SQLite's page cache.
+        rows, has_more = row_checksums.read_page(self._reader, table, after, limit)
+        return rows[-1][0] if has_more else None
 
     def load(self, keys: Sequence[str]) -> list[Record | None]:
         """Return the records of `keys`, with None for keys that never existed."""
@@ -205,7 +253,7 @@ class SqliteFile:
     def read_floors(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the version floor of each key whose floor is not 0."""
         buckets = {key: bucket(key) for key in keys}
-        rows = self._select("SELECT * FROM floors WHERE bucket IN", list(buckets.values()))
+        rows = row_checksums.read_rows(self._reader, "floors", list(buckets.values()))
         floors: dict[int, int] = dict(rows)
         key_floors = {
             key: max(self._version_floor, floors.get(key_bucket, 0))
@@ -215,32 +263,43 @@ class SqliteFile:
 
     def origin_versions(self, keys: Sequence[str]) -> dict[str, OriginVersion]:
         """Return the recorded origin version of each key that has one."""
-        rows = self._select("SELECT key, version, digest, expires_ms FROM known WHERE key IN", keys)
+        rows = row_checksums.read_rows(self._reader, "known", keys)
         return {
             key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
         }
 
     def pending_writes(self, keys: Sequence[str]) -> dict[str, PendingWriteBack]:
         """Return the pending write-back of each key that has one."""
-        return dict(
-            map(_decode_pending_row, self._select(f"{sql.SELECT_PENDING} WHERE key IN", keys))
-        )
+        with row_checksums.snapshot(self._reader):
+            rows = row_checksums.read_rows(self._reader, "owed", keys)
+            records = self.read_records([row[0] for row in rows])
+        return {
+            key: PendingWriteBack(
+                records[key], bool(accepted), attempts, retry_at_ms, _sent_decoder.decode(sent)
+            )
+            for key, accepted, attempts, retry_at_ms, sent in rows
+            if key in records
+        }
 
     def due_writes(self, cluster_ms: float, limit: int) -> dict[str, PendingWriteBack]:
         """Return up to `limit` pending write-backs that are due for a retry or check."""
-        query = f"{sql.SELECT_PENDING} WHERE again_ms <= ? ORDER BY again_ms LIMIT ?"
-        return dict(map(_decode_pending_row, self._reader.execute(query, (int(cluster_ms), limit))))
+        rows = self._reader.execute(
+            "SELECT key FROM owed JOIN main_memory USING (key) WHERE again_ms <= ? "
+            "ORDER BY again_ms LIMIT ?",
+            (int(cluster_ms), limit),
+        )
+        return self.pending_writes([key for (key,) in rows])
 
     def expired_at_origin(self, cluster_ms: float) -> dict[str, OriginVersion]:
         """Return values at the origin that expired more than `EXPIRY_GRACE_MS` ago."""
+        before_ms = int(cluster_ms - EXPIRY_GRACE_MS)
         rows = self._reader.execute(
-            "SELECT key, version, digest, expires_ms FROM known "
-            "WHERE expires_ms > 0 AND expires_ms < ? LIMIT ?",
-            (int(cluster_ms - EXPIRY_GRACE_MS), SWEEP_BATCH_SIZE),
+            "SELECT key FROM known WHERE expires_ms > 0 AND expires_ms < ? LIMIT ?",
+            (before_ms, SWEEP_BATCH_SIZE),
         )
-        return {
-            key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
-        }
+        versions = self.origin_versions([key for (key,) in rows])
+        # The index that selected the keys has no checksums.
+        return {key: item for key, item in versions.items() if 0 < item.expires_ms < before_ms}
 
     def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return the first `limit` keys above `after` that start with `prefix`, from the index."""
@@ -252,12 +311,15 @@ class SqliteFile:
         )
         with closing(self._reader.execute(query, (start,))) as cursor:
             keys = (row[0] for row in cursor)
-            return list(islice(takewhile(lambda key: key.startswith(prefix), keys), limit))
+            page = list(islice(takewhile(lambda key: key.startswith(prefix), keys), limit))
+        last = page[-1] if page and len(page) == limit else prefix + "\U0010ffff"
+        row_checksums.verify_keys(self._reader, "main_memory", start, last)
+        return page
 
     def track_sizes(self) -> deque[SizeChange]:
         """Return a queue with the size of every value, to which later changes are appended."""
         rows = self._reader.execute(
-            "SELECT key, length(value), expires_ms, at_us "
+            "SELECT key, length(value), expires_ms, CAST(at_us AS INTEGER) "
             "FROM main_memory LEFT JOIN last_uses USING (key) WHERE value IS NOT NULL"
         )
         self.size_changes = deque((row[0], ValueInfo(*row[1:])) for row in rows)
@@ -265,7 +327,8 @@ class SqliteFile:
 
     def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the last use of each key for which one is stored."""
-        return dict(self._select("SELECT key, at_us FROM last_uses WHERE key IN", keys))
+        query = "SELECT key, at_us FROM last_uses WHERE typeof(at_us) = 'integer' AND key IN"
+        return dict(self._select(query, keys))
 
     def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
@@ -399,7 +462,8 @@ class SqliteFile:
 
     def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
-        return self._reader.execute(sql.KEY_EXISTS, (key,)).fetchone() is not None
+        with row_checksums.snapshot(self._reader):
+            return bool(self.read_records([key]) or self.origin_versions([key]))
 
     def export_page(
         self, after: str, should_include: Callable[[str], bool]
@@ -410,12 +474,10 @@ class SqliteFile:
         """
         table, _, last_key = after.partition(":")
         if not table:
-            floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
+            floors = list(row_checksums.read_table(self._reader, "floors"))
             floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
             return msgspec.msgpack.encode(("floors", floors)), f"{sql.TABLES[0]}:"
-        query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
-        with closing(self._reader.execute(query, (last_key,))) as cursor:
-            scanned, has_more = take_page(cursor, lambda row: row[1])
+        scanned, has_more = row_checksums.read_page(self._reader, table, last_key)
         rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
         if has_more:
             return rows, f"{table}:{scanned[-1][0]}"
@@ -469,11 +531,21 @@ class SqliteFile:
     def prune_idempotency_rows(self, should_keep: Callable[[Outcome], bool]) -> None:
         """Delete the idempotency keys for whose outcome `should_keep` returns False."""
         decode = msgspec.msgpack.Decoder(Outcome).decode
-        rows = self._writer.execute("SELECT name, outcome FROM retries").fetchall()
-        unwanted = [(name,) for name, outcome in rows if not should_keep(decode(outcome))]
+        rows = row_checksums.read_table(self._writer, "retries")
+        unwanted = [(name,) for name, _, _, outcome in rows if not should_keep(decode(outcome))]
         if unwanted:
             with self._transaction():
                 self._writer.executemany("DELETE FROM retries WHERE name = ?", unwanted)
+
+    def reclaim_space(self, directory: Path, *, expects_growth: bool) -> free_space.DiskSpace:
+        """Return unused space to the file system, and measure that of the log's `directory` too."""
+
+        def measure() -> free_space.DiskSpace:
+            free_bytes = min(shutil.disk_usage(path).free for path in {directory, self.path.parent})
+            return free_space.measure(self._writer, free_bytes)
+
+        free_space.reclaim(self._writer, measure(), expects_growth=expects_growth)
+        return measure()
 
     def copy_to(self, path: Path) -> None:
         """Write a copy of the database to `path`."""
@@ -529,6 +601,10 @@ class SqliteFile:
             ],
         )
         self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(batch.cluster_ms),))
+        if batch.log_start is not None:
+            self._writer.execute(
+                "REPLACE INTO about VALUES ('log_segment', ?), ('log_offset', ?)", batch.log_start
+            )
 
     def _save_origin_versions(self, versions: Iterable[tuple[str, OriginVersion]]) -> None:
         rows = [
@@ -579,10 +655,12 @@ class SqliteFile:
 
     def _remove_rows(self, table: str, condition: str, values: Sequence[object]) -> int:
         """Delete matching rows, raise their floors, and return how many were deleted."""
-        rows = self._writer.execute(
-            f"SELECT key, version FROM {table} WHERE {condition}",  # noqa: S608 - constants
-            values,
-        ).fetchall()
+        query = f"SELECT key FROM {table} WHERE {condition}"  # noqa: S608 - constants
+        keys = [key for (key,) in self._writer.execute(query, values)]
+        # Verify the rows, because a damaged expiry time would otherwise delete a live value.
+        version_index = row_checksums.TABLES[table].columns.index("version")
+        verified = row_checksums.read_rows(self._writer, table, keys)
+        rows = [(row[0], row[version_index]) for row in verified]
         self._writer.executemany(
             sql.RAISE_FLOOR,
             [(bucket(key), version) for key, version in rows],
@@ -602,6 +680,9 @@ class SqliteFile:
         try:
             self._writer.execute("BEGIN IMMEDIATE")
             yield
+            self._writer.execute(
+                "REPLACE INTO about VALUES ('commits', ?)", (self.commit_count + 1,)
+            )
             self._writer.execute("COMMIT")
         except BaseException as e:
             if self._writer.in_transaction:  # SQLite rolls back by itself on a full disk.
@@ -613,8 +694,10 @@ class SqliteFile:
                 raise StoreUnavailableError(
                     "cannot write to the disk, possibly because of a quota", may_take_effect=False
                 ) from e
-            _raise_if_busy(e)
+            raise_if_busy(e)
             raise
+        self.commit_count += 1
+        self.on_commit(self.commit_count)
         self.size_changes += self._changed_sizes
         self.next_sweep_ms = self._query_next_sweep_ms()
 
@@ -661,15 +744,7 @@ class SqliteFile:
         self._reader.close()
 
 
-def _decode_pending_row(row: tuple[Any, ...]) -> tuple[str, PendingWriteBack]:
-    key, accepted, attempts, retry_at_ms, sent, value, version, expires_ms = row
-    record = Record(value, version, expires_ms)
-    return key, PendingWriteBack(
-        record, bool(accepted), attempts, retry_at_ms, _sent_decoder.decode(sent)
-    )
-
-
-def _raise_if_busy(error: BaseException) -> None:
+def raise_if_busy(error: BaseException) -> None:
     """Convert SQLITE_BUSY and SQLITE_LOCKED, which are temporary, to `StoreUnavailableError`."""
     primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if primary_code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
@@ -678,119 +753,3 @@ def _raise_if_busy(error: BaseException) -> None:
 
 def _placeholders(values: Sequence[object]) -> str:
     return ",".join("?" * len(values))
-
-
-class FileStore:
-    """Base class of the stores that use a `SqliteFile`. It runs all calls in worker threads."""
-
-    def __init__(
-        self, file: SqliteFile, reader: ThreadPoolExecutor, writer: ThreadPoolExecutor
-    ) -> None:
-        self._file = file
-        self._reader = reader
-        self._writer = writer
-
-    async def _read(self, function: Callable[..., T], *args: object) -> T:
-        return await self._run(self._reader, partial(function, *args))
-
-    async def _write(self, function: Callable[..., T], *args: object) -> T:
-        return await self._run(self._writer, partial(function, *args))
-
-    async def _run(self, executor: ThreadPoolExecutor, function: Callable[[], T]) -> T:
-        try:
-            return await asyncio.get_running_loop().run_in_executor(executor, function)
-        except sqlite3.OperationalError as e:
-            _raise_if_busy(e)
-            raise
-
-    @property
-    def needs_sweep(self) -> bool:
-        """Whether `save` would remove expired values or excess tombstones."""
-        return self._file.needs_sweep
-
-    def track_sizes(self) -> deque[SizeChange]:
-        """Return a queue with the size of every value, to which later changes are appended."""
-        return self._file.track_sizes()
-
-    async def has(self, key: str) -> bool:
-        """Return whether there is a record or a tombstone for `key`."""
-        return await self._read(self._file.has, key)
-
-    def check_listable(self) -> None:
-        """Do nothing, because the file can list its keys."""
-
-    async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
-        """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
-        return await self._read(self._file.list_keys, prefix, after, limit)
-
-    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
-        """Return no keys. A store with an origin overrides this."""
-        return [], None
-
-    async def export_page(
-        self, after: str, should_include: Callable[[str], bool]
-    ) -> tuple[bytes, str | None]:
-        """Export the page of rows that follows the cursor `after`."""
-        return await self._read(self._file.export_page, after, should_include)
-
-    async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
-        """Return the last use of each key for which one is stored."""
-        return await self._read(self._file.read_last_uses, keys)
-
-    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
-        """Store an exported page, skipping keys that already have a record."""
-        await self._write(self._file.import_page, rows, last_uses)
-
-    async def keep_only(
-        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
-    ) -> None:
-        """Delete every key for which `should_keep` returns False, with its idempotency keys."""
-        for table in sql.TABLES:
-            after: str | None = ""
-            while after is not None:
-                if not is_needed():
-                    return
-                after = await self._write(self._file.prune_page, table, after, should_keep)
-        await self._write(self._file.prune_idempotency_rows, outcome_filter(should_keep))
-
-    async def set_aside(self, directory: Path) -> None:
-        """Copy the database into `directory` if possible, and then delete all keys."""
-        try:
-            await self._write(self._file.copy_to, directory / "memory.db")
-        except sqlite3.Error as e:
-            log.warning("cannot keep a copy of the outdated values in %s: %s", directory, e)
-        await self.keep_only(lambda _: False)
-        await self._write(self._file.prune_idempotency_rows, lambda _: False)
-
-    async def set_version_floor(self, version: int) -> None:
-        """Raise the version floor, so that keys without a record get versions above `version`."""
-        await self._write(self._file.set_version_floor, version)
-
-    async def stop(self) -> None:
-        """Do nothing, because there are no network connections."""
-
-    def read_saved_state(self) -> RestoredState:
-        """Return the saved deduplication state."""
-        return self._file.read_saved_state()
-
-    def close(self) -> None:
-        """Close the database."""
-        self._file.close()
-
-
-class SqliteStore(FileStore):
-    """A `Store` that keeps all of its data in the node's own SQLite file."""
-
-    outage_reason = ""
-    pending_count = 0
-    is_lagging = False
-    needs_save = False
-    warnings: Sequence[str] = ()
-
-    async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
-        """Return the records of `keys`."""
-        return await self._read(self._file.load, keys)
-
-    async def save(self, batch: SaveBatch) -> None:
-        """Store `batch` in one durable transaction."""
-        await self._write(partial(self._file.save, collect_all=True), batch)

@@ -109,6 +109,25 @@ class StoreUnavailableError(Exception):
         self.may_take_effect = may_take_effect
 
 
+class StoreDamagedError(StoreUnavailableError):
+    """The operation has found damage in the local database, and has had no effect."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason, may_take_effect=False)
+
+
+class LogStart(NamedTuple):
+    """The place in the write log before which the database has every entry."""
+
+    segment: int = 0  # The number of the first segment that recovery must read.
+    offset: int = 0  # The offset at which that segment begins. See `progress_file.py`.
+
+    @classmethod
+    def from_metadata(cls, metadata: Mapping[str, str]) -> LogStart:
+        """Return the start that the table `about` records."""
+        return cls(int(metadata.get("log_segment", "0")), int(metadata.get("log_offset", "0")))
+
+
 @dataclass(frozen=True, slots=True)
 class SaveBatch:
     """The data of one write-back. `cluster_ms` is the time of the write-back."""
@@ -119,6 +138,7 @@ class SaveBatch:
     cluster_ms: float
     may_collect: bool = True  # Whether expired values and excess tombstones may be removed.
     last_uses: LastUses = field(default_factory=dict)  # Those that changed since the last save.
+    log_start: LogStart | None = None  # Set if this save makes the earlier segments obsolete.
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,11 +7,20 @@ from pathlib import Path
 
 from mesi_cache.config import Config
 from mesi_cache.core.records import LogEntry
+from mesi_cache.storage.file_store import SqliteStore
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.origins import HttpOrigin, Origin
 from mesi_cache.storage.redis_origin import RedisOrigin
-from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
+from mesi_cache.storage.sqlite_store import SqliteFile
 from mesi_cache.storage.store import MemoryStore, Store, TimeSource
+
+
+def database_path(config: Config) -> Path | None:
+    """Return the node's SQLite file, or None with `--store=memory`."""
+    if config.store == "memory":
+        return None
+    default = config.data_dir / "memory.db"
+    return default if config.has_origin else Path(config.store.removeprefix("sqlite:") or default)
 
 
 def open_store(
@@ -23,15 +32,14 @@ def open_store(
     cluster_ms: TimeSource,
 ) -> Store:
     """Open the backing store of member `me`. `logged` is what the write log has recovered."""
-    if config.store == "memory":
+    path = database_path(config)
+    if path is None:
         return MemoryStore(cluster_ms)
-    path = config.data_dir / "memory.db"
     if config.store.startswith(("redis://", "rediss://")):
         origin: Origin = RedisOrigin(config.store, config.max_body_bytes)
     elif config.store.startswith(("http://", "https://")):
         origin = HttpOrigin(config.store, config.max_body_bytes)
     else:
-        path = Path(config.store.removeprefix("sqlite:") or path)
         return SqliteStore(SqliteFile(path, me, "sqlite", cluster_ms=cluster_ms), reader, writer)
     name = config.store.rpartition("@")[2]  # Strip any password.
     return OriginStore(

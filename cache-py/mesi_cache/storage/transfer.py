@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from mesi_cache.storage.checkpoints import STORE_RETRY_S, Checkpointer
 from mesi_cache.storage.commit_log import CommitLog
+from mesi_cache.storage.disk_reserve import DISK_FULL
 from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.storage.read_cache import ReadCache
 from mesi_cache.storage.store import LastUses, Store, StoreUnavailableError
@@ -69,11 +70,24 @@ class KeyTransfer:
         last_uses |= {key: unsaved_uses[key] for key in keys if key in unsaved_uses}
         return rows, next_cursor, last_uses
 
-    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
-        """Import a page from another home. Local records are newer and take precedence."""
+    async def import_page(
+        self, rows: bytes, last_uses: LastUses, is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Import a page from another home. Local records are newer and take precedence.
+
+        The import waits while the disk is full. It is skipped once `is_needed` returns False.
+        """
+
+        async def import_if_needed() -> None:
+            if is_needed() and self._log.is_full:  # The remaining space is for deletes.
+                raise StoreUnavailableError(DISK_FULL)
+            if is_needed():
+                await self._store.import_page(rows, last_uses)
+                self._log.headroom_bytes -= len(rows) // 2  # It bypasses the log.
+
         async with self._lock:
             await self._checkpoints.save_all()
-            await self._retry(lambda: self._store.import_page(rows, last_uses))
+            await self._retry(import_if_needed)
 
     async def keep_only(
         self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True

@@ -9,7 +9,15 @@ from collections.abc import Sequence
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.core.records import LogEntry, Record
-from mesi_cache.storage.store import SaveBatch, SizeChange, Store, TimeSource, ValueInfo, value_info
+from mesi_cache.storage.store import (
+    LogStart,
+    SaveBatch,
+    SizeChange,
+    Store,
+    TimeSource,
+    ValueInfo,
+    value_info,
+)
 from mesi_cache.storage.usage import StoreUsage
 
 
@@ -58,7 +66,9 @@ class UnsavedWrites:
                 row = key.name, key.fingerprint, entry.idempotency_expires_ms, outcome
                 self.idempotency_rows[key.name] = row
 
-    def batch(self, applied: Sequence[AppliedRow], *, may_collect: bool) -> SaveBatch:
+    def batch(
+        self, applied: Sequence[AppliedRow], log_start: LogStart | None, *, may_collect: bool
+    ) -> SaveBatch:
         """Return a snapshot of everything that must be saved."""
         return SaveBatch(
             list(self.records.items()),
@@ -67,6 +77,7 @@ class UnsavedWrites:
             self._cluster_ms(),
             may_collect,
             self.last_uses.copy(),
+            log_start,
         )
 
     def remove_saved(self, batch: SaveBatch) -> None:
@@ -83,7 +94,7 @@ class UnsavedWrites:
         self.apply_size_changes()
 
     def discard(self) -> None:
-        """Discard all writes, because the data directory is outdated."""
+        """Discard all writes, because the data directory is outdated or damaged."""
         records, self.records = self.records, {}
         self._size_changes += [(key, None) for key in records]
         self.idempotency_rows.clear()

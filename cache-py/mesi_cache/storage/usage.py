@@ -71,6 +71,12 @@ class StoreUsage:
             self._latest_use_us = max(self._latest_use_us, last_use_us)
         self.watch_expiry(key)
 
+    def clear(self) -> None:
+        """Forget all values."""
+        self._entries.clear()
+        self._expiries.clear()
+        self.total_bytes = 0
+
     def touch(self, key: str, last_use_us: int) -> None:
         """Mark a stored key as the most recently used one."""
         previous_us, size, expires_ms = self._entries[key]

@@ -24,7 +24,7 @@ from mesi_cache.storage import disk_reserve, write_log
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
 from mesi_cache.vendor.nodekit.system import clock, files
 from testkit.sim.coverage import Coverage
-from testkit.sim.machines import Machine
+from testkit.sim.machines import LONG_SYNC_S, Machine
 from testkit.sim.streams import StreamLoop
 from testkit.sim.virtual_loop import current_process
 
@@ -66,16 +66,28 @@ class WorkerLoop(StreamLoop):
 
     def _job_delay_s(self) -> float:
         host = self.current_host()
-        return self.rng.uniform(*SWITCH_RANGE_S) + self.rng.random() * (host.sync_s if host else 0)
+        sync_s = min(host.sync_s, LONG_SYNC_S) if host else 0
+        return self.rng.uniform(*SWITCH_RANGE_S) + self.rng.random() * sync_s
 
     def _run_job(self, executor: Executor) -> None:
         future, job = self._jobs[executor][0]
+        host = self.current_host()
+        earlier_syncs = host.sync_count if host else 0
+        waits = self.executor_waits = []  # SQLite's long syncs add themselves.
         try:
             # A job whose future was canceled still runs, as if the thread had already started it.
             deliver = partial(future.set_result, job())
         except Exception as error:  # noqa: BLE001 - the caller receives it through the future
             deliver = partial(future.set_exception, error)
-        self.call_later(self._job_delay_s(), self._finish_job, executor, deliver)
+        finally:
+            self.executor_waits = None
+        delay_s = self._job_delay_s()
+        if host is not None and host.sync_count > earlier_syncs:
+            delay_s = max(delay_s, (host.sync_count - earlier_syncs) * host.sync_s)
+            waits.append(lambda: not host.is_disk_hung)
+        self.call_later(
+            delay_s, self.call_when, waits, partial(self._finish_job, executor, deliver)
+        )
 
     def _finish_job(self, executor: Executor, deliver: Callable[[], None]) -> None:
         jobs = self._jobs[executor]
@@ -92,6 +104,7 @@ class Host(Machine):
     Attributes:
         boot_count: The number of power failures so far.
         monotonic_offset_s: The difference between the machine's monotonic clock and virtual time.
+        sync_count: The number of syncs so far, except SQLite's.
         syncs_until_crash: If not None, the process is killed after this many more syncs.
     """
 
@@ -106,6 +119,7 @@ class Host(Machine):
         loop.hosts[name] = self
         self.boot_count = 0
         self.monotonic_offset_s = loop.rng.uniform(10, 100_000)
+        self.sync_count = 0
         self.syncs_until_crash: int | None = None
         self._worker_loop = loop
         self._synced_bytes: dict[str, int] = {}  # By segment name.
@@ -114,6 +128,7 @@ class Host(Machine):
 
     def on_sync(self, descriptor: int) -> None:
         """Record that the file is durable, unless the process is due to crash first."""
+        self.sync_count += 1
         if self.syncs_until_crash is not None:
             self.syncs_until_crash -= 1
             if self.syncs_until_crash < 0:
@@ -126,6 +141,7 @@ class Host(Machine):
 
     def on_directory_sync(self) -> None:
         """Record that all deletions are durable."""
+        self.sync_count += 1
         self._deleted_segments.clear()
 
     def on_segment_deletion(self, path: Path) -> None:
@@ -195,11 +211,20 @@ def simulated_disks(loop: WorkerLoop) -> Iterator[None]:
         host = loop.current_host()
         return f"{host.name}/{host.boot_count}" if host else ""
 
+    simulated_usage = shutil.disk_usage
+
+    def disk_usage(path: Path) -> Any:
+        # Heartbeats report the free space, so that of the real disk would influence the run.
+        host = loop.current_host()
+        has_capacity = host is not None and host.capacity_bytes is not None
+        return simulated_usage(path) if has_capacity else SimpleNamespace(free=1 << 40)
+
     log_files = SimpleNamespace(sync=sync, sync_directory=sync_directory, unlink=unlink)
     monotonic_clocks = SimpleNamespace(monotonic=monotonic_s, clock_gettime=monotonic_s)
     with (
         mock.patch.multiple(files, sync=sync, sync_directory=sync_directory),
         mock.patch.object(write_log, "files", log_files),
+        mock.patch.object(shutil, "disk_usage", disk_usage),
         mock.patch.object(clock, "time", monotonic_clocks),
         mock.patch.object(HostClocks, "boot_id", boot_id),
         # Every crash copies the reserves.

@@ -48,6 +48,8 @@ WARNING_EVENTS = {
     "was outdated": "outdated directories",
     "this data directory is new": "lost disks detected",
     "of an incomplete record": "torn records",
+    "copying the keys again": "repairs",
+    "the other members store this node's keys": "withdrawals",
 }
 
 
@@ -60,6 +62,8 @@ class Servers:
         flags: Additional flags for every node that starts.
         expects_errors: Whether logged errors and exit statuses are left for the test to check.
         errors: The errors that the nodes have logged.
+        expects_refusals: Whether a node may refuse to start.
+        refusals: The messages with which nodes have refused to start.
     """
 
     def __init__(self, loop: WorkerLoop, root: Path, cleanup: ExitStack) -> None:
@@ -70,6 +74,8 @@ class Servers:
         self.flags: list[str] = []
         self.expects_errors = False
         self.errors: list[str] = []
+        self.expects_refusals = False
+        self.refusals: list[str] = []
         self._cleanup = cleanup
         self._member_flags: dict[Host, str] = {}  # `--peers` or `--join`.
         self.write_tokens({})
@@ -140,10 +146,15 @@ class Servers:
         except config.ConfigError as error:
             if host is self.leaving and "has left the cluster" in str(error):
                 return 2
+            if self.expects_refusals:
+                self.refusals.append(str(error))
+                return 2
             raise
         self._cleanup.callback(resources.close)
         await asyncio.sleep(0)  # A process that has crashed during its recovery ends here.
         status = await server.serve(resources, MAX_CONNECTIONS)
+        if not status:
+            resources.close()  # SQLite then moves its WAL into the database.
         assert not status or self.expects_errors, f"{host.name} has exited with status {status}"
         return status
 

@@ -195,7 +195,7 @@ def test_address_can_return_if_the_program_stopped_right_after_it_left(
             await run_program(2, 2)
         await run_program(3, 3)
 
-    workers.run(main, seed=8)
+    workers.run(main, seed=12)
 
 
 @pytest.mark.parametrize("error", [OSError("too many open files"), RuntimeError("a bug")])

@@ -43,6 +43,7 @@ from mesi_cache.core.records import (
     ABSENT,
     Cancel,
     Claim,
+    Delete,
     IdempotencyKey,
     LogEntry,
     Outcome,
@@ -70,6 +71,7 @@ class Directory:
             outlive their transaction, because a renewal must deliver them before it extends the
             member's lease.
         write_block_reason: Why this member cannot log writes, or "". The node sets it per step.
+        accepts_deletes: Whether deletes are exempt from that, because they free a full disk.
         backup_block_reason: Returns why a key's backup cannot log writes, or "". It is None in view
             0, where outcomes are also recorded without their key.
     """
@@ -108,6 +110,7 @@ class Directory:
         self.applied = applied
         self.idempotency = idempotency
         self.write_block_reason = ""
+        self.accepts_deletes = False
         self.outcomes = RecordedOutcomes(applied, idempotency)
         self.backup_block_reason: Callable[[str], str] | None = None
         self._init_epoch(epoch, grants_from_ms, possible_holders)
@@ -151,10 +154,12 @@ class Directory:
         """Return whether no request is in progress or waiting."""
         return not self._deferred and all(entry.current is None for entry in self.entries.values())
 
-    def _block_reason(self, key: str, write_id: WriteId | None) -> str:
+    def _block_reason(self, key: str, write_id: WriteId | None, *, is_delete: bool) -> str:
         """Return why a write of `key` must be rejected, or "" if it can be logged."""
         if write_id is not None and marker_name(write_id) in self.idempotency:
             return CANCELED
+        if is_delete:
+            return "" if self.accepts_deletes else self.write_block_reason
         if self.write_block_reason or self.backup_block_reason is None:
             return self.write_block_reason
         return self.backup_block_reason(key)
@@ -248,7 +253,9 @@ class Directory:
             # applied later. Wait until the record is loaded, because until then a former home may
             # still report that the operation has been applied.
             if entry.state is not State.N and (
-                reason := self._block_reason(entry.key, message.write_id)
+                reason := self._block_reason(
+                    entry.key, message.write_id, is_delete=isinstance(message.operation, Delete)
+                )
             ):
                 outcome = Outcome("full", 0, reason.encode())
                 self._record_outcome(entry.key, request.source, message.operation_id, outcome)
@@ -301,7 +308,7 @@ class Directory:
         """
         deleted, skipped = 0, []
         for key, record in records.items():
-            if key in self.entries or self._block_reason(key, None):
+            if key in self.entries or self._block_reason(key, None, is_delete=True):
                 skipped.append(key)
             elif record is not None and record.value is not None:
                 step.log.append(LogEntry(key, Record(None, record.version + 1)))
@@ -356,7 +363,7 @@ class Directory:
             or copy.sequence != sequence
             or self.applied.is_below_floor(source, operation_id)
             or write.version <= entry.record.version
-            or self._block_reason(key, write.write_id)
+            or self._block_reason(key, write.write_id, is_delete=write.value is None)
         ):
             step.send.append((source, OwnerWriteRefused(key, sequence, operation_id)))
             return

@@ -73,6 +73,16 @@ class Agreement:
         """Whether a round of this member is in progress."""
         return self._round is not None
 
+    @property
+    def is_saving(self) -> bool:
+        """Whether a save of the state is in progress."""
+        return self._is_saving
+
+    @property
+    def saved_term(self) -> int:
+        """The term of the view that a restart would find."""
+        return self._saved_state.view.term if self._saved_state.view else 0
+
     # --- Durable state ---
 
     def update(self, step: Step, state: ViewState) -> None:
@@ -111,7 +121,7 @@ class Agreement:
         """Record a chosen view, unless a later one is known."""
         if view.number > self.chosen_number:
             self._round, self._highest_round = None, 0
-            self.update(step, ViewState(self._members.version, view, is_blank=self.state.is_blank))
+            self.update(step, self.state.without_votes(self._members.version, view))
 
     # --- Acceptor ---
 

@@ -7,6 +7,7 @@
     agreement.py   Paxos, which makes all members see the same sequence of views.
     leases.py      When a view takes effect.
     shipping.py    Sending each write to the key's backup before it is acknowledged.
+    disk_health.py When a member leaves its keys to the others because of its disk.
     copying.py     Giving a key a new backup, or returning it to a member that has restarted.
 
 A cluster with one copy of each key stays in view 0, where none of this is active.
@@ -35,6 +36,7 @@ from mesi_cache.core.replication.messages import (
     CopyPage,
     CopyRequest,
     CopyStage,
+    DiskStatus,
     Heartbeat,
     LeaseGrant,
     Prepare,
@@ -44,7 +46,7 @@ from mesi_cache.core.replication.messages import (
 )
 from mesi_cache.core.replication.planner import plan_last_view, plan_view
 from mesi_cache.core.replication.shipping import LogShipper
-from mesi_cache.core.replication.state import ViewState
+from mesi_cache.core.replication.state import LossKind, ViewState
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View, ViewPlacement, first_view
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
@@ -60,16 +62,20 @@ class Replication:
     """The replication state of one process under one member list.
 
     Attributes:
-        view: The installed view. It is durable, and its number never decreases. `agreement` may
-            already know a later one.
+        view: The installed view. Its number never decreases, and `agreement` may already know a
+            later one. It is durable, unless it came from `unsaved_view`.
         placement: The roles of the members in that view.
         successor: A member list that this member should get agreed, or None. The caller sets it.
         is_running: Whether messages are handled. It is false before `start`, after `stop`, and
             always for a non-member or a cluster that is too small for backups.
         is_retired: Whether the member list is being replaced. See `retire`.
-        is_leaving: Whether the other members should take over this member's keys.
+        is_leaving: Whether the other members should take over this member's keys, because it stops.
+        is_withdrawn: The same, because of this member's disk. It can become false again.
+        disk: The latest measurement of that disk, or None if there is none yet.
         may_have_missed_views: Whether this member is in view 0 but cannot rule out that the
             cluster has a later view. It serves no key meanwhile. It is false in every other view.
+        is_damaged: Whether this member has set its files aside, and no view has listed it since as
+            a member that holds nothing. It acts neither as a holder nor as a learner meanwhile.
         next_tick_ms: When `advance` must run next, or `NEVER` if no timer is needed.
     """
 
@@ -83,7 +89,7 @@ class Replication:
     ) -> None:
         """Initialize from the stored `state`. No message is sent or handled until `start`."""
         if state.members_version != members.version:
-            state = ViewState(members.version, is_blank=state.is_blank)
+            state = state.without_votes(members.version)
         me = self._me = settings.me
         self._settings = settings
         self._members = members
@@ -101,8 +107,11 @@ class Replication:
         self.copy = self._new_copy()
         self.successor: Members | None = None
         self.is_leaving = False
+        self.is_withdrawn = False
+        self.disk: DiskStatus | None = None
         self.is_running = False
         self.is_retired = False
+        self.is_damaged = state.loss is not None and state.loss.kind is LossKind.DAMAGE
         self._is_eligible = len(members.names) >= MIN_MEMBERS and me in members.names
         # A member in view 0 may have lost the disk on which it stored a later view.
         self.may_have_missed_views = (
@@ -168,9 +177,28 @@ class Replication:
     def leave(self, step: Step) -> None:
         """Request that the other members take over this member's keys."""
         self.is_leaving = True
+        self.agreement.abandon_round()  # The proposal may rely on this member to take over keys.
+        self.advance(step)
+
+    def report_disk(self, step: Step, disk: DiskStatus, *, is_withdrawn: bool) -> None:
+        """Announce the state of the disk, and whether this member withdraws because of it."""
+        self.disk, self.is_withdrawn = disk, is_withdrawn
         self.advance(step)
 
     # --- Status ---
+
+    @property
+    def unsaved_view(self) -> View | None:
+        """The chosen view that this withdrawn member may install before it is durable, if any.
+
+        In such a view the member stores no key, so it has nothing to remember. By installing the
+        view, it gives up its lease and can serve its clients although its disk does not respond.
+        """
+        view = self.agreement.state.view
+        if not (self.is_withdrawn and self.is_running) or view is None or view.successor:
+            return None
+        has_role = self._me in view.running or self._me in view.homes
+        return view if view.number > self.view.number and not has_role else None
 
     def is_current(self, view_number: int) -> bool:
         """Return whether work that was requested in the view with this number is still needed."""
@@ -209,7 +237,16 @@ class Replication:
     @property
     def is_in_view(self) -> bool:
         """Whether the view lists this process, as opposed to an earlier one of this member."""
+        return self._is_listed and not self.is_damaged
+
+    @property
+    def _is_listed(self) -> bool:
         return self.view.running.get(self._me) == self._incarnation
+
+    @property
+    def is_beyond_repair(self) -> bool:
+        """Whether this member is damaged, but the view makes it the only holder of some keys."""
+        return self.is_damaged and self._is_listed
 
     @property
     def lease_until_ms(self) -> float:
@@ -219,7 +256,7 @@ class Replication:
     def can_serve_as_home(self, now_ms: float) -> bool:
         """Return whether the directory may start requests now."""
         if not self.view.number:
-            return not self.may_have_missed_views
+            return not (self.may_have_missed_views or self.is_damaged)
         if self.is_retired:
             return self.is_in_view
         return (
@@ -262,7 +299,7 @@ class Replication:
         return {name: NO_HOLDER for name in absent if name in silent and self.view.has_backups}
 
     def follower_block_reason(self, key: str) -> str:
-        """Return why the backup or a learner of `key` cannot log a write, or "" if all can."""
+        """Return why the backup or a learner of `key` cannot log a value, or "" if all can."""
         if not self._is_any_peer_blocked:
             return ""
         holders, learners = self.placement.roles(key)
@@ -290,6 +327,9 @@ class Replication:
         return {**self.detector.live_heartbeats(now_ms), self._me: self._heartbeat(now_ms)}
 
     def _heartbeat(self, now_ms: float) -> Heartbeat:
+        state = self.agreement.state
+        is_incomplete = state.is_blank or not self._settings.is_durable
+        loss = None if is_incomplete else state.loss
         return Heartbeat(
             self._members.version,
             self.view.number,
@@ -300,10 +340,12 @@ class Replication:
             self._stage,
             self.detector.direct_peers(now_ms),
             self.detector.silent_peers(now_ms),
-            self.is_leaving,
-            self.agreement.state.is_blank or not self._settings.is_durable,
+            self.is_leaving or self.is_withdrawn,
+            is_incomplete or (loss is not None and loss.kind is not LossKind.POWER_FAILURE),
             self._directory.write_block_reason,
             self._is_active,
+            loss.log_bytes if loss else 0,
+            self.disk,
         )
 
     # --- Messages ---
@@ -374,6 +416,8 @@ class Replication:
         is_new_process = previous is None or previous.incarnation != heartbeat.incarnation
         if is_new_process:
             self.agreement.abandon_round()  # The peer may have lost its vote with its disk.
+        elif heartbeat.is_leaving and previous is not None and not previous.is_leaving:
+            self.agreement.abandon_round()  # The proposal may rely on that peer to take over keys.
         if heartbeat.view_number > 1 and not self.view.number:
             self.may_have_missed_views = True
         if heartbeat.term == self.view.term:
@@ -412,7 +456,7 @@ class Replication:
     # --- Views ---
 
     def install(self, step: Step, view: View) -> None:
-        """Switch to a view that is stored durably."""
+        """Switch to a view that is stored durably, or to `unsaved_view`."""
         is_new_term = view.term != self.view.term
         # When other members fail, this one holds the same keys as before.
         holds_same_keys = (
@@ -432,10 +476,13 @@ class Replication:
         self._stage, self._is_draining, self.copy = CopyStage.COPYING, False, self._new_copy()
         self._propose_at_ms = NEVER
         self.shipper.start_view(step, view.number, self.placement, is_new_term=is_new_term)
+        if self._is_listed and self._me not in view.homes:
+            self.is_damaged = False
         if not self.is_in_view:
             return
-        if self.agreement.state.is_blank:
-            self.agreement.update(step, replace(self.agreement.state, is_blank=False))
+        state = self.agreement.state
+        if state.is_blank or state.loss is not None:
+            self.agreement.update(step, replace(state, is_blank=False, loss=None))
         if not holds_same_keys:  # Hashing the key of every outcome would delay the failover.
             self._directory.outcomes.retain(self.holds)
         step.prune = view.number
@@ -487,7 +534,7 @@ class Replication:
         if self._is_active:
             self._send_heartbeats(step)
         if is_granting:
-            self.leases.grant(step)
+            self.leases.grant(step, is_term_durable=self.agreement.saved_term >= self.view.term)
         if not self._is_active:
             self.next_tick_ms = NEVER
             return
@@ -559,7 +606,8 @@ class Replication:
             return
         statuses = self._statuses(step.now_ms)
         view = plan_view(self._members, self.view, statuses) if self._may_vote() else None
-        rank = sorted(statuses).index(self._me)
+        # A withdrawn member comes last, because it may be unable to store its own promise.
+        rank = sorted(statuses, key=lambda name: (statuses[name].is_leaving, name)).index(self._me)
         if self.successor is not None and step.now_ms < self.leases.until_ms:
             last_view = plan_last_view(self._members, self.view, statuses, self.successor)
             view, rank = (last_view, 0) if last_view else (view, rank)

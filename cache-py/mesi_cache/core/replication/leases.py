@@ -50,8 +50,12 @@ class MemberLeases:
         """Record a peer's request for a lease. `grant` responds to it."""
         self._requests[source] = heartbeat
 
-    def grant(self, step: Step) -> None:
-        """Grant the requested leases, unless a lease of an earlier term may still be in use."""
+    def grant(self, step: Step, *, is_term_durable: bool = True) -> None:
+        """Grant the requested leases, unless a lease of an earlier term may still be in use.
+
+        After a restart, a member whose term is not durable would grant leases for an earlier term
+        again. It therefore votes only for its own lease, which ends with its process.
+        """
         requests = {
             peer: request for peer, request in self._requests.items() if request.term == self._term
         }
@@ -63,7 +67,7 @@ class MemberLeases:
         }
         if self._earlier_until:
             return
-        for peer, request in requests.items():
+        for peer, request in requests.items() if is_term_durable else ():
             del self._requests[peer]
             self._granted_until[peer] = step.now_ms + self._lease_ms
             grant = LeaseGrant(

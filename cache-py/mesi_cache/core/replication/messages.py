@@ -30,6 +30,15 @@ class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True, tag=True)
     members_version: int
 
 
+class DiskStatus(msgspec.Struct, frozen=True, array_like=True):
+    """A member's measurements of its disk. See `disk_health.py`."""
+
+    sync_ms: int = 0  # How long the latest or the current probe has taken. 0 if none is recent.
+    is_full: bool = False
+    used_mb: int = 0  # The size of the stored data.
+    spare_mb: int = 0  # How much more it can store.
+
+
 class Heartbeat(ReplicationMessage, frozen=True):
     """Member to member: the sender's status, and a request for a member lease."""
 
@@ -41,10 +50,13 @@ class Heartbeat(ReplicationMessage, frozen=True):
     stage: CopyStage
     direct: tuple[str, ...]  # Members whose heartbeats reach the sender without a relay.
     silent: tuple[str, ...]  # Members that have sent nothing for a whole member lease.
-    is_leaving: bool  # The sender is shutting down.
+    is_leaving: bool  # The sender is shutting down, or has withdrawn because of its disk.
     may_lack_writes: bool  # The sender may have lost acknowledged writes before it started.
     write_block_reason: str  # Why the sender cannot log more writes, or "".
     is_periodic: bool  # False if the sender has no backups and only responds to heartbeats.
+    # Earlier releases omit and ignore the remaining fields.
+    lost_log_bytes: int = 0  # The size of the log's lost end. 0 if nothing or much more is lost.
+    disk: DiskStatus | None = None  # None until the sender has measured its disk.
 
 
 class LeaseGrant(ReplicationMessage, frozen=True):

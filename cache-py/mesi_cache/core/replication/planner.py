@@ -24,8 +24,12 @@ def plan_view(members: Members, view: View, statuses: Statuses) -> View | None:
         if sum(name in status.silent for status in statuses.values()) < majority:
             return None  # The member may still be running.
     running = {name: status.incarnation for name, status in sorted(statuses.items())}
-    for name, status in sorted(statuses.items()):
-        if status.is_leaving and len(running) > majority and _can_spare(view, running, name):
+    leaving = [name for name, status in sorted(statuses.items()) if status.is_leaving]
+    # When the whole cluster stops, a handover would only leave keys with a single holder.
+    is_majority_staying = len(running) - len(leaving) >= majority
+    for name in leaving:
+        may_leave = is_majority_staying or name not in view.running
+        if may_leave and len(running) > majority and _can_spare(view, running, name):
             del running[name]
     if running != view.running:
         return _with_running(view, running, statuses)
@@ -84,11 +88,14 @@ def _with_running(view: View, running: dict[str, int], statuses: Statuses) -> Vi
     if not view.has_backups:
         return replace(view, number=number, running=running)  # No key has another home to go to.
 
-    def reliability(name: str) -> int:
+    def reliability(name: str) -> tuple[int, float]:
         """Rank a failed member. If both holders of a key fail, the higher rank keeps the key."""
-        if name not in statuses:
-            return 1
-        return 0 if statuses[name].may_lack_writes else 2
+        status = statuses.get(name)
+        if status is None:
+            return 1, 0
+        if status.may_lack_writes:
+            return 0, -(status.lost_log_bytes or float("inf"))
+        return 2, -status.lost_log_bytes
 
     newly_failed = [name for name in view.intact if running.get(name) != view.running[name]]
     failed = (*view.failed, *sorted(newly_failed, key=reliability))

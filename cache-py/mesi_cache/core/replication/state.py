@@ -1,9 +1,32 @@
 """The part of the replication state that must survive a restart."""
 
+from enum import StrEnum
+
 import msgspec
 
 from mesi_cache.core.replication.messages import NO_BALLOT, Ballot
 from mesi_cache.core.replication.view import View
+
+
+class LossKind(StrEnum):
+    """The ways in which a member's main memory can lack writes. The values are stored."""
+
+    # The log has lost its unsynced end, as it may in a power failure with `--fsync=interval`.
+    POWER_FAILURE = "power_failure"
+    # The log has lost its end, and that may include writes that had to survive.
+    SHORT_LOG = "short_log"
+    # The files were damaged and have been set aside. The member must not act as a holder.
+    DAMAGE = "damage"
+    # An operator has given up the damaged data. The member may act as a holder of what is left.
+    ACCEPTED = "accepted"
+
+
+class DataLoss(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A loss of writes that a member has detected in its own files."""
+
+    kind: LossKind
+    description: str  # It names the file.
+    log_bytes: int = 0  # The size of the lost end of the log, or 0 if more than that is lost.
 
 
 class ViewState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -17,6 +40,7 @@ class ViewState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         accepted_view: The proposal that this member accepted last.
         is_blank: The data directory is new or was found to be outdated, and no view has listed
             this member since. The member may have forgotten earlier votes and writes.
+        loss: The loss that this member has detected since a view last listed it, or None.
     """
 
     members_version: int = 0
@@ -25,3 +49,15 @@ class ViewState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     accepted_ballot: Ballot = NO_BALLOT
     accepted_view: View | None = None
     is_blank: bool = False
+    loss: DataLoss | None = None
+
+    def without_votes(self, members_version: int, view: View | None = None) -> "ViewState":
+        """Return the state for a later view or member list."""
+        return ViewState(members_version, view, is_blank=self.is_blank, loss=self.loss)
+
+    def has_other_holders(self, member: str) -> bool:
+        """Return whether, in the latest view, `member` is not the only holder of any key."""
+        view = self.view
+        if view is None or not view.has_backups or view.successor is not None:
+            return False
+        return not view.failed or member not in view.homes

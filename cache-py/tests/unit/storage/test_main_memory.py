@@ -22,9 +22,10 @@ from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import IdempotencyKey, Incr, LogEntry, Outcome, Record
 from mesi_cache.storage import checkpoints
 from mesi_cache.storage.checkpoints import SaveInputs
+from mesi_cache.storage.log_reader import read_log
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.sqlite_store import SqliteFile
-from mesi_cache.storage.store import EXPIRY_GRACE_MS, SWEEP_BATCH_SIZE, LoadResult
+from mesi_cache.storage.store import EXPIRY_GRACE_MS, SWEEP_BATCH_SIZE, LoadResult, LogStart
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.system import files
 
@@ -40,6 +41,11 @@ def _config(directory: Path, *flags: str) -> Config:
     directory.mkdir(exist_ok=True)
     address = "127.0.0.1:1"
     return config.parse([f"--addr={address}", "--id=a", f"--data_dir={directory}", *flags], {})
+
+
+def _recover(directory: Path) -> tuple[WriteLog, list[LogEntry]]:
+    contents = read_log(directory, LogStart())
+    return WriteLog(directory, contents, LogStart(), 0), contents.entries
 
 
 def _log_bytes(directory: Path) -> int:
@@ -82,20 +88,20 @@ class RunningMemory:
 
 
 def test_log_recovers_entries_in_order(tmp_path: Path) -> None:
-    log, entries = WriteLog.recover(tmp_path, strict=True)
+    log, entries = _recover(tmp_path)
     assert entries == []
     log.append([_entry(1), _entry(2)])
     log.append([_entry(3)])
     log.close()
-    log, entries = WriteLog.recover(tmp_path, strict=True)
+    log, entries = _recover(tmp_path)
     assert entries == [_entry(1), _entry(2), _entry(3)]
     log.append([_entry(4)])
     log.close()
-    assert WriteLog.recover(tmp_path, strict=True)[1][-1] == _entry(4)
+    assert _recover(tmp_path)[1][-1] == _entry(4)
 
 
 def test_torn_tail_is_discarded_at_every_offset(tmp_path: Path) -> None:
-    log, _ = WriteLog.recover(tmp_path, strict=True)
+    log, _ = _recover(tmp_path)
     log.append([_entry(1), _entry(2)])
     log.close()
     (path,) = tmp_path.glob("log-*.bin")
@@ -104,21 +110,9 @@ def test_torn_tail_is_discarded_at_every_offset(tmp_path: Path) -> None:
         directory = tmp_path / str(removed_bytes)
         directory.mkdir()
         (directory / path.name).write_bytes(content[:-removed_bytes])
-        _, entries = WriteLog.recover(directory, strict=True)
+        _, entries = _recover(directory)
         assert entries == [_entry(1), _entry(2)][: len(entries)]
         assert len(entries) == (1 if len(content) - removed_bytes >= len(content) // 2 else 0)
-
-
-def test_strict_recovery_rejects_corruption(tmp_path: Path) -> None:
-    log, _ = WriteLog.recover(tmp_path, strict=True)
-    log.append([_entry(1), _entry(2), _entry(3)])
-    log.close()
-    (path,) = tmp_path.glob("log-*.bin")
-    damaged = bytearray(path.read_bytes())
-    damaged[len(damaged) // 2] ^= 0xFF
-    path.write_bytes(damaged)
-    with pytest.raises(ConfigError, match="damaged at byte"):
-        WriteLog.recover(tmp_path, strict=True)
 
 
 async def test_unsynced_entries_survive_process_crash(tmp_path: Path) -> None:
@@ -308,7 +302,7 @@ async def test_idempotency_key_is_recovered_from_log_and_store(
 
 
 def test_rotation_during_sync_is_safe(tmp_path: Path) -> None:
-    log, _ = WriteLog.recover(tmp_path, strict=True)
+    log, _ = _recover(tmp_path)
 
     class RotatesWhenRead(list):
         """A list that rotates the log whenever it is indexed, to force a rotation during `sync`."""
@@ -322,7 +316,7 @@ def test_rotation_during_sync_is_safe(tmp_path: Path) -> None:
     log._unsynced = RotatesWhenRead()
     log.sync()
     log.close()
-    restarted, entries = WriteLog.recover(tmp_path, strict=True)
+    restarted, entries = _recover(tmp_path)
     restarted.close()
     assert entries == [_entry(1)]
 

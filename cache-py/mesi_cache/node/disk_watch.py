@@ -1,0 +1,166 @@
+"""The supervision of this member's disk. `core/replication/disk_health.py` has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from mesi_cache.clock import now_ms
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.replication.disk_health import (
+    SLOW_SYNC_MS,
+    STALLED_SYNC_MS,
+    DiskFault,
+    DiskPolicy,
+)
+from mesi_cache.core.replication.messages import DiskStatus
+from mesi_cache.node.driver import Driver
+from mesi_cache.node.failover import Failover
+from mesi_cache.storage.disk_probe import DiskProbe
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.tasks import BackgroundTasks
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL_MS = 200
+RESULT_TTL_MS = 1_000  # An older probe is no evidence about the disk's present state.
+IDLE_PROBE_INTERVAL_MS = 10_000
+SPARE_PRECISION_BITS = 4
+
+
+class SyncTimer:
+    """The duration of the latest probes.
+
+    The duration is limited by the number of polls, because a pause of the process would otherwise
+    count as a slow disk.
+    """
+
+    def __init__(self, probe: DiskProbe, tasks: BackgroundTasks) -> None:
+        self._probe = probe
+        self._tasks = tasks
+        self._pending_polls: int | None = None  # Since the current probe began. None without one.
+        self._result_ms = 0  # The duration of the latest probe, or 0 if that is outdated.
+        self._finished_ms = now_ms()
+
+    def poll(self, *, is_needed: bool) -> int:
+        """Start a probe if one is needed or due, and return the value of `DiskStatus.sync_ms`."""
+        if self._pending_polls is not None:
+            self._pending_polls += 1
+            return max(self._result_ms, self._pending_polls * POLL_INTERVAL_MS)
+        age_ms = now_ms() - self._finished_ms
+        if age_ms > RESULT_TTL_MS:
+            self._result_ms = 0
+        if is_needed or self._result_ms >= SLOW_SYNC_MS or age_ms > IDLE_PROBE_INTERVAL_MS:
+            self._pending_polls = 0
+            self._tasks.spawn(self._measure())
+        return self._result_ms
+
+    async def _measure(self) -> None:
+        started_ms = now_ms()
+        await self._probe.sync()
+        self._finished_ms = now_ms()
+        limit_ms = ((self._pending_polls or 0) + 1) * POLL_INTERVAL_MS
+        self._result_ms = int(min(self._finished_ms - started_ms + 1, limit_ms))
+        self._pending_polls = None
+
+
+class DiskWatch:
+    """The task that measures the disk, reports it to the peers, and withdraws the member."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        memory: MainMemory,
+        driver: Driver,
+        failover: Failover,
+        tasks: BackgroundTasks,
+    ) -> None:
+        self._machine = machine
+        self._memory = memory
+        self._driver = driver
+        self._failover = failover
+        self._timer = SyncTimer(memory.probe, tasks)
+        self._policy = DiskPolicy()
+        self._status = DiskStatus()
+        self._awaited_work: object = None  # What waited for the disk at the previous poll.
+        self._was_slow = False  # As of the latest log message.
+
+    async def run(self) -> None:
+        """Poll until canceled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_MS / 1000)
+            self._poll()
+
+    def _poll(self) -> None:
+        machine, previous_fault = self._machine, self._policy.fault
+        replication, at_ms = machine.replication, now_ms()
+        heartbeats = replication.detector.live_heartbeats(at_ms).values()
+        is_peer_slow = any(item.disk and item.disk.sync_ms >= SLOW_SYNC_MS for item in heartbeats)
+        self._status = self._measure(is_peer_slow or previous_fault is DiskFault.SLOW)
+        has_backups = replication.is_running and replication.view.has_backups
+        peers = [item.disk for item in heartbeats if item.disk and not item.is_leaving]
+        majority = len(machine.membership.members.names) // 2 + 1
+        self._policy.update(at_ms, self._status, peers if has_backups else (), majority)
+        self._log_changes(previous_fault)
+        is_withdrawn = has_backups and bool(self._policy.fault or self._memory.damage)
+        if (self._status, is_withdrawn) != (replication.disk, replication.is_withdrawn):
+            step = self._driver.step()
+            replication.report_disk(step, self._status, is_withdrawn=is_withdrawn)
+            self._driver.execute(step)
+        self._failover.install_unsaved_view()
+        if self._policy.fault is DiskFault.FULL:
+            self._failover.discard_keys_if_replaced()
+
+    def _measure(self, needs_probe: bool) -> DiskStatus:
+        commit_log, agreement = self._memory.log, self._machine.replication.agreement
+        work = commit_log.awaited_position or agreement.is_saving or None
+        is_waiting, self._awaited_work = work is not None and work == self._awaited_work, work
+        sync_ms = self._timer.poll(is_needed=needs_probe or is_waiting)
+        # A byte of headroom stands for three bytes of space. See `free_space.py`.
+        spare_mb = max(0, 3 * commit_log.headroom_bytes) >> 20
+        # Each change of the status causes a heartbeat, so keep only the leading bits.
+        spare_mb -= spare_mb % (1 << max(0, spare_mb.bit_length() - SPARE_PRECISION_BITS))
+        return DiskStatus(sync_ms, commit_log.is_full, commit_log.used_bytes >> 20, spare_mb)
+
+    def _log_changes(self, previous_fault: DiskFault | None) -> None:
+        directory = self._memory.directory
+        if self.is_slow and not self._was_slow:
+            log.warning("%s", self._slow_warning)
+        elif self._was_slow and not self.is_slow:
+            log.info("the disk of %s is fast again", directory)
+        self._was_slow = self.is_slow
+        if self._policy.fault and not previous_fault:
+            log.warning("%s", self.withdrawal_reason)
+        elif previous_fault and not self._policy.fault:
+            log.info("the disk of %s has recovered: taking back this node's keys", directory)
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether a sync hangs or takes very long."""
+        return self._status.sync_ms >= STALLED_SYNC_MS
+
+    @property
+    def _slow_warning(self) -> str:
+        directory, sync_ms = self._memory.directory, self._status.sync_ms
+        return f"the disk of {directory} is slow or hung: a sync has taken {sync_ms} ms"
+
+    @property
+    def withdrawal_reason(self) -> str:
+        """Why this member leaves its keys to the others because of its disk, or ""."""
+        if self._policy.fault is None:
+            return ""
+        state = "full" if self._policy.fault is DiskFault.FULL else "slow or hung"
+        return (
+            f"The disk of {self._memory.directory} is {state}: the other members store this "
+            "node's keys until it has recovered"
+        )
+
+    def warnings(self) -> list[str]:
+        """Return the problems of this member's disk and of its peers' disks."""
+        warnings, names = [self._slow_warning] if self.is_slow else [], self._machine.names
+        for name, status in self._machine.replication.detector.live_heartbeats(now_ms()).items():
+            disk = status.disk
+            if disk is not None and (disk.is_full or disk.sync_ms >= STALLED_SYNC_MS):
+                state = "full" if disk.is_full else "slow or hung"
+                warnings.append(f"the disk of {names.get(name, name)} is {state}")
+        return warnings

@@ -1,0 +1,299 @@
+"""Damaged files on real nodes in virtual time (guarantee 13). `DISK_MATRIX=all` runs every case."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import product
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from cache_support.disk_faults import KEYS, Dataset, flip_bit_in, readiness, writing
+from cache_support.simulated_disks import Host
+from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.scan import PASS_INTERVAL_S
+from testkit.damage import Damage, apply_damage, sample_matrix
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+DATA_FILES = ("memory.db", "memory.db-wal", "log-*.bin")
+STATE_FILES = ("identity.json", "members.json", "replication.json", "started.json", "progress.bin")
+OTHER_FILES = (
+    *("members.mirror.json", "replication.mirror.json", "started.mirror.json", "clock.json"),
+    *("memory.db-shm", "lock", "probe.bin", "reserve.bin", "reserve-start.bin"),
+)
+ORDERS = ("others run", "first", "last")
+STOPS = ("kill", "stop")
+# After a restart of all members, the order of their names decides which holder keeps a key.
+ROLES = (0, 1, 2)
+CLUSTER_CASES = [
+    *product((*DATA_FILES, *STATE_FILES), Damage, ROLES, ORDERS, STOPS),
+    *product(OTHER_FILES, Damage, ROLES[-1:], ORDERS, STOPS[:1]),
+]
+REPORTED_CASES = [
+    ("memory.db", Damage.MISSING, 2, "first", "stop"),
+    ("memory.db", Damage.ZEROED_BLOCK, 2, "last", "stop"),
+    ("memory.db-wal", Damage.TRUNCATED, 2, "first", "kill"),
+    ("log-*.bin", Damage.FLIPPED_BIT, 2, "first", "kill"),
+    ("replication.json", Damage.OLDER_COPY, 2, "first", "kill"),
+]
+SINGLE_CASES = list(product((*DATA_FILES, *STATE_FILES, *OTHER_FILES), Damage, STOPS))
+
+
+class Victim:
+    """A member whose files get damaged, and older copies of those files."""
+
+    def __init__(self, cluster: Servers, host: Host) -> None:
+        self.host, self.data = host, Dataset(cluster)
+        self._cluster = cluster
+        self._older: dict[str, bytes] = {}
+
+    async def prepare(self) -> None:
+        """Leave values in the database, in its WAL, and in the synced and the unsynced log."""
+        await self.data.write()
+        self._copy_files()
+        await self._cluster.stop(self.host)
+        self.host.start()
+        await self._cluster.until_healthy()
+        await self.data.write(KEYS[6:], deleting=KEYS[:2])
+        await asyncio.sleep(1.3)
+        await self.data.write(KEYS[12:])
+        await asyncio.sleep(0.25)
+        self._copy_files()
+        await self.data.write(KEYS[18:])
+
+    def _copy_files(self) -> None:
+        files = {path.name: path.read_bytes() for path in self.host.directory.iterdir()}
+        self._older = files | self._older
+
+    def damage(self, pattern: str, damage: Damage, rng: Random) -> None:
+        """Damage the largest matching file. Some files do not exist after a clean stop."""
+        paths = sorted(self.host.directory.glob(pattern), key=lambda path: path.stat().st_size)
+        for path in paths[-1:]:
+            apply_damage(path, damage, rng, older_content=self._older.get(path.name, b""))
+
+
+async def stop(cluster: Servers, hosts: list[Host], how: str) -> None:
+    if how == "stop":
+        await cluster.stop(*hosts)
+    for host in hosts:
+        host.kill()
+
+
+@pytest.mark.parametrize(
+    ("pattern", "damage", "role", "order", "how"),
+    dict.fromkeys([*REPORTED_CASES, *sample_matrix(CLUSTER_CASES, 5)]),
+)
+def test_damaged_member_heals(
+    tmp_path: Path, pattern: str, damage: Damage, role: int, order: str, how: str
+) -> None:
+    rng = Random(f"{pattern} {damage} {role} {order} {how}")
+
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(3, rng.choice(("--fsync=interval", "--fsync=always")))
+        victim = Victim(cluster, hosts[role])
+        early, late = rng.sample([host for host in hosts if host is not victim.host], 2)
+        await victim.prepare()
+        await stop(cluster, [victim.host] if order == "others run" else hosts, how)
+        victim.damage(pattern, damage, rng)
+        early.start()
+        (late if order == "last" else victim.host).start()
+        await asyncio.sleep(3)
+        await victim.data.check_or_fail(early)
+        cluster.start_all()
+        await cluster.until_healthy()
+        await victim.data.check([victim.host])
+        await victim.data.check_without(late)
+
+    simulate(tmp_path, script, rng.randrange(1000))
+
+
+async def accept_loss(cluster: Servers, host: Host) -> None:
+    """Follow the remedy in the latest refusal."""
+    assert "accept-data-loss" in cluster.refusals[-1]
+    (host.directory / "accept-data-loss").touch()
+    host.start()
+    await cluster.until_ready(host)
+    assert not (host.directory / "accept-data-loss").exists()
+
+
+@pytest.mark.parametrize(
+    ("pattern", "damage", "how"),
+    dict.fromkeys(
+        [
+            *((pattern, Damage.TRUNCATED, "kill") for pattern in DATA_FILES),
+            *sample_matrix(SINGLE_CASES, 6),
+        ]
+    ),
+)
+def test_single_node_heals_or_refuses(
+    tmp_path: Path, pattern: str, damage: Damage, how: str
+) -> None:
+    rng = Random(f"{pattern} {damage} {how}")
+
+    async def script(cluster: Servers) -> None:
+        (host,) = await cluster.start(1)
+        victim, cluster.expects_refusals = Victim(cluster, host), True
+        await victim.prepare()
+        await stop(cluster, [host], how)
+        victim.damage(pattern, damage, rng)
+        for _ in range(2):  # A refusal must not be forgotten.
+            host.kill()
+            host.start()
+            await asyncio.sleep(3)
+        if not cluster.refusals:
+            await victim.data.check()
+            return
+        assert pattern in DATA_FILES
+        assert len(cluster.refusals) == 2
+        assert pattern.partition("*")[0].removesuffix("-wal") in cluster.refusals[0]
+        await accept_loss(cluster, host)
+        assert [*host.directory.glob("damaged-*/*")]
+        async with cluster.client() as cache:
+            assert await cache.set("new key", 1) > 1000  # No lost version is used again.
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("text", ["<{key} of round 1>", '{key}"<{key} '], ids=["value", "key"])
+def test_flipped_bit_in_the_database_is_repaired_at_the_start(tmp_path: Path, text: str) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        await data.write()
+        await cluster.stop(*hosts)
+        (key,) = cluster.keys_at(hosts[2], 1)
+        path = database_with(hosts[2], text.format(key=key))
+        offset = path.read_bytes().rindex(text.format(key=key).encode())
+        apply_damage(path, Damage.FLIPPED_BIT, Random(0), offset=offset + 2)
+        cluster.start_all()
+        await cluster.until_healthy()
+        assert "memory.db is damaged" in await readiness(cluster, hosts[2])
+        assert (hosts[2].directory / "damaged-1" / "memory.db").exists()
+        await data.check_without(hosts[0])
+
+    simulate(tmp_path, script)
+
+
+def database_with(host: Host, text: str) -> Path:
+    """Return the WAL if it contains `text`, and otherwise the database."""
+    wal = host.directory / "memory.db-wal"
+    return wal if wal.exists() and text.encode() in wal.read_bytes() else wal.with_name("memory.db")
+
+
+@pytest.mark.parametrize("syncs", sample_matrix(range(12), 2))
+def test_crash_during_a_repair_loses_nothing(tmp_path: Path, syncs: int) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        await data.write()
+        await cluster.stop(*hosts)
+        (hosts[2].directory / "memory.db").write_bytes(b"damaged")
+        hosts[2].syncs_until_crash = syncs
+        hosts[2].start()
+        await asyncio.sleep(0.5)
+        hosts[2].kill()
+        cluster.start_all()
+        await cluster.until_healthy()
+        await data.check_without(hosts[0])
+
+    simulate(tmp_path, script)
+
+
+def test_more_complete_log_wins_after_a_power_failure(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3, "--flush_ms=1000"), Dataset(cluster)
+        await data.write()
+        await stop(cluster, hosts, "kill")
+        for host in hosts:
+            host.boot_count += 1
+        segment = max(hosts[2].directory.glob("log-*.bin"), key=lambda path: path.stat().st_size)
+        segment.write_bytes(segment.read_bytes()[:100])
+        cluster.start_all()
+        await cluster.until_healthy()
+        await data.check()
+
+    simulate(tmp_path, script)
+
+
+def test_only_holder_refuses_although_its_own_view_shows_backups(tmp_path: Path) -> None:
+    """Two damaged members are more than the cluster tolerates, so they must not hide the loss."""
+
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        cluster.expects_errors = cluster.expects_refusals = True
+        await data.write()
+        await cluster.stop(*hosts)
+        for host in hosts[1:]:
+            (host.directory / "memory.db").unlink()
+        cluster.start_all()
+        await asyncio.sleep(5)
+        assert hosts[2].exit_codes[-1] == 2
+        assert "memory.db is damaged" in cluster.errors[0]
+        assert await data.check_or_fail(hosts[0])
+        hosts[2].start()
+        await asyncio.sleep(1)
+        await accept_loss(cluster, hosts[2])
+        await cluster.until_healthy()
+        async with cluster.client() as cache:
+            values = await cache.get_many(KEYS)
+        assert values
+        assert values.items() < data.values.items()
+
+    simulate(tmp_path, script)
+
+
+def test_scan_finds_damage_and_the_repair_hardly_pauses_clients(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3, "--store_bytes=1000000"), Dataset(cluster)
+        await data.write()
+        # The marker has a page of its own, which no later write replaces.
+        key, text = cluster.keys_at(hosts[0], 30)[-1], "marker"
+        value = "x" * 9_000 + text + "x" * 9_000
+        async with cluster.client() as cache:
+            await cache.set(key, value)
+        await asyncio.sleep(2)
+        flip_bit_in(database_with(hosts[0], text), text)
+        flip_bit_in(hosts[0].directory / "members.json", "10.0.0.2")
+        await asyncio.sleep(PASS_INTERVAL_S - 4)
+        async with writing(cluster) as writers:
+            await asyncio.sleep(4)
+            await cluster.until_healthy()
+        assert writers.longest_wait_s < 0.3
+        report = await readiness(cluster, hosts[0])
+        assert "memory.db is damaged" in report
+        assert "members.json is damaged" in report
+        assert not hosts[0].exit_codes
+        await data.write(list(writers.counts))
+        await data.check_without(hosts[1])
+        async with cluster.client(hosts[:1]) as cache:
+            assert await cache.get(key) == value
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_read_of_a_damaged_row_fails_or_uses_the_backup(tmp_path: Path, size: int) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(size), Dataset(cluster)
+        await data.write()
+        await cluster.stop(hosts[0])  # This empties its caches.
+        hosts[0].start()
+        await cluster.until_healthy()
+        text = f"<{cluster.keys_at(hosts[0], 1)[0]} of round 1>"
+        flip_bit_in(database_with(hosts[0], text), text)
+        await data.write([KEYS[-1]])  # A commit makes SQLite read the file again.
+        await asyncio.sleep(1.5)
+        failure_count = await data.check_or_fail(hosts[0])
+        assert failure_count == (1 if size == 1 else 0)
+        remedy = "accept-data-loss" if size == 1 else "damaged-1"
+        await cluster.until_healthy()
+        assert remedy in await readiness(cluster, hosts[0])
+        if size == 1:
+            await cluster.stop(hosts[0])
+            (hosts[0].directory / "accept-data-loss").touch()
+            hosts[0].start()
+            await cluster.until_healthy()
+            del data.values[KEYS[0]]
+            await data.check()
+
+    simulate(tmp_path, script)

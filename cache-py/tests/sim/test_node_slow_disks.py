@@ -1,0 +1,133 @@
+"""Hung, slow and full disks on real nodes in virtual time (guarantee 14)."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count, product
+from pathlib import Path
+
+import pytest
+
+from cache_support.disk_faults import Dataset, readiness, view_number, writing
+from cache_support.simulated_disks import Host
+from cache_support.simulated_servers import Servers, simulate
+from testkit.damage import sample_matrix
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+MODES = ("--fsync=always", "--fsync=interval", "--write_policy=through")
+FAST_SYNC_S = 0.0002
+CASES = list(product(("hung", "slow", "full"), MODES, range(3)))
+REPORTED_CASES = [("hung", "--fsync=always", 0), ("full", "--fsync=interval", 1)]
+
+
+def begin_fault(host: Host, fault: str) -> None:
+    if fault == "hung":
+        host.hang_disk()
+    elif fault == "slow":
+        host.sync_s = 5
+    else:
+        host.fill_disk()
+
+
+def end_fault(host: Host) -> None:
+    host.resume_disk()
+    host.free_disk()
+    host.sync_s = FAST_SYNC_S
+
+
+@pytest.mark.parametrize(
+    ("fault", "mode", "role"), dict.fromkeys([*REPORTED_CASES, *sample_matrix(CASES, 1)])
+)
+def test_bad_disk_costs_at_most_three_seconds(
+    tmp_path: Path, fault: str, mode: str, role: int
+) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(3, mode)
+        victim, other = hosts[role], hosts[role - 1]
+        async with writing(cluster, 0.5) as writers:
+            begin_fault(victim, fault)
+            await asyncio.sleep(4)
+            view = await view_number(cluster, other)
+            state = "full" if fault == "full" else "slow or hung"
+            assert f"{victim.directory} is {state}" in await readiness(cluster, victim)
+            assert f"{victim.name} is {state}" in await readiness(cluster, other)
+            await asyncio.sleep(6)
+            assert await view_number(cluster, other) == view  # It does not flap.
+            end_fault(victim)
+            await cluster.until_healthy()
+        assert writers.longest_wait_s <= 3
+        other.erase()
+        async with cluster.client([victim]) as cache:
+            assert await cache.get_many(writers.counts) == writers.counts
+
+    simulate(tmp_path, script)
+
+
+def test_member_that_restarts_with_an_unsaved_view_loses_nothing(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3, "--fsync=always"), Dataset(cluster)
+        await data.write()
+        hosts[0].hang_disk()
+        await data.write()
+        epoch = (await cluster.get(hosts[0], "/status"))["epoch"]
+        hosts[0].kill(loses_power=True)
+        hosts[0].resume_disk()
+        hosts[0].start()
+        await cluster.until_healthy()
+        assert (await cluster.get(hosts[0], "/status"))["epoch"] > epoch
+        await data.check_without(hosts[1])
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize(("sync_s", "mode"), [(0.05, MODES[0]), (1, MODES[0]), (5, MODES[1])])
+def test_uniformly_slow_disks_cause_no_failover(tmp_path: Path, sync_s: float, mode: str) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(3, mode)
+        view = await view_number(cluster, hosts[0])
+        async with writing(cluster, 2):
+            for host in hosts:
+                host.sync_s = sync_s
+            await asyncio.sleep(12)
+            assert await view_number(cluster, hosts[0]) == view
+            for host in hosts:
+                end_fault(host)
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_deletes_free_a_disk_that_the_cache_has_filled(tmp_path: Path, size: int) -> None:
+    capacity_bytes, value = 10 << 20, "x" * 500_000
+
+    async def script(cluster: Servers) -> None:
+        cluster.create(size)
+        for host in cluster.members:
+            host.capacity_bytes = capacity_bytes
+        cluster.start_all()
+        await cluster.until_healthy()
+        host, data = cluster.members[0], Dataset(cluster)
+        await data.write()
+        view = await view_number(cluster, host)
+        for number in count():
+            status, body = await cluster.request(
+                host, "/write", {"key": f"large{number}", "value": value}
+            )
+            if status != 200:
+                assert "the disk is full" in body["reason"]
+                break
+            await asyncio.sleep(0.3)
+        assert number > 6
+        await asyncio.sleep(2)
+        async with cluster.client() as cache:
+            assert await cache.delete("large0")
+            assert await cache.delete("large1", idempotency_key="once")
+            assert await cache.clear("large") == number - 2
+            await asyncio.sleep(5)
+            assert all(host.free_bytes() > 0.75 * capacity_bytes for host in cluster.members)
+            await cache.set("large", value)
+        await data.check()
+        assert await view_number(cluster, host) == view
+
+    simulate(tmp_path, script)
