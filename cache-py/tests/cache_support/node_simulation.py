@@ -27,6 +27,7 @@ from cache_support.simulated_disks import Host
 from cache_support.simulated_load import Load
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.core.placement import Placement
+from testkit.damage import Damage, apply_damage
 
 FAULTS = (
     "kill",
@@ -40,6 +41,7 @@ FAULTS = (
     "one-way loss",
     "reset",
     "slow disks",
+    "hung disk",
     "clock step",
 )
 PROCEDURES = (
@@ -49,6 +51,7 @@ PROCEDURES = (
     "remove_member",
     "replace_member",
     "replace_disk",
+    "damage_file",
     "restore_one",
     "restore_all",
     "revoke_token",
@@ -101,6 +104,7 @@ class NodeSimulation:
         for host in self.members:
             host.statements_until_crash = host.syncs_until_crash = None
             host.sync_s = FAST_SYNC_S
+            host.resume_disk()
             if host.process is not None and host.process.paused:
                 host.process.resume()
         await asyncio.sleep(0.001)  # A resumed process receives its signal.
@@ -134,6 +138,8 @@ class NodeSimulation:
             case "slow disks":
                 for member in self.members:
                     member.sync_s = rng.choice((FAST_SYNC_S, 0.02, 0.2))
+            case "hung disk":
+                host.hang_disk()
             case "clock step":
                 host.clock_error_s = rng.uniform(-86_400, 86_400)
                 self._latest_clock_error_s = max(self._latest_clock_error_s, host.clock_error_s)
@@ -234,6 +240,17 @@ class NodeSimulation:
             host.erase()
             await asyncio.sleep(self.rng.choice((0, 2)))
             host.start()
+
+    async def damage_file(self) -> None:
+        """Kill one member or all, and damage a file that the member can repair."""
+        host = self.rng.choice(self.members)
+        for member in self.members if self.rng.random() < 0.5 else [host]:
+            member.kill()
+        patterns = ("memory.db*", "log-*.bin") if self.has_backups else ("*.json", "progress.bin")
+        path = self.rng.choice(sorted(host.directory.glob(self.rng.choice(patterns))))
+        self.load.expiry_disruptions += path.name == "clock.json"
+        apply_damage(path, self.rng.choice(list(Damage)), self.rng)
+        self.cluster.start_all()
 
     async def restore_one(self) -> None:
         """Start a member from a copy of its data directory that predates its latest start."""

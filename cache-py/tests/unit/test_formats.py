@@ -14,6 +14,10 @@ Before the nodes stopped, nodeD joined on port 21304, nodeB left, and the origin
 
 `third_format.tar.xz` (commit 9e7351b) contains the only file whose format changed: a node's
 database with rollback markers. `snapshot.json` is the origin's content before the last two writes.
+
+`checksums.tar.xz` is the first format with row checksums, `progress.bin` and mirrored JSON files.
+nodeA to nodeC had backups. `k0` to `k19` were set to 1 and saved. `k0` to `k9` were then set to 2,
+and the nodes were killed.
 """
 
 from __future__ import annotations
@@ -194,3 +198,16 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
         records_by_key = await store.load(["k", "gone", "same"])
     store.close()
     assert records_by_key == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]
+
+
+async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path) -> None:
+    with tarfile.open(FIXTURES / "checksums.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    expected = {f"k{n}": Record(b"2", 2) if n < 10 else Record(b"1", 1) for n in range(20)}
+    for node in ("nodeA", "nodeB", "nodeC"):
+        url, placement = _members(_config(tmp_path, node, URLS[0]))
+        keys = [key for key in expected if url in placement.ranking(key)[:2]]
+        memory, records = await _load_records(_config(tmp_path, node, url), keys)
+        assert records == {key: expected[key] for key in keys}
+        assert not memory.repairs
+        assert memory.replication_file.state.views.loss is None
