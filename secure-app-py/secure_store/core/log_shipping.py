@@ -33,15 +33,21 @@ def on_replica_confirmed(state: PairState, effects: Effects) -> None:
     state.handing_over = False
 
 
-def start_catchup(state: PairState, effects: Effects, position: Position, now_ms: int) -> None:
-    """Start sending the records that follow `position`."""
+def start_catchup(
+    state: PairState, effects: Effects, position: Position, now_ms: int, *, is_stored: bool = True
+) -> None:
+    """Start sending the records that follow `position`.
+
+    `is_stored` is false after a snapshot. Nothing then counts as replicated until the replica has
+    installed and acknowledged it, so writes do not wait for the installation.
+    """
     session = state.session
     if session is None:
         return
     on_replica_confirmed(state, effects)
     session.phase = Phase.CATCHUP
     session.next_seq = position.seq + 1
-    session.acked_seq = session.acked_visible_seq = position.seq
+    session.acked_seq = session.acked_visible_seq = position.seq if is_stored else 0
     session.progress_ms = now_ms
     # Send our durable position right away. The replica responds with its visible position.
     send(state, effects, PrimaryDurable(state.durable_seq), now_ms)
@@ -65,9 +71,7 @@ def start_snapshot(state: PairState, effects: Effects, *, set_aside: bool) -> No
 def on_snapshot_sent(state: PairState, effects: Effects, position: Position, now_ms: int) -> None:
     """Continue with the records that follow the snapshot."""
     if state.session is not None and state.session.phase is Phase.SNAPSHOT:
-        start_catchup(state, effects, position, now_ms)
-        # Nothing counts as replicated until the replica acknowledges the installed snapshot.
-        state.session.acked_seq = state.session.acked_visible_seq = 0
+        start_catchup(state, effects, position, now_ms, is_stored=False)
 
 
 def send_records(state: PairState, effects: Effects, now_ms: int) -> None:

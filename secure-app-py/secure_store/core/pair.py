@@ -393,12 +393,25 @@ class PairState:
         desired = self.desired
         return (desired.role is Role.PRIMARY and self.wants_replica) or desired.is_resigning
 
+    @property
+    def replica_wait_ms(self) -> int:
+        """How long a write waits for the replica.
+
+        An empty replica gets a snapshot only if the log has outgrown its limit. Such a copy takes
+        seconds, so a primary that may continue alone does not wait for it.
+        """
+        session = self.session
+        is_copying = (
+            session is not None and session.phase is Phase.SNAPSHOT and session.peer_last.seq == 0
+        )
+        return 0 if is_copying and self.durable.mode is Mode.AVAILABLE else REPLICA_WAIT_MS
+
     def has_overdue_held_write(self, now_ms: int) -> bool:
-        """Return whether the oldest held write has waited for `REPLICA_WAIT_MS`."""
+        """Return whether the oldest held write has waited for `replica_wait_ms`."""
         if not self.held:
             return False
         _, arrived_ms = self.held[0]
-        return arrived_ms + REPLICA_WAIT_MS <= now_ms
+        return arrived_ms + self.replica_wait_ms <= now_ms
 
     def has_unconfirmed_tail(self) -> bool:
         """Return whether the node has records from before a restart that may not be decided.

@@ -145,7 +145,10 @@ class StateTables(Connection):
         row = self.db.execute(
             "SELECT sealed FROM vals WHERE key = ? AND version = ?", (key, version)
         ).fetchone()
-        return None if row is None else self.keyring.decrypt(value_aad(key, version), row[0])
+        try:
+            return None if row is None else self.keyring.decrypt(value_aad(key, version), row[0])
+        except CorruptDataError as e:
+            raise CorruptDataError(f"version {version} of the key {key!r}: {e}") from None
 
     def value_row_id(self, key: str, version: int) -> int | None:
         """Return the ID of the row to which the index leads for one version, or None."""

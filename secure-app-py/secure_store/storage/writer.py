@@ -406,11 +406,12 @@ class Writer:
         try:
             while (work := self._wait_for_work()) is not None:
                 ops, tasks, submissions = work
-                installs = [op for op in ops if isinstance(op, InstallSnapshot)]
-                for op in installs:
-                    self._retry_until_space(partial(self._quarantine, op.begin), is_long=True)
+                for op in ops:
+                    if isinstance(op, InstallSnapshot):
+                        self._retry_until_space(partial(self._quarantine, op.begin), is_long=True)
                 if ops:
-                    self._retry_until_space(partial(self._write, ops), is_long=bool(installs))
+                    is_long = any(isinstance(op, StageRows | InstallSnapshot) for op in ops)
+                    self._retry_until_space(partial(self._write, ops), is_long=is_long)
                     self._retry_until_space(partial(self._update_marker, ops))
                     # If there are no tasks, report the commit and the submissions in one callback.
                     reported = 0 if tasks else submissions

@@ -17,6 +17,7 @@ import pytest
 from secure_store.node import disk_monitor
 from secure_store.storage import connection, repair, writer
 from secure_store.storage.keyring import Keyring, read_master_key
+from secure_store.transport.link import ReplicationLinks
 from store_support.simulated_host import Host
 from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulate, simulated
 from testkit.damage import Damage, apply_damage
@@ -296,6 +297,29 @@ def test_running_node_repairs_damaged_value(
 
     with mock.patch.object(disk_monitor, "SCAN_INTERVAL_S", 2 if finder == "scan" else 60):
         simulate(tmp_path, Random(1), script, has_witness=has_witness)
+
+
+@simulated(has_witness=True)
+async def test_writes_do_not_wait_for_a_repair_by_snapshot(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("database missing")
+    monkeypatch.setattr(writer, "MAX_LOG_RECORDS", 2)
+    for _ in range(2):  # The primary trims a batch of records when it applies the next one.
+        await write_secrets(pair)
+        await asyncio.sleep(0.6)
+    b.kill()
+    (b.directory / "store.db").unlink()
+    b.start()
+    await pair.until(lambda: b.has_logged("repairing: "))
+    monkeypatch.setattr(ReplicationLinks, "drained", lambda *_: asyncio.sleep(2, True))
+    await pair.until(lambda: a.node.engine.state.replica_wait_ms == 0)
+    async with asyncio.timeout(0.1):
+        assert (await pair.set(a, "during", 1)).is_degraded
+    await until_problem(pair, b, "rows copied from a")
+    await pair.until_ready()
+    assert [await pair.read(b, key) for key in ("k9", "during")] == [9, 1]
 
 
 @simulated(has_witness=True)
