@@ -22,6 +22,7 @@ from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.damage import is_damage_error
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.scan import Scan
+from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -159,9 +160,10 @@ class DiskMonitor:
         return f"Run {command_line('doctor')}, and see 'Damaged files' in docs/operating.md"
 
     async def scan_forever(self, keyring: Keyring) -> None:
-        """Verify all stored rows slowly and repeatedly, until canceled."""
+        """Verify the keyring and all stored rows slowly and repeatedly, until canceled."""
         while True:
             await asyncio.sleep(SCAN_INTERVAL_S)
+            await asyncio.to_thread(keyring.restore_file)
             scan, previous_damage = Scan(self._path, keyring), self.damage
             await asyncio.to_thread(scan.run_batch)
             while not scan.is_finished:
@@ -204,4 +206,5 @@ class DiskMonitor:
             "disk_full": int(self._writes.is_disk_full()),
             "disk_damaged": int(bool(self.damage) or self._engine.state.desired.repair is not None),
             "disk_scans": self.scans,
+            "damaged_copies": len(list(self._path.parent.glob(f"{SET_ASIDE_PREFIX}*"))),
         }

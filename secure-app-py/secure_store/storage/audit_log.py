@@ -120,7 +120,7 @@ class AuditLog:
         for sink in sinks:
             # A pipe stores nothing and may block.
             if sink.path.exists() and not sink.path.is_file():
-                raise ConfigError(f"audit file {sink.path}: not a regular file")
+                raise ConfigError(f"audit file {sink.path}: not a regular file; move it elsewhere")
         try:
             tails = [read_tail(sink.path, self._key) for sink in sinks]
             for sink, tail in zip(sinks, tails, strict=True):

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import errno
 import glob
 import hmac
 import itertools
@@ -43,6 +44,7 @@ from secure_store.vendor.nodekit.formats.encoding import read_stripped
 from secure_store.vendor.nodekit.system.files import (
     is_private,
     replace,
+    set_aside,
     sync_directory,
     unlink,
     write_durably,
@@ -57,6 +59,7 @@ ID_BYTES = 4
 NONCE_POOL_SIZE = 256  # How many nonces to fetch from the OS at once.
 TAG_BYTES = 16
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + TAG_BYTES
+_ERRORS_WITHOUT_DAMAGE = frozenset({errno.EACCES, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 _REMEDY = "put the correct file back, or see 'Damaged files' in docs/operating.md"
 
 
@@ -76,6 +79,7 @@ class Keyring:
     def __init__(self, path: Path, master: bytes, file: _KeyringFile) -> None:
         self._path = path
         self._master = AESGCM(master)
+        self._file = file  # What the file on disk should contain.
         self._lock = threading.Lock()
         self._data_keys = {
             int(key_id): self._unwrap(f"data/{key_id}", wrapped)
@@ -178,6 +182,21 @@ class Keyring:
             return False
         return True
 
+    def restore_file(self) -> None:
+        """Write the file again from memory if it is missing or has changed."""
+        with self._lock:
+            try:
+                stored = msgspec.json.decode(self._path.read_bytes(), type=_KeyringFile)
+            except (OSError, msgspec.DecodeError, UnicodeDecodeError) as e:
+                if getattr(e, "errno", None) in _ERRORS_WITHOUT_DAMAGE:
+                    raise
+                stored = None
+            if stored != self._file:
+                # A crash between the two steps leaves no keyring, but the old one was unusable.
+                directory = set_aside(self._path.parent, [self._path])
+                write_durably(self._path, msgspec.json.encode(self._file))
+                log.error("%s was damaged, and is restored. See %s", self._path, directory)
+
     def _write(self, data_keys: dict[int, bytes], master: bytes | None = None) -> None:
         """Write the keyring file, then adopt the given keys in memory."""
         cipher = self._master if master is None else AESGCM(master)
@@ -190,7 +209,7 @@ class Keyring:
             _wrap(cipher, "audit_sign", self._sign_seed),
         )
         write_durably(self._path, msgspec.json.encode(file))
-        self._data_keys, self._master = data_keys, cipher
+        self._data_keys, self._master, self._file = data_keys, cipher, file
 
     def _unwrap(self, name: str, wrapped: bytes) -> bytes:
         try:

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.changes import KeySettings
+from secure_store.core.effects import Repair
+from secure_store.storage.commit_marker import read_marker
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.last_roles import LastRoles
@@ -169,3 +171,15 @@ async def test_last_roles_of_a_removed_static_token_are_readable(tmp_path: Path)
     cluster = make_pair(tmp_path, "--tokens_file=tokens.json", headers=headers)
     async with cluster, cluster.client(1, child) as replica:
         assert (await http_get(replica, "/capabilities?key=k")).json["verbs"] == ["read", "list"]
+
+
+@pytest.mark.full
+async def test_commit_markers_and_an_unfinished_repair_are_readable(tmp_path: Path) -> None:
+    unpack("eighth.tar.xz", tmp_path)
+    primary, replica = (read_marker(tmp_path / "data" / name) for name in ("nodeA", "nodeB"))
+    assert primary is not None
+    assert replica is not None
+    assert (primary.progress.last_seq, primary.is_replicated) == (2, True)
+    assert replica.state.repair == Repair("damaged-1", resigned_epoch=0)
+    async with make_pair(tmp_path) as cluster, cluster.client(1) as client:
+        assert (await http_get(client, "/get?key=k")).json["value"] == "kept"

@@ -12,8 +12,8 @@ from testkit.damage import sample_matrix
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 CASES = [
-    *sample_matrix([case for case in list_cases() if case.file in DATABASE_FILES[:2]], 12),
-    *sample_matrix([case for case in list_cases() if case.file not in DATABASE_FILES[:2]], 8),
+    *sample_matrix([case for case in list_cases() if case.file in DATABASE_FILES[:2]], 8),
+    *sample_matrix([case for case in list_cases() if case.file not in DATABASE_FILES[:2]], 5),
 ]
 
 

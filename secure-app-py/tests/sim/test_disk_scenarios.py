@@ -1,13 +1,16 @@
-"""Scenarios of hung, slow, full and damaged disks, with real nodes in virtual time."""
+"""Scenarios of hung, slow, full and damaged disks, with real nodes in virtual time.
+
+Some scenarios run a sample of their cases. `DISK_MATRIX=all` runs them all.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import sqlite3
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from random import Random
 from unittest import mock
@@ -18,9 +21,10 @@ from secure_store.node import disk_monitor
 from secure_store.storage import connection, repair, writer
 from secure_store.storage.keyring import Keyring, read_master_key
 from secure_store.transport.link import ReplicationLinks
+from store_support.cluster import run_command
 from store_support.simulated_host import Host
 from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulate, simulated
-from testkit.damage import Damage, apply_damage
+from testkit.damage import Damage, apply_damage, sample_matrix
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -32,6 +36,10 @@ FAULTS: dict[str, Callable[[Host], None]] = {
     "slow": lambda host: setattr(host, "sync_s", 5.0),
     "full": Host.fill_disk,
 }
+
+
+def sample(size: int, *dimensions: Iterable[object]) -> list[tuple[object, ...]]:
+    return sample_matrix(list(product(*dimensions)), size)
 
 
 def heal_disk(host: Host) -> None:
@@ -79,8 +87,7 @@ async def until_problem(pair: SimulatedPair, node: Host, text: str) -> None:
 # Hung, slow and full disks
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("name", ["a", "b", "witness"])
+@pytest.mark.parametrize(("name", "fault"), sample(3, ["a", "b", "witness"], FAULTS))
 @simulated(has_witness=True)
 async def test_one_bad_disk_delays_clients_once(pair: SimulatedPair, name: str, fault: str) -> None:
     host: Host = getattr(pair, name)
@@ -95,8 +102,7 @@ async def test_one_bad_disk_delays_clients_once(pair: SimulatedPair, name: str, 
     assert (await pair.status(pair.a))["epoch"] == (2 if name == "a" else 1)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("has_witness", [True, False])
+@pytest.mark.parametrize(("has_witness", "fault"), sample(3, [True, False], FAULTS))
 def test_responsive_primary_hands_over(tmp_path: Path, has_witness: bool, fault: str) -> None:
     """The event loop keeps running and renewing the lease, because the writer thread commits."""
 
@@ -119,7 +125,7 @@ def test_responsive_primary_hands_over(tmp_path: Path, has_witness: bool, fault:
     simulate(tmp_path, Random(1), script, has_witness=has_witness)
 
 
-@pytest.mark.parametrize("sync_s", [0.05, 0.8, 2.0, 5.0])
+@pytest.mark.parametrize("sync_s", [0.05, 2.0, *sample_matrix([0.8, 1.2, 5.0], 0)])
 @simulated(has_witness=True)
 async def test_uniformly_slow_disks_cause_no_failover(pair: SimulatedPair, sync_s: float) -> None:
     pair.expected_errors += DISK_ERRORS
@@ -261,7 +267,28 @@ async def test_only_copy_is_kept_and_can_be_salvaged(pair: SimulatedPair) -> Non
     assert await pair.read(b, "k8") == 8
 
 
-# Damaged rows
+@simulated(has_witness=True)
+async def test_set_aside_database_can_be_salvaged_if_the_peer_is_lost(pair: SimulatedPair) -> None:
+    b = pair.b
+    pair.expected_errors.append("has lost commits")
+    await write_secrets(pair)
+    pair.a.erase()
+    b.kill()
+    flip_bit_in_last_frame(b)
+    b.start()
+    await pair.until(lambda: b.has_logged("repairing: "))
+    assert "being repaired" in pair.run_command(b, "backup", "--out=backup").stderr
+    flags = f"--data_dir={b.directory / 'damaged-1'}", "--id=b", "--master_key_file=master.key"
+    assert run_command(b.files, "backup", "--out=backup", *flags).returncode == 0
+    b.erase()
+    pair.witness.erase()
+    assert pair.run_command(b, "restore", "--from=backup").returncode == 0
+    pair.assign_flags(primary=b)
+    await pair.start()
+    assert await pair.read(pair.a, "k8") == 8
+
+
+# Damage while the node runs
 
 
 def damage_value(node: Host, key: str) -> None:
@@ -272,9 +299,9 @@ def damage_value(node: Host, key: str) -> None:
         database.execute("UPDATE vals SET sealed = ? WHERE key = ?", (flipped, key))
 
 
-@pytest.mark.parametrize("finder", ["read", "scan"])
-@pytest.mark.parametrize("name", ["a", "b"])
-@pytest.mark.parametrize("has_witness", [True, False])
+@pytest.mark.parametrize(
+    ("has_witness", "name", "finder"), sample(4, [True, False], ["a", "b"], ["read", "scan"])
+)
 def test_running_node_repairs_damaged_value(
     tmp_path: Path, has_witness: bool, name: str, finder: str
 ) -> None:
@@ -344,7 +371,7 @@ async def test_replica_with_damaged_value_waits_for_primary(pair: SimulatedPair)
 @simulated(is_started=False)
 async def test_single_node_fails_only_the_damaged_key(pair: SimulatedPair) -> None:
     a = pair.a
-    pair.expected_errors.append("store.db is damaged")
+    pair.expected_errors += ["store.db is damaged", "keyring.json was damaged"]
     del a.flags["replica"]
     with mock.patch.object(disk_monitor, "SCAN_INTERVAL_S", 2):
         a.start()
@@ -352,8 +379,11 @@ async def test_single_node_fails_only_the_damaged_key(pair: SimulatedPair) -> No
         await write_secrets(pair)
         await asyncio.sleep(0.6)
         damage_value(a, "k3")
+        keyring_content = (a.directory / "keyring.json").read_bytes()
+        apply_damage(a.directory / "keyring.json", Damage.FLIPPED_BIT, Random(1))
         await until_problem(pair, a, "store.db is damaged")
         assert a.has_logged("'k3'")
+        assert (a.directory / "keyring.json").read_bytes() == keyring_content
         assert (await pair.get(a, "/get?key=k3")).status == 500
         assert await pair.read(a, "k4") == 4
         assert (await pair.request(a, "POST", "/destroy", {"key": "k3"})).status == 200

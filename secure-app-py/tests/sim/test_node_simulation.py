@@ -21,6 +21,7 @@ REQUIRED_EVENTS = (
     "files cut by power loss",
     "handovers",
     "pair.failover",
+    "pair.repaired",
     "pair.resealed",
     "pair.snapshot",
     "replaced replicas",

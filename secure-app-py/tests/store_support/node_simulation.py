@@ -8,7 +8,7 @@ has a witness. The simulation checks that:
 * Each epoch has one primary, which serves no read once a later primary has.
 * Both audit logs match the peer's anchors, and together record every acknowledged write.
 * Revoked and expired tokens stay rejected, and changed tokens and policies files take effect.
-* No process halts or logs an error, and `doctor` finds the stored data intact.
+* No process halts or logs an unexpected error, and `doctor` finds the stored data intact.
 
 Replay a seed with `python -m store_support.node_simulation SEED`, in the tests directory.
 """
@@ -30,6 +30,7 @@ from secure_store.storage import writer
 from store_support.node_workload import Workload
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulate
+from testkit.damage import Damage, apply_damage
 from testkit.sim.coverage import Coverage
 
 FAULTS = (
@@ -184,6 +185,33 @@ class NodeSimulation:
         await pair.until_ready()
         self.coverage.hit("replaced replicas")
 
+    async def damage_database(self) -> None:
+        """Kill a node under load, and damage its database. The node must repair itself."""
+        pair, rng = self.pair, self.rng
+        node = rng.choice(pair.nodes)
+        await pair.until_ready()
+        await self.workload.burst(rng.uniform(0, 0.02))
+        node.kill()
+        pair.expected_errors.append("The database was moved")
+        path = node.directory / rng.choice(("store.db", "store.db-wal"))
+        damage = rng.choice((Damage.TRUNCATED, Damage.MISSING))
+        pair.note(f"{path.name} of {node}: {damage.value}")
+        apply_damage(path, damage, rng, offset=0)
+        await asyncio.sleep(rng.choice((0.02, 0.3)))
+        node.start()
+        await pair.until_ready()
+
+    async def hang_disk(self) -> None:
+        pair = self.pair
+        node = self.rng.choice(pair.nodes)
+        await pair.until_ready()
+        pair.expected_errors.append("the audit disk hangs")
+        pair.note(f"the disk of {node} hangs")
+        node.hang_disk()
+        await asyncio.sleep(self.rng.choice((0.6, 1.1, 2.2)))
+        node.resume_disk()
+        await pair.until_ready()
+
     async def replace_witness(self) -> None:
         await self.pair.until_ready()
         self.pair.witness.erase()
@@ -312,9 +340,9 @@ class NodeSimulation:
         self.workload.start()
         steps = [partial(self.inject_fault, fault) for fault in FAULTS]
         steps += [self.promote, self.stop_primary, self.replace_replica, self.rotate_keys]
-        steps += [self.revoke_token, self.expire_token]
+        steps += [self.revoke_token, self.expire_token, self.damage_database]
         steps += [self.reload_access_files, self.renew_certificate]
-        steps += [self.replace_witness] * self.has_witness
+        steps += [self.replace_witness, self.hang_disk] * self.has_witness
         steps += [self.outrun_replica] * (mode == "available")
         for step in rng.sample(steps, step_count or len(steps)):
             await asyncio.sleep(rng.uniform(0, 0.6))

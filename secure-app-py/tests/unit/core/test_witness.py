@@ -97,6 +97,11 @@ def test_first_format_of_record_opens(tmp_path: Path) -> None:
     assert load_record(tmp_path) == IN_STEP
 
 
+def test_record_with_checksum_and_copy_opens(tmp_path: Path) -> None:
+    shutil.copytree(FIXTURE / "checked", tmp_path, dirs_exist_ok=True)
+    assert load_record(tmp_path) == IN_STEP
+
+
 def test_first_format_of_node_state_with_witness_opens() -> None:
     state = msgspec.msgpack.decode((FIXTURE / "node_state.msgpack").read_bytes(), type=DurableState)
     assert (state.witness_id, state.witness_replica, state.witness_revision) == ("w", "b", 2)
