@@ -16,7 +16,8 @@ from testkit.cluster import Cluster, HttpClient, NodeView
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-# Runs a node that sees 1 GiB of free space, or 1 MiB while the `nearly_full` marker exists.
+# Runs a node that sees 1 MiB of free space while the `nearly_full` marker exists. Otherwise it sees
+# 128 MiB, which is just the reserve, so a replica declines to take over from a full primary.
 NODE_SCRIPT = f"""
 import sqlite3, sys
 sys.path.insert(0, {str(MAIN.parent)!r})
@@ -24,7 +25,7 @@ from secure_store.cli import script
 from secure_store.storage import connection, disk_reserve
 disk_reserve.CHECK_INTERVAL_S = 0
 disk_reserve.disk_usage = lambda path: (
-    1 << 40, 0, 1 << (20 if (path / "nearly_full").exists() else 30)
+    1 << 40, 0, 1 << (20 if (path / "nearly_full").exists() else 27)
 )
 def commit(self, real=connection.Connection.commit):
     if self.path.with_name("no_space").exists():
