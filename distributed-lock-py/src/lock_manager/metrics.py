@@ -29,6 +29,8 @@ class Metrics:
     peer_frames_sent: int = 0
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
+    disk_scans: int = 0
+    disk_damage_found: int = 0
     # Gauges
     is_leader: int = 0
     term: int = 0
@@ -36,6 +38,9 @@ class Metrics:
     locks: int = 0
     waiters: int = 0
     peers_connected: int = 0
+    disk_slow: int = 0
+    disk_full: int = 0
+    repairing: int = 0
     # The time from proposing a batch to applying it, measured on the leader.
     commit_ms: Latency = field(default_factory=Latency)
 
@@ -50,5 +55,16 @@ class Metrics:
         return format_prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels)
 
 
-GAUGES = ("is_leader", "term", "applied_index", "locks", "waiters", "peers_connected", "latency_ms")
+GAUGES = (
+    "is_leader",
+    "term",
+    "applied_index",
+    "locks",
+    "waiters",
+    "peers_connected",
+    "disk_slow",
+    "disk_full",
+    "repairing",
+    "latency_ms",
+)
 INTEGER_METRICS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")

@@ -80,7 +80,7 @@ def run(config: Config) -> int:
             str(config.public_http_addr),
         )
         try:
-            store = Store.open(config.data_dir, owner)
+            store = Store.open(config.data_dir, owner, has_peers=len(config.peers) > 1)
         except StoreError as error:
             raise ConfigError(str(error)) from error
         enable_tcp_keepalive(http_socket)
@@ -105,6 +105,7 @@ async def serve(
         on_messages=node.on_messages,
         on_link_broken=node.on_link_broken,
         on_peers_unreachable=node.on_peers_unreachable,
+        on_peer_rejected=node.on_peer_rejected,
         secret=config.cluster_secret,
         client_ssl=tls.client if tls else None,
         slow_motion=config.classroom,
@@ -144,7 +145,7 @@ async def serve(
                 status_types=(NodeStatus,),
                 metrics_types=(NodeMetrics,),
                 warnings=config.token_warnings(config.http_addr),
-                current_warnings=links.clock_warnings,
+                current_warnings=node.warnings,
             ),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -123,19 +124,23 @@ async def roles(urls: list[str]) -> dict[str, str]:
     return {row["id"]: row["role"] for row in map(json.loads, result.stdout.splitlines())}
 
 
-async def test_node_that_lost_its_disk_does_not_count_toward_a_majority(tmp_path: Path) -> None:
+async def test_nodes_that_lost_their_disks_are_listed_as_rejected(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path) as cluster:
+        for index in (0, 2):
+            cluster.kill(index)
+            shutil.rmtree(cluster.views[index].data_dir)
+        for index in (0, 2):
+            cluster.start(index)
+            await until(partial(_responds, cluster, index))
+        for urls in (cluster.urls[:2], cluster.urls[1:]):
+            members = await roles(urls)
+            assert (members["node1"], members["node3"]) == ("rejected", "rejected")
+
+
+async def test_removal_that_would_lose_the_majority_is_refused(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
         cluster.kill(0)
-        shutil.rmtree(cluster.views[0].data_dir)
-        cluster.start(0)
-        await until(lambda: _responds(cluster, 0))
-        for urls in (cluster.urls[:1], cluster.urls[1:]):
-            assert await roles(urls) == {
-                "node1": "rejected",
-                "node2": "leader",
-                "node3": "follower",
-            }
         assert (await lock_manager(cluster.urls, "members", "remove", "node3")).code == 1
         reply = await cluster.request(1, "/admin/members", {"action": "remove", "id": "node3"})
         assert (reply.status, reply.json["nodes"]) == (409, ["node1"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,13 @@ async def test_banner_follows_partition_and_loss_of_nodes(visitor: Visitor, tmp_
         await expect(banner).to_contain_text("Unavailable")
         await expect(banner).to_contain_text("no majority")
         await expect(stale).to_be_visible()
+
+        shutil.rmtree(cluster.views[others[0]].data_dir)
+        cluster.start(others[0])
+        repaired_row = page.get_by_role("row", name=f"node{others[0] + 1}")
+        await expect(repaired_row).to_contain_text("is being repaired")
+        cluster.start(others[1])
+        await expect(banner).to_contain_text("Healthy")
         await page.close()
 
 

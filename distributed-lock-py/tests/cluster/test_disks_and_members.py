@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
 
 from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.cluster import NoReply, Reply
-from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
+from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, flip_bit, limit_file_size
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -30,43 +29,26 @@ async def try_acquire(
     return False
 
 
-async def test_wiped_node_does_not_count_until_added_again(tmp_path: Path) -> None:
+async def test_damaged_node_is_repaired_and_votes_again(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
-        wiped_node, other_node = (index for index in range(3) if index != leader)
+        victim = (leader + 1) % 3
         token = (await cluster.request(leader, "/acquire", ACQUIRE_BODY)).json["fencing_token"]
         await until(lambda: is_fully_replicated(cluster, leader))
-        cluster.kill(wiped_node)
-        shutil.rmtree(cluster.views[wiped_node].data_dir)
-        cluster.start(wiped_node)
-        await until(lambda: "its disk was lost" in cluster.nodes[wiped_node].output())
-        # The leader and the wiped node are two of three, but must not form a majority.
-        cluster.kill(other_node)
-        await until(lambda: has_stepped_down(cluster, leader))
-        assert not await try_acquire(
-            cluster, {"lock_name": "x", "client_id": "c"}, (leader, wiped_node)
-        )
-        cluster.start(other_node)
-        leader = await cluster.leader((leader, other_node))
-        granted = await cluster.request(leader, "/acquire", {"lock_name": "x", "client_id": "c"})
-        assert granted.status == 200, granted
-        # After it is removed and added again, the node catches up and becomes a voter.
-        name, node_view = f"node{wiped_node + 1}", cluster.views[wiped_node]
-        members_path = "/admin/members"
-        removed = await cluster.request(leader, members_path, {"action": "remove", "id": name})
-        assert removed.status == 200, removed
-        addresses = {"raft_addr": node_view.bind("raft"), "http_addr": node_view.bind("http")}
-        added = await cluster.request(
-            leader, members_path, {"action": "add", "id": name, **addresses}
-        )
-        assert added.status == 200, added
-        await until(lambda: is_voter(cluster, leader, wiped_node))
-        other_node = next(index for index in range(3) if index not in (leader, wiped_node))
+        cluster.kill(victim)
+        wal = cluster.views[victim].data_dir / "raft.sqlite3-wal"
+        flip_bit(wal, 1, start=100, end=4_000)
+        damaged_content = wal.read_bytes()
+        cluster.start(victim)
+        await until(lambda: "the repair is complete" in cluster.nodes[victim].output())
+        assert (wal.parent / "damaged-1" / wal.name).read_bytes() == damaged_content
+        await until(lambda: is_fully_replicated(cluster, leader))
+        other_node = next(index for index in range(3) if index not in (leader, victim))
         cluster.kill(other_node)
         assert await until(
-            lambda: try_acquire(cluster, {"lock_name": "y", "client_id": "c"}, (leader, wiped_node))
+            lambda: try_acquire(cluster, {"lock_name": "y", "client_id": "c"}, (leader, victim))
         )
-        leader = await cluster.leader((leader, wiped_node))
+        leader = await cluster.leader((leader, victim))
         lock_view = (await cluster.request(leader, "/locks/kept")).json
         assert [holder["fencing_token"] for holder in lock_view["holders"]] == [token]
         # A leader that removes itself must respond before it stops.
@@ -75,45 +57,26 @@ async def test_wiped_node_does_not_count_until_added_again(tmp_path: Path) -> No
             leader,
         ):
             removal = await cluster.request(
-                leader, members_path, {"action": "remove", "id": f"node{index + 1}"}
+                leader, "/admin/members", {"action": "remove", "id": f"node{index + 1}"}
             )
             assert removal.status == 200, removal
 
 
-async def test_corrupt_store_prevents_startup_with_one_line_error(tmp_path: Path) -> None:
-    async with make_cluster(tmp_path) as cluster:
-        leader = await cluster.leader()
-        await cluster.request(leader, "/acquire", ACQUIRE_BODY)
-        # A node may lose a write that it has not acknowledged, so none must be in progress.
-        await until(lambda: is_fully_replicated(cluster, leader))
-        victim = (leader + 1) % 3
-        store = cluster.views[victim].data_dir / "raft.sqlite3"
-        wal = store.with_name(store.name + "-wal")
-        cluster.kill(victim)
-        intact_files = {path: path.read_bytes() for path in (store, wal)}
-        used_bytes = len(intact_files[wal].rstrip(b"\0"))  # Ignore the zero padding at the end.
-        for damage in (
-            lambda: cut_tail(wal, len(intact_files[wal]) - used_bytes * 2 // 3),
-            lambda: wal.write_bytes(b""),
-            lambda: flip_bit(wal, 1, start=used_bytes // 2, end=used_bytes - 4_000),
-            lambda: store.write_bytes(b""),
-            lambda: store.unlink(),
-        ):
-            for path, content in intact_files.items():
-                path.write_bytes(content)
-            damage()
-            log = cluster.root / f"node{victim}.log"
-            log_size = log.stat().st_size
-            cluster.start(victim)
-            assert await cluster.nodes[victim].wait() == 2
-            output = log.read_bytes()[log_size:].decode().strip()
-            assert len(output.splitlines()) == 1, output
-            assert "raft.sqlite3" in output
-            assert "corrupt" in output
-        for path, content in intact_files.items():
-            path.write_bytes(content)
-        cluster.start(victim)
-        await cluster.ready(victim)
+async def test_single_node_without_identity_refuses_and_keeps_its_locks(tmp_path: Path) -> None:
+    async with make_cluster(tmp_path, size=1) as cluster:
+        await cluster.request(await cluster.leader(), "/acquire", ACQUIRE_BODY)
+        cluster.kill(0)
+        identity, log = cluster.views[0].data_dir / "identity.json", cluster.root / "node0.log"
+        identity.unlink()
+        log_size = log.stat().st_size
+        cluster.start(0)
+        assert await cluster.nodes[0].wait() == 2
+        (message,) = log.read_bytes()[log_size:].decode().strip().splitlines()
+        assert "'identity.json' is missing" in message
+        identity.write_text(message.partition("a file that contains ")[2], "utf-8")
+        cluster.start(0)
+        await cluster.ready(0)
+        assert (await cluster.request(0, "/locks/kept")).json["holders"]
 
 
 @pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs Linux's prlimit")
@@ -140,15 +103,6 @@ async def test_node_survives_full_disk_and_recovers(tmp_path: Path) -> None:
 
 
 # Conditions
-
-
-async def has_stepped_down(cluster: LockCluster, index: int) -> bool:
-    return (await cluster.status(index)).get("state") != "LEADER"
-
-
-async def is_voter(cluster: LockCluster, leader: int, index: int) -> bool:
-    peers = (await cluster.status(leader)).get("peers", [])
-    return any(peer["position"] == index + 1 and peer["voter"] for peer in peers)
 
 
 async def is_fully_replicated(cluster: LockCluster, leader: int) -> bool:

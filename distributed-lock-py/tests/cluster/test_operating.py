@@ -177,7 +177,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
 
     cluster.wipe("node3")
     cluster.start(start_commands["node3"])
-    await until(lambda: "its disk was lost" in cluster.nodes["node3"].output())
+    await until(lambda: "the repair is complete" in cluster.nodes["node3"].output())
     replace_commands = manual.pop("A disk is lost, or a machine is replaced")
     for command, expected in replace_commands:
         await cluster.run(command, expected)

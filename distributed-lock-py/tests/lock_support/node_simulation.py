@@ -25,6 +25,7 @@ from unittest import mock
 from lock_manager.client import Holder, LockClient, LockHeld, LockTimeout
 from lock_manager.core.locks import invariants
 from lock_manager.core.locks import machine as lock_machine
+from lock_support.disk_faults import DAMAGE_ERROR, STORE_FILES
 from lock_support.http_clients import HttpClients
 from lock_support.simulated_cluster import (
     HTTP_PORT,
@@ -34,6 +35,7 @@ from lock_support.simulated_cluster import (
     simulate,
 )
 from testkit.checkers import elections, locks
+from testkit.damage import Damage, apply_damage
 from testkit.history import History
 from testkit.sim.coverage import Coverage
 from testkit.sim.machines import Machine
@@ -50,6 +52,7 @@ FAULTS = (
     "reset",
     "one-way loss",
     "slow disks",
+    "hung disk",
     "clock step",
 )
 LEASE_MS = 400
@@ -172,12 +175,15 @@ class NodeSimulation:
             case "slow disks":
                 for member in self.members:
                     member.sync_s = rng.choice((0.0002, 0.02, 0.1))
+            case "hung disk":
+                machine.hang_disk()
             case "clock step":
                 machine.clock_error_s = rng.uniform(-86_400, 86_400)
         await asyncio.sleep(rng.choice((0.05, 0.5, 1.5)))
         if process is not None and process.paused:
             process.resume()
         net.heal()
+        machine.resume_disk()
         machine.statements_until_crash = None
         if fault == "terminate":
             await self.until_stopped(machine)
@@ -201,11 +207,23 @@ class NodeSimulation:
         await self.until_all_vote()
         machine = self.rng.choice(self.members)
         machine.erase()
-        if len(self.cluster.machines) > 3:
-            self.cluster.joiners.add(machine.name)
         machine.start()
         await self.remove(machine)
         await self.add(machine)
+
+    async def damage_file(self) -> None:
+        """Damage a file of a stopped node, which must repair itself during a further fault."""
+        await self.until_all_vote()
+        rng, machine = self.rng, self.rng.choice(self.members)
+        machine.kill()
+        path = machine.directory / rng.choice(STORE_FILES)
+        apply_damage(path, rng.choice((Damage.TRUNCATED, Damage.MISSING)), rng, offset=0)
+        self.cluster.expected_error = DAMAGE_ERROR
+        machine.start()
+        await asyncio.sleep(rng.uniform(0.01, 0.5))
+        self.cluster.expected_error = None
+        await self.inject_fault()
+        await self.until_all_vote()
 
     async def resize(self) -> None:
         await self.until_all_vote()
@@ -240,6 +258,7 @@ class NodeSimulation:
                 statuses = [await self.cluster.request(each, "/status") for each in self.members]
                 if all(
                     status.get("leader")
+                    and not status["repair"]
                     and sum(peer["voter"] for peer in status["peers"]) == len(self.members)
                     for _, status in statuses
                 ):
@@ -302,7 +321,8 @@ class NodeSimulation:
         clients = HttpClients(cluster, rng, self.history, self.coverage, lambda: self.is_ending)
         applications.append(self.loop.process("HTTP clients").spawn(clients.run()))
         steps = [partial(self.inject_fault, fault) for fault in FAULTS]
-        steps += [self.replace_disk, self.resize, self.resize, self.transfer, self.revoke_token]
+        steps += [self.replace_disk, self.damage_file, self.resize, self.resize]
+        steps += [self.transfer, self.revoke_token]
         for step in rng.sample(steps, len(steps)):
             await asyncio.sleep(rng.uniform(0, 0.5))
             await step()

@@ -22,7 +22,8 @@ import aiohttp
 from lock_manager import server
 from lock_manager.config import Config, parse
 from lock_manager.node.node import LockNode
-from lock_manager.storage import Owner, Store, disk_reserve
+from lock_manager.storage import Owner, Store, StoreError, disk_reserve
+from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.http.auth import Tokens
 from lock_support.client_threads import THREADS, simulated_threads
 from testkit.sim.machines import Machine, simulated_system
@@ -53,6 +54,8 @@ class SimulatedCluster:
         advertised: Maps a node's number to its `--advertise_http_addr`, if the nodes have one.
         expected_error: A text that errors in the log may contain. Any other error ends the run.
         nodes: The node that each machine runs, or ran last.
+        refusals: The error messages of the nodes that could not start.
+        peer_counts: The length of a node's `--peers`, by name, if it does not list all machines.
     """
 
     def __init__(self, loop: StreamLoop, root: Path, size: int = 3) -> None:
@@ -64,6 +67,8 @@ class SimulatedCluster:
         self.advertised: Callable[[int], str] | None = None
         self.expected_error: str | None = None
         self.nodes: dict[Machine, LockNode] = {}
+        self.refusals: list[str] = []
+        self.peer_counts: dict[str, int] = {}
         for _ in range(size):
             self.add_machine()
 
@@ -89,6 +94,7 @@ class SimulatedCluster:
 
     async def _serve(self, machine: Machine) -> int:
         host, hosts = self.host(machine), list(map(self.host, self.machines))
+        hosts = hosts[: self.peer_counts.get(machine.name)]
         http_addrs = [
             self.advertised(number) if self.advertised else f"{peer}:{HTTP_PORT}"
             for number, peer in enumerate(hosts, 1)
@@ -114,7 +120,11 @@ class SimulatedCluster:
         sockets = [cast(socket.socket, BoundSocket(host, port)) for port in (RAFT_PORT, HTTP_PORT)]
         tokens_file = self.root / "tokens.json"
         tokens = Tokens.load(tokens_file, server.NAME) if tokens_file.exists() else None
-        store = Store.open(config.data_dir, owner)
+        try:
+            store = Store.open(config.data_dir, owner, has_peers=len(config.peers) > 1)
+        except (StoreError, ConfigError) as error:
+            self.refusals.append(str(error))
+            return 2
         return await server.serve(config, store, (sockets[0], sockets[1]), None, tokens)
 
     def create_node(self, config: Config, *arguments: Any) -> LockNode:
@@ -194,12 +204,15 @@ def _environment(cluster: SimulatedCluster, rng: Random) -> Iterator[None]:
 
 
 def simulate(
-    root: Path, rng: Random, script: Callable[[SimulatedCluster], Coroutine[Any, Any, T]]
+    root: Path,
+    rng: Random,
+    script: Callable[[SimulatedCluster], Coroutine[Any, Any, T]],
+    size: int = 3,
 ) -> T:
-    """Run `script` in virtual time, with a cluster of three machines that are not started yet."""
+    """Run `script` in virtual time, with a cluster of machines that are not started yet."""
 
     async def main(loop: StreamLoop) -> T:
-        cluster = SimulatedCluster(loop, root)
+        cluster = SimulatedCluster(loop, root, size)
         with _environment(cluster, rng):
             return await script(cluster)
 

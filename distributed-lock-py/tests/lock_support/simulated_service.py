@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class SimulatedService:
-    """A view of three nodes. Its queries read a node's memory, so they take no virtual time."""
+    """A view of the nodes. Its queries read a node's memory, so they take no virtual time."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
@@ -91,8 +91,10 @@ def simulate_service(
     *,
     advertised: Callable[[int], str] | None = None,
     tokens: dict[str, str] | None = None,
+    size: int = 3,
+    flags: tuple[str, ...] = (),
 ) -> T:
-    """Start three nodes, and run `script` in a process of its own once they have a leader.
+    """Start the nodes, and run `script` in a process of its own once they have a leader.
 
     Args:
         root: An empty directory.
@@ -100,10 +102,13 @@ def simulate_service(
         script: The test.
         advertised: Maps a node's number to the address that the cluster reports for it.
         tokens: The rights of the tokens that the nodes require, if they require any.
+        size: The number of nodes.
+        flags: Additional flags for every node.
     """
 
     async def start(cluster: SimulatedCluster) -> T:
         cluster.advertised = advertised
+        cluster.flags += flags
         if tokens is not None:
             cluster.write_tokens(tokens)
         for machine in cluster.machines:
@@ -112,7 +117,7 @@ def simulate_service(
         await service.wait_for_leader()
         return await cluster.loop.process("program").spawn(script(service))
 
-    return simulate(root, rng, start)
+    return simulate(root, rng, start, size)
 
 
 class Balancer:

@@ -2,8 +2,8 @@
 
 A store ID identifies a node's disk, and changes when the disk is wiped. Every message carries its
 sender's store ID, and the receiver validates it with a `PeerRegistry`, as the real transport does
-during the handshake. While other faults occur, the operator wipes a node's disk, removes the node
-from the cluster and adds it again.
+during the handshake. While other faults occur, a node's disk is wiped. Either the leader replaces
+the node's store, or the operator removes the node from the cluster and adds it again.
 """
 
 from __future__ import annotations
@@ -134,6 +134,7 @@ class WipeHarness(RegisterHarness):
         self.wiped_node_id: int | None = None  # The wiped node, until it is a voter again.
         self.removed = False  # Whether the leader has accepted the wiped node's removal.
         self.wipe_count = 0
+        self.is_automatic = False  # Whether the leader repairs the wiped node by itself.
 
     def build(self, host: Host) -> RaftNode:
         return IdentifiedNode(
@@ -166,13 +167,14 @@ class WipeHarness(RegisterHarness):
         name = world.rng.choice(world.names)
         self.wipe_count += 1
         self.wiped_node_id, self.removed = node_number(name), False
+        self.is_automatic = world.rng.random() < 0.5
         world.wipe(name)
         await world.sleep_ms(world.rng.uniform(0, 500))
         world.start(name)
         await world.sleep_ms(world.rng.uniform(0, 600))
 
     def replace_wiped_node(self, node: IdentifiedNode) -> None:
-        """Remove the wiped node and, once that is committed, add it again with its new store."""
+        """Take the next step toward making the wiped node a voter with its new store."""
         core, node_id = node.core, self.wiped_node_id
         if node_id is None or core.role is not Role.LEADER:
             return
@@ -180,6 +182,9 @@ class WipeHarness(RegisterHarness):
         new_store_id = make_hello(node_id, self.store_generations[node_id]).store_id
         if member is None:
             result = core.add(Member(node_id=node_id))
+        elif self.is_automatic and member.store_id != new_store_id:
+            result = core.replace_store(node_id, new_store_id)
+            self.world.coverage.hit("automatic steps", not isinstance(result, Rejected))
         elif member.store_id != new_store_id and not (self.removed and not member.store_id):
             # This is still the old member. A member that was added again has no store ID until the
             # leader records the new one.

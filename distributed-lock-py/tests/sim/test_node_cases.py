@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import inspect
-from functools import wraps
-from random import Random
 from typing import Any
 
 import aiohttp
@@ -14,8 +11,9 @@ import pytest
 
 from lock_manager.core.raft import AppendReply, RaftCore
 from lock_manager.vendor.nodekit.invariants import InvariantViolation
+from lock_support.disk_faults import followers, simulated, time_until
 from lock_support.simulated_cluster import HTTP_PORT
-from lock_support.simulated_service import SimulatedService, simulate_service
+from lock_support.simulated_service import SimulatedService
 from lock_support.single_core import make_core
 from testkit.sim.machines import Machine
 
@@ -23,19 +21,6 @@ pytestmark = pytest.mark.sim
 
 ELECTION_TIMEOUT_S = 0.3
 LONG_MS = 600_000
-
-
-def simulated(test):
-    """Run an async test in virtual time, and pass it a running cluster as `service`."""
-
-    @wraps(test)
-    def run(tmp_path, **arguments):
-        simulate_service(tmp_path, Random(1), lambda service: test(service, **arguments))
-
-    first, *others = inspect.signature(test).parameters.values()
-    run.__signature__ = inspect.Signature([first.replace(name="tmp_path"), *others])
-    del run.__wrapped__
-    return run
 
 
 def lock(client_id: str, **fields: Any) -> dict[str, Any]:
@@ -49,21 +34,9 @@ def start_request(
     return asyncio.create_task(request)
 
 
-def followers(service: SimulatedService) -> list[Machine]:
-    return [machine for machine in service.machines if machine is not service.leader]
-
-
 def isolate(service: SimulatedService, machine: Machine) -> None:
     for other in service.machines:
         service.loop.net.blackhole_between(machine.name, other.name)
-
-
-async def time_until(service: SimulatedService, condition) -> float:
-    start_s = service.loop.time()
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.005)
-    return service.loop.time() - start_s
 
 
 # Failover
@@ -73,14 +46,14 @@ async def time_until(service: SimulatedService, condition) -> float:
     ("fault", "limit_s"),
     [("terminate", 0.05), ("kill", 0.1), ("pause", 2 * ELECTION_TIMEOUT_S + 0.05)],
 )
-@simulated
+@simulated()
 async def test_leader_is_replaced_in_time(service, fault, limit_s):
     old_leader = service.leader
     getattr(old_leader.process if fault == "pause" else old_leader, fault)()
     assert await time_until(service, lambda: service.leader not in (None, old_leader)) < limit_s
 
 
-@simulated
+@simulated()
 async def test_resumed_leader_serves_no_stale_read(service):
     old_leader, (other, _) = service.leader, followers(service)
     await service.cluster.call("/acquire", lock("ann"))
@@ -94,7 +67,7 @@ async def test_resumed_leader_serves_no_stale_read(service):
     assert (await read)[0] == 503
 
 
-@simulated
+@simulated()
 async def test_isolated_leader_fails_all_requests_within_two_election_timeouts(service):
     cluster, old_leader = service.cluster, service.leader
     await cluster.call("/acquire", lock("ann", value="x", min_hold_ms=LONG_MS))
@@ -129,7 +102,7 @@ async def test_isolated_leader_fails_all_requests_within_two_election_timeouts(s
     assert view["holders"] == []
 
 
-@simulated
+@simulated()
 async def test_forwarded_waiter_gets_503_while_leader_is_silent(service):
     await service.cluster.call("/acquire", lock("ann"))
     request = lock("bob", wait_ms=LONG_MS)
@@ -146,14 +119,14 @@ async def test_forwarded_waiter_gets_503_while_leader_is_silent(service):
 
 
 @pytest.mark.parametrize("clock_step_s", [0, 3_600, -3_600])
-@simulated
+@simulated()
 async def test_lease_ends_on_time(service, clock_step_s):
     await service.cluster.call("/acquire", lock("ann", ttl_ms=2_000))
     service.leader.clock_error_s = clock_step_s
     assert 1.99 < await time_until(service, lambda: not service.holders("a")) < 2.02
 
 
-@simulated
+@simulated()
 async def test_power_failure_extends_a_lease_by_at_most_a_second(service):
     await service.cluster.call("/acquire", lock("ann", ttl_ms=60_000))
     await asyncio.sleep(4.9)
@@ -166,7 +139,7 @@ async def test_power_failure_extends_a_lease_by_at_most_a_second(service):
     assert 55_000 <= holder["expires_in_ms"] <= 56_100
 
 
-@simulated
+@simulated()
 async def test_waiter_that_does_not_retry_leaves_ten_seconds_after_a_failover(service):
     await service.cluster.call("/acquire", lock("ann"))
     waiter = start_request(service, service.leader, "/acquire", lock("bob", wait_ms=LONG_MS))
@@ -177,7 +150,7 @@ async def test_waiter_that_does_not_retry_leaves_ten_seconds_after_a_failover(se
 
 
 @pytest.mark.parametrize(("error", "is_reclaimed"), [("ETIMEDOUT", True), ("ECONNRESET", False)])
-@simulated
+@simulated()
 async def test_grant_is_reclaimed_only_if_it_cannot_have_arrived(service, error, is_reclaimed):
     net = service.loop.net
     await service.cluster.call("/acquire", lock("ann"))
@@ -197,7 +170,7 @@ async def test_grant_is_reclaimed_only_if_it_cannot_have_arrived(service, error,
     await session.close()
 
 
-@simulated
+@simulated()
 async def test_watch_reports_each_change_at_once(service):
     cluster = service.cluster
     free = view = await cluster.call("/watch?lock_name=a")
@@ -264,7 +237,7 @@ def apply_entry_again(core: RaftCore) -> None:
         (apply_entry_again, "about to be applied"),
     ],
 )
-@simulated
+@simulated()
 async def test_broken_invariant_stops_only_that_node(service, caplog, corrupt, rule):
     cluster, machine = service.cluster, service.leader
     cluster.expected_error = rule

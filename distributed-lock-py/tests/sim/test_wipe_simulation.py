@@ -19,6 +19,7 @@ def test_wiped_node_is_rejected_until_added_again() -> None:
     coverage = run_many(WIPE, seed_values)
     coverage.require("wiped disks", len(seed_values))
     coverage.require("disks replaced", len(seed_values))
+    coverage.require("automatic steps", len(seed_values) // 2)
     coverage.require("rejected peers", 10 * len(seed_values))
     coverage.require("operations", 50 * len(seed_values))
     coverage.require("elections", 2 * len(seed_values))

@@ -250,6 +250,10 @@ class NodeStatus(msgspec.Struct):
         waiters: The number of waiting clients. Example: 1
         peers: All members of the cluster, including this node.
         classroom: Whether the node runs with `--classroom`.
+        repair: The progress of the repair, or null unless the node has lost its data.
+            Example: "The node has lost its data and is being repaired: copying the leader's log"
+        disk_warnings: The current problems of the node's disk.
+            Example: ["The disk that holds data/node1 is full"]
     """
 
     id: str
@@ -266,6 +270,8 @@ class NodeStatus(msgspec.Struct):
     waiters: int
     peers: list[MemberStatus]
     classroom: bool
+    repair: str | None = None
+    disk_warnings: list[str] = []
 
 
 class NodeMetrics(msgspec.Struct):
@@ -289,12 +295,17 @@ class NodeMetrics(msgspec.Struct):
         peer_frames_sent: Network frames sent to other nodes. Example: 900
         peer_messages_sent: Raft messages sent to other nodes. Example: 950
         peer_messages_dropped: Raft messages dropped because a link was down or full. Example: 0
+        disk_scans: Completed passes of the background scan of the store. Example: 12
+        disk_damage_found: How often the running node has found its store damaged. Example: 0
         is_leader: 1 if this node is the leader, and otherwise 0. Example: 1
         term: The current Raft term. Example: 2
         applied_index: The last log entry that was applied. Example: 402
         locks: The number of locks in use. Example: 3
         waiters: The number of waiting clients. Example: 1
         peers_connected: The number of other nodes that this node can send to. Example: 2
+        disk_slow: 1 if the disk is hung or slow, and otherwise 0. Example: 0
+        disk_full: 1 if the disk is full, and otherwise 0. Example: 0
+        repairing: 1 while the node's data is being repaired, and otherwise 0. Example: 0
         latency_ms: Percentiles of the time from proposing a batch to applying it, on the leader.
             Example: {"commit": {"p50": 0.8, "p95": 1.4, "p99": 3.1}}
     """
@@ -316,10 +327,15 @@ class NodeMetrics(msgspec.Struct):
     peer_frames_sent: int
     peer_messages_sent: int
     peer_messages_dropped: int
+    disk_scans: int
+    disk_damage_found: int
     is_leader: int
     term: int
     applied_index: int
     locks: int
     waiters: int
     peers_connected: int
+    disk_slow: int
+    disk_full: int
+    repairing: int
     latency_ms: dict[str, dict[str, float]]

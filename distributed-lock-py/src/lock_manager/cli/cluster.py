@@ -66,9 +66,9 @@ def members() -> None:
 def list_members(connection: Connection, as_json: bool) -> None:
     """List the members with their roles and addresses.
 
-    A learner is a new member that is still catching up, and does not vote yet. A rejected node has
-    lost its disk, and must be removed and added again. A disconnected node is running, but has no
-    connection to the leader.
+    A learner is a new or repaired member that is still catching up, and does not vote yet. A
+    rejected node has lost its data, and its repair has not begun. A disconnected node is running,
+    but has no connection to the leader.
     """
     terminal.print_table(_MEMBER_COLUMNS, _fetch_members(connection), always_json=as_json)
 

@@ -8,8 +8,13 @@ to the configuration. Nothing is bound before a configuration exists, so that op
 correct their flags.
 
 A node that returns with a different store ID has lost its disk, and with it its votes and the
-entries that it acknowledged. It must not count toward a majority, so it is rejected until it has
-been removed and added again. It then catches up as a learner before it votes.
+entries that it acknowledged. It must not count toward a majority, so it is rejected until the
+leader has made it a learner with the new store ID (see `raft.repair`), or an operator has removed
+it and added it again. It then catches up before it votes.
+
+A node that does not vote counts no votes or acknowledgments either. While it replays the log, its
+configuration may be older than the leader's membership. Such a node therefore accepts any peer,
+and checks its open links once it is a voter.
 
 A node that has moved announces its new addresses in its handshake, and the leader records them in
 the configuration too.
@@ -29,6 +34,7 @@ from lock_manager.core.locks.commands import BASE_RULES_VERSION
 from lock_manager.core.raft import Configuration, Member
 
 PROTOCOL_VERSION = 1
+LOST_DISK = "its disk was lost"  # The rejected node looks for this text in the reason.
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -39,18 +45,27 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     store_id: str
 
 
-class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The handshake frame, which each side of a peer connection sends to identify itself."""
+class Hello(msgspec.Struct, array_like=True, kw_only=True):
+    """The handshake frame, which each side of a peer connection sends to identify itself.
+
+    A node changes `initial_size` and `is_catching_up` in its own handshake while it runs.
+    """
 
     protocol: int
     position: int
     node_id: str
     store_id: str
-    initial_size: int = 0  # The length of the sender's --peers, or 0 if it was started with --join.
+    initial_size: int = 0  # The length of the sender's --peers while it bootstraps, or else 0.
     # The sender's addresses. They are set only if it has moved or has --advertise_* flags.
     raft_addr: str = ""
     http_addr: str = ""
-    rules: int = BASE_RULES_VERSION  # Earlier releases neither send nor read this field.
+    # Earlier releases neither send nor read the remaining fields.
+    rules: int = BASE_RULES_VERSION
+    # Whether the sender's log does not list its store as a voter. Only such a store is adopted
+    # automatically, because any other may contain the log of a different cluster.
+    is_catching_up: bool = False
+    # The sender's Raft address, for a node that is catching up and has no other address for it.
+    fallback_raft_addr: str = ""
 
 
 class PeerRegistry:
@@ -63,6 +78,8 @@ class PeerRegistry:
 
     Attributes:
         required_rules: The rules version that a peer must support to be accepted.
+        fallback_addresses: The `fallback_raft_addr` of the peers that were accepted while this
+            node was catching up, by position.
     """
 
     def __init__(
@@ -79,6 +96,13 @@ class PeerRegistry:
         self._handshakes: dict[int, Hello] = {}
         self._peer_rules: dict[int, int] = {}  # From each peer's latest handshake.
         self.required_rules = BASE_RULES_VERSION
+        self.fallback_addresses: dict[int, str] = {}
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the configuration does not list this node's store as a voter."""
+        member = self._configuration.get(self._me.position)
+        return member is None or not member.voter or member.store_id not in ("", self._me.store_id)
 
     def update_configuration(self, configuration: Configuration) -> None:
         """Switch to a new configuration.
@@ -98,6 +122,7 @@ class PeerRegistry:
                     )
                 )
         self._configuration = configuration
+        self._me.is_catching_up = self.is_catching_up
         if not previous_configuration.members:
             return
         for member in configuration.members:
@@ -136,8 +161,8 @@ class PeerRegistry:
             return f"the peer also has the ID {hello.node_id!r}: each node needs its own --id"
         if not hello.node_id or not hello.store_id:
             return f"the peer {hello.node_id!r} sent an empty node ID or store ID"
-        if not self._configuration.members:
-            return self._validate_before_bootstrap(hello)
+        if self.is_catching_up:
+            return self._validate_while_catching_up(hello)
         expected = self.expected_identity(position)
         if expected is None:
             return f"position {position} is not a member of this cluster"
@@ -147,10 +172,12 @@ class PeerRegistry:
         if expected.node_id not in ("", hello.node_id):
             return f"position {position} is node {expected.node_id!r}, not {hello.node_id!r}"
         if expected.store_id not in ("", hello.store_id):
-            return (
-                f"node {hello.node_id!r} has a different store than before, so its disk was lost: "
-                "remove the node and add it again"
+            remedy = (
+                "the leader adds it again once a majority of intact nodes is running"
+                if hello.is_catching_up
+                else "start it with an empty data directory, or remove the node and add it again"
             )
+            return f"node {hello.node_id!r} has a different store, so {LOST_DISK}: {remedy}"
         self._handshakes[position] = hello
         self._peer_rules[position] = hello.rules
         identity = PeerIdentity(position, hello.node_id, hello.store_id)
@@ -158,8 +185,28 @@ class PeerRegistry:
             self._store_binding(identity)
         return None
 
-    def _validate_before_bootstrap(self, hello: Hello) -> str | None:
-        """Accept any peer that agrees on the size of the cluster, without binding it."""
+    def is_link_valid(self, hello: Hello) -> bool:
+        """Check an open link against a new configuration, and bind the peer if it is new.
+
+        The link of a removed member stays valid, so that the member can learn of its removal.
+        """
+        expected = self.expected_identity(hello.position)
+        if self.is_catching_up or expected is None or expected.store_id == hello.store_id:
+            return True
+        return self.validate(hello) is None
+
+    def needs_repair(self, hello: Hello) -> bool:
+        """Return whether the peer is a member that has returned with a new store."""
+        expected = self.expected_identity(hello.position)
+        return (
+            expected is not None
+            and hello.is_catching_up
+            and hello.node_id == expected.node_id
+            and hello.store_id not in ("", expected.store_id)
+        )
+
+    def _validate_while_catching_up(self, hello: Hello) -> str | None:
+        """Accept a peer without binding it, unless both bootstrap with different cluster sizes."""
         if (
             0 not in (hello.initial_size, self._me.initial_size)
             and hello.initial_size != self._me.initial_size
@@ -171,6 +218,7 @@ class PeerRegistry:
             )
         self._handshakes[hello.position] = hello
         self._peer_rules[hello.position] = hello.rules
+        self.fallback_addresses[hello.position] = hello.fallback_raft_addr
         return None
 
     def peer_rules(self, assumed_rules: int) -> dict[int, int]:

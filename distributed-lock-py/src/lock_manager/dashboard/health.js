@@ -19,6 +19,13 @@ export function assessHealth(nodes) {
   const majority = Math.floor(voters.length / 2) + 1;
   const isUnreachable = (member) => !member.connected;
 
+  if (status.repair) {
+    return {
+      level: leader ? "degraded" : "unavailable",
+      reason: `This node has lost its data, and does not vote until it is repaired. ${leader ? `${leader.id} serves the clients.` : "None of the nodes that respond is the leader."}`,
+      action: leader ? "Wait for the repair, and check this node's disk." : "Start the other nodes. If a majority has lost its data, recover the cluster.",
+    };
+  }
   if (leader && leader.id !== status.leader_id && leader.id !== id && leader.status.term >= status.term) {
     const isCutOff = status.peers.some((member) => member.id === leader.id && !member.connected);
     return {
@@ -50,12 +57,28 @@ export function assessHealth(nodes) {
       action: "Wait for the election of a new leader.",
     };
   }
+  const repairing = nodes.filter((node) => node.status?.repair);
+  if (repairing.length > 0) {
+    return {
+      level: "degraded",
+      reason: `Clients are served, but ${listIds(repairing)} must be repaired after a loss of data, and cannot vote until then.`,
+      action: "Keep the other nodes running until the repair is complete. The table of nodes shows its progress.",
+    };
+  }
   if (missing.length > 0) {
     const spareCount = voters.length - missing.filter((member) => member.voter).length - majority;
     return {
       level: "degraded",
       reason: `Clients are served, but the leader cannot reach ${listIds(missing)}. ${spareCount > 0 ? `The cluster tolerates ${pluralize(spareCount, "more failure")}.` : "One more failure stops the service."}`,
-      action: `Start ${listIds(missing)}, or check the network. If a disk is lost, remove the node and add it again.`,
+      action: `Start ${listIds(missing)}, or check the network. A node with a new, empty disk repairs itself.`,
+    };
+  }
+  const badDisks = nodes.filter((node) => node.status?.disk_warnings?.length > 0);
+  if (badDisks.length > 0) {
+    return {
+      level: "degraded",
+      reason: `${status.leader_id} is the leader, but there is a problem with the disk of ${listIds(badDisks)}.`,
+      action: "Free space on the disk, or replace it. The table of nodes shows the problem.",
     };
   }
   return { level: "healthy", reason: `Clients are served. ${status.leader_id} is the leader, and every node is connected.` };

@@ -128,6 +128,8 @@ function Nodes() {
       <span class="beside">${formatNumber(status.applied_index)}<${Bar} value=${status.applied_index} max=${highestCommitIndex} label="applied ${formatNumber(status.applied_index)} of ${formatNumber(highestCommitIndex)}" />
       <span class=${behind > 1000 ? "warn" : "soft"}>${behind > 0 ? `${formatNumber(behind)} behind` : leader && "up to date"}</span></span>`;
   };
+  const diskProblems = ({ status }) => [status?.repair, ...(status?.disk_warnings ?? [])].filter(Boolean);
+  const disk = (node) => diskProblems(node).map((problem) => html`<div class="warn">${problem}.</div>`);
   return html`
     <section aria-labelledby="nodes">
       <div class="head">
@@ -141,6 +143,7 @@ function Nodes() {
         { title: "Role", cell: role },
         { title: "Term", cell: (node) => node.status?.term, number: true },
         { title: "Applied", cell: applied },
+        ...(nodes.some((node) => diskProblems(node).length > 0) ? [{ title: "Disk", cell: disk }] : []),
       ]} />
     </section>`;
 }

@@ -89,7 +89,7 @@ class AdminOperations:
     async def transfer(self, target: str | None) -> str:
         """Transfer leadership and return the name of the new leader.
 
-        If `target` is `None`, the most up-to-date voter is chosen.
+        If `target` is `None`, the most up-to-date voter with free disk space is chosen.
 
         Raises:
             NotLeaderError: This node is not the leader.
@@ -103,7 +103,18 @@ class AdminOperations:
             ]
         if not candidates:
             raise ApiError(409, "No such voter to hand leadership to", target=target)
-        successor_id = max(candidates, key=lambda peer: (peer.match_index, -peer.silent_ms)).node_id
+        successor = max(
+            candidates,
+            key=lambda peer: (
+                peer.silent_ms <= self._max_silence_ms and not peer.is_disk_full,
+                peer.match_index,
+                -peer.silent_ms,
+            ),
+        )
+        return await self.transfer_to(successor.node_id)
+
+    async def transfer_to(self, successor_id: int) -> str:
+        """Transfer leadership to the voter at this position. See `transfer`."""
         rejection = self._core.transfer(successor_id, self._now_ms())
         self._wake()
         if rejection is not None:

@@ -9,6 +9,14 @@ from lock_manager.core.raft import Member
 from lock_manager.storage import Store
 
 
+def may_bootstrap(config: Config, store: Store) -> bool:
+    """Return whether the node may take part in bootstrapping a new cluster.
+
+    A store that was set aside proves that a cluster has existed, even if all nodes are now empty.
+    """
+    return not (config.join or store.replaces_damaged_store)
+
+
 def build_hello(config: Config, store: Store) -> Hello:
     """Build this node's handshake.
 
@@ -24,10 +32,13 @@ def build_hello(config: Config, store: Store) -> Hello:
         position=config.position,
         node_id=config.node_id,
         store_id=store.store_id,
-        initial_size=0 if config.join else len(config.peers),
+        initial_size=len(config.peers) if may_bootstrap(config, store) else 0,
         raft_addr=str(raft_addr or ""),
         http_addr=str(http_addr or ""),
         rules=RULES_VERSION,
+        fallback_raft_addr=(
+            "" if config.public_raft_addr.is_wildcard else str(config.public_raft_addr)
+        ),
     )
 
 

@@ -41,13 +41,24 @@ class MemberDirectory:
         return configuration.members or tuple(Member(node_id=position) for position in positions)
 
     def raft_addresses(self, configuration: Configuration) -> dict[int, tuple[str, ...]]:
-        """Return the candidate addresses of every other member, most likely first."""
+        """Return the candidate addresses of every other member, most likely first.
+
+        A node that is catching up must reach the leader even if its configuration lacks the leader.
+        It therefore also connects to all of `--peers`, and to every peer that has contacted it.
+        """
+        members = {member.node_id: member for member in self.known_members(configuration)}
+        fallback_addresses: dict[int, str] = {}
+        if self._registry.is_catching_up:
+            fallback_addresses = self._registry.fallback_addresses
+            for position in (*range(1, len(self._config.peers) + 1), *fallback_addresses):
+                members.setdefault(position, Member(node_id=position))
         addresses_by_position: dict[int, tuple[str, ...]] = {}
-        for member in self.known_members(configuration):
+        for member in members.values():
             addresses = (
                 self._registry.announced_addresses(member.node_id)[0],
                 member.raft_addr,
-                self._address_from_flags(self._config.peers, member.node_id),
+                self._address_from_flags(self._config.peers, member.node_id)
+                or fallback_addresses.get(member.node_id, ""),
             )
             if member.node_id != self._config.position and any(addresses):
                 addresses_by_position[member.node_id] = tuple(

@@ -19,7 +19,8 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from time import perf_counter
 
 from msgspec.structs import replace
@@ -61,16 +62,19 @@ from lock_manager.core.raft import (
     Message,
     Notification,
     RaftConfig,
+    RestoredState,
     SteppedDown,
     WonElection,
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
 from lock_manager.node.admin import AdminOperations
-from lock_manager.node.handshake import build_hello, member_from_hello
+from lock_manager.node.disk_monitor import DiskMonitor
+from lock_manager.node.handshake import build_hello, may_bootstrap, member_from_hello
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import PendingRequest, Proposals, ProposedBatch
 from lock_manager.node.reads import PendingReads
+from lock_manager.node.repair import RepairPhase, RepairProgress
 from lock_manager.node.reporting import Reporter
 from lock_manager.node.status import no_leader_reason, peer_status, raft_status
 from lock_manager.node.timer_trace import TRACE_INTERVAL_S, TimerTrace
@@ -100,8 +104,12 @@ CATCH_UP_BUDGET_S = 0.005
 # How long a follower may postpone applying committed entries while it is appending new ones. No
 # client waits for the result, whereas the leader waits for the acknowledgment.
 FOLLOWER_APPLY_DELAY_S = 0.02
-# The minimum time between leadership transfers caused by a full disk.
-MIN_TRANSFER_INTERVAL_S = 60.0
+HEALTH_CHECK_INTERVAL_S = 0.1
+# On a full disk, a snapshot is taken after this time, plus a second for each megabyte of the last.
+FULL_DISK_SNAPSHOT_INTERVAL_S = 2.0
+# How long a node that was repaired in this run waits to be added again after its removal.
+REMOVAL_GRACE_S = 60.0
+REMOVED_REASON = "this node was removed from the cluster"
 LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
 # After a snapshot, one tenth of `snapshot_entries` is kept for followers that lag slightly.
 RETAINED_ENTRIES_DIVISOR = 10
@@ -121,7 +129,7 @@ class LockNode:
         members = tuple(Member(node_id=i + 1) for i in range(len(config.peers)))
         raft_config = RaftConfig(
             node_id=config.position,
-            bootstrap=Configuration(() if config.join else members),
+            bootstrap=Configuration(members if may_bootstrap(config, store) else ()),
             me=member_from_hello(self.hello),
             election_timeout_ms=config.election_timeout_ms,
             heartbeat_ms=config.heartbeat_ms,
@@ -151,8 +159,17 @@ class LockNode:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_s = 0.0
         self._stopping = False
-        self._disk_full = False
-        self._next_transfer_s = 0.0
+        self._disk = DiskMonitor(
+            self._core,
+            store,
+            config.data_dir,
+            max_silence_ms=config.election_timeout_ms,
+            append_entry=self._propose_empty_batch,
+        )
+        self._repair = RepairProgress(
+            self._core, self.hello, replaces_damaged_store=store.replaces_damaged_store
+        )
+        self._next_early_snapshot_s = 0.0
         self._transfer_task: asyncio.Task[None] | None = None
         self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
@@ -181,8 +198,11 @@ class LockNode:
     def start(self, links: PeerTransport) -> None:
         """Start the store's writer, connect to the peers and begin to participate in Raft."""
         self.links = links
-        self._store.start(self._on_persisted, self._on_store_failed, self._on_disk_full)
+        self._store.start(
+            self._on_persisted, self._on_store_failed, self._disk.set_full, self._current_image
+        )
         self._apply_configuration(self._core.configuration)
+        self._check_health()
         self._wake()
         if self._config.classroom:
             reporter, heartbeat_ms = self._reporter, self._config.heartbeat_ms
@@ -207,12 +227,30 @@ class LockNode:
         """
         previous_addresses = self.registry.announced_addresses(hello.position)
         rejection = self._upgrade_gate.validate(hello)
-        if (
-            rejection is None
-            and self.registry.announced_addresses(hello.position) != previous_addresses
+        if rejection is None and (
+            self.registry.is_catching_up
+            or self.registry.announced_addresses(hello.position) != previous_addresses
         ):
             self._update_connections()
         return rejection
+
+    def on_peer_rejected(self, hello: Hello) -> None:
+        """On the leader, advance the repair of a member that has returned with a new store.
+
+        The transport redials the member several times per second, so this needs no timer. If the
+        old store still has a link, two processes claim the position, and nothing is changed.
+        """
+        position = hello.position
+        if self.links is None or self.links.has_link(position):
+            return
+        if self.registry.needs_repair(hello):
+            was_voter = position in self._core.configuration.voters
+            if isinstance(self._core.replace_store(position, hello.store_id), Accepted):
+                step = (
+                    "it no longer votes" if was_voter else "it now receives the data as a learner"
+                )
+                log.warning("repairing %s, which has lost its data: %s", hello.node_id, step)
+                self._wake()
 
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
         """Handle a batch of messages from the peer at `position`."""
@@ -226,6 +264,8 @@ class LockNode:
             # otherwise write a configuration with that peer's store ID and then be unable to finish
             # bootstrapping.
             messages = [message for message in messages if not isinstance(message, BootstrapStatus)]
+        if self._repair.phase is RepairPhase.ACTIVE:
+            self._repair.on_messages(messages)
         for message in messages:
             self._core.step(message, now_ms)
         self._flush()
@@ -245,40 +285,39 @@ class LockNode:
         self._wake()
 
     def _on_persisted(self, seq: int) -> None:
+        if self._store.latency.was_noticeable:
+            self._disk.update()  # The acknowledgment and the overdue timers depend on the latency.
         self._core.persisted(seq, self._now_ms())
         self._flush()
 
     def _on_store_failed(self, error: StoreFailedError) -> None:
         self.halt(f"the store failed, so writes are no longer durable: {error}")
 
-    def _on_disk_full(self, full: bool) -> None:
-        """Handle a change in free disk space.
+    def _current_image(self) -> RestoredState:
+        self._flush()
+        return self._core.image()
 
-        While its disk is full, the node rejects acquires but still accepts commands that free
-        space. A leader also transfers leadership, because another node may have space.
-        """
-        self._disk_full = full
-        if not full:
-            log.warning("disk space is available again")
+    def _check_health(self) -> None:
+        """Periodically react to the state of the disk, and follow the progress of a repair."""
+        if self._stopping or self.links is None:
             return
-        log.warning("the disk that holds %s is full: rejecting new locks", self._config.data_dir)
-        self._transfer_if_allowed()
-
-    def _transfer_if_allowed(self) -> None:
-        """Start a leadership transfer because of a full disk, unless one was started recently."""
+        self._loop.call_later(HEALTH_CHECK_INTERVAL_S, self._check_health)
         now_s = self._loop.time()
-        if (
-            self._core.is_leader
-            and now_s >= self._next_transfer_s
-            and len(self._core.configuration.voters) > 1
-        ):
-            # If every disk is full, the interval keeps leadership from rotating constantly.
-            self._next_transfer_s = now_s + MIN_TRANSFER_INTERVAL_S
-            self._transfer_task = self._loop.create_task(self._transfer_leadership())
+        if not self._core.is_bootstrapping:
+            self.hello.initial_size = 0  # An empty node must accept this one whatever its --peers.
+        self._repair.update(self.links.unreachable, now_s)
+        self._disk.update()
+        if (successor := self._disk.choose_successor(now_s)) is not None:
+            log.warning("transferring leadership because of the disk")
+            transfer = self._log_transfer(partial(self.admin.transfer_to, successor))
+            self._transfer_task = self._loop.create_task(transfer)
+        if self._disk.is_full:
+            self._snapshot_if_needed()
+        self._set_timer()
 
-    async def _transfer_leadership(self) -> None:
+    async def _log_transfer(self, transfer: Callable[[], Awaitable[str]]) -> None:
         try:
-            log.info("transferred leadership to %s", await self.admin.transfer(None))
+            log.info("transferred leadership to %s", await transfer())
         except (ApiError, NotLeaderError) as error:
             log.warning("could not transfer leadership: %s", error)
 
@@ -390,6 +429,11 @@ class LockNode:
         if due_ms is not None and cluster_ms >= due_ms:
             self._propose_batch([], cluster_ms)
 
+    def _propose_empty_batch(self) -> None:
+        self._propose()  # `LeaderStarted` must be the first command of a term.
+        self._propose_batch([], self._cluster_ms())
+        self._wake()
+
     def _may_propose(self) -> bool:
         return (
             self._proposals.batches_in_flight < MAX_BATCHES_IN_FLIGHT and self._batching.is_ready()
@@ -417,6 +461,8 @@ class LockNode:
         if self._proposals.batches_in_flight:
             return None
         due_ms = self._machine.next_due_ms()
+        if due_ms is None and self._disk.is_full and len(self._machine.reply_cache):
+            due_ms = self._last_stamp_ms + STAMP_INTERVAL_MS  # Only a batch evicts old replies.
         if due_ms is None or self._core.is_transferring:
             return None
         return max(min(due_ms, self._last_stamp_ms + STAMP_INTERVAL_MS), self._machine.now_ms + 1)
@@ -515,17 +561,22 @@ class LockNode:
         self._snapshot_if_needed()
 
     def _snapshot_if_needed(self) -> None:
-        """Start a snapshot if enough entries have been applied since the last one."""
+        """Start a snapshot if enough entries have been applied since the last one.
+
+        On a full disk, one entry is enough, because only a snapshot frees the space of released
+        locks.
+        """
+        is_early = self._disk.is_full and self._loop.time() >= self._next_early_snapshot_s
+        min_entries = 1 if is_early else self._config.snapshot_entries
         entries_since_snapshot = self._applied_index - self._core.snapshot_index
-        if (
-            entries_since_snapshot >= self._config.snapshot_entries
-            and not self._snapshots.is_writing
-        ):
+        if entries_since_snapshot >= min_entries and not self._snapshots.is_writing:
             self._snapshots.start_writing(self._machine)
 
     def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
         keep_entries = self._config.snapshot_entries // RETAINED_ENTRIES_DIVISOR
-        self._core.snapshot_taken(index, data, keep_entries)
+        self._core.snapshot_taken(index, data, 0 if self._disk.is_full else keep_entries)
+        interval_s = FULL_DISK_SNAPSHOT_INTERVAL_S + len(data) / 1e6
+        self._next_early_snapshot_s = self._loop.time() + interval_s
         self._metrics.snapshots += 1
         log.info("snapshot at index %d, %d bytes", index, len(data))
         self._wake()
@@ -537,8 +588,6 @@ class LockNode:
         match notification:
             case WonElection():
                 self._record_members()
-                if self._disk_full:
-                    self._transfer_if_allowed()
             case SteppedDown():
                 if not self._core.is_leader:
                     self._clock.stop_leading()
@@ -550,9 +599,25 @@ class LockNode:
             case ConfigurationCommitted(index, _, included):
                 if not included:
                     self.admin.on_self_removed(index)
-                    self.halt("this node was removed from the cluster", code=0)
+                    self._on_removed()
             case _:
                 pass
+
+    def _on_removed(self) -> None:
+        """Exit, unless an operator may be about to add this node again.
+
+        An operator may start an empty node, remove it and add it again. If the automatic repair is
+        faster than the removal, the node must still be running when it is added.
+        """
+        if self._repair.phase is RepairPhase.NONE:
+            self.halt(REMOVED_REASON, code=0)
+        else:
+            log.warning("removed: exiting in %d s unless added again", REMOVAL_GRACE_S)
+            self._loop.call_later(REMOVAL_GRACE_S, self._exit_unless_member)
+
+    def _exit_unless_member(self) -> None:
+        if self._core.configuration.get(self._config.position) is None:
+            self.halt(REMOVED_REASON, code=0)
 
     def _fail_leader_requests(self) -> None:
         self._proposals.on_leadership_lost()
@@ -563,6 +628,9 @@ class LockNode:
     def _apply_configuration(self, configuration: Configuration) -> None:
         self.registry.update_configuration(configuration)
         self._update_connections()
+        if self.links is not None:
+            self.links.revoke_links(self.registry.is_link_valid)
+            self._repair.update(self.links.unreachable, self._loop.time())
 
     def _update_connections(self) -> None:
         if self.links is not None:
@@ -612,7 +680,7 @@ class LockNode:
         """Start committing a command. See `LockService.submit`."""
         if self._stopping or not self._core.is_leader:
             raise self.admin.not_leader_error()
-        if self._disk_full and isinstance(command, Acquire | Restore):
+        if self._disk.rejects_new_locks and isinstance(command, Acquire | Restore):
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if self._awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
             raise awaiting_restore_error()
@@ -707,6 +775,8 @@ class LockNode:
             "waiters": len(self._machine.table.waiters),
             "peers": peer_status(self._core, self._directory, connected | {self._config.position}),
             "classroom": self._config.classroom,
+            "repair": self._repair.describe(),
+            "disk_warnings": self._disk.warnings(),
         }
 
     def peer_urls(self) -> dict[str, str]:
@@ -734,6 +804,13 @@ class LockNode:
         metrics.applied_index = self._applied_index
         metrics.locks = len(self._machine.table.locks)
         metrics.waiters = len(self._machine.table.waiters)
+        metrics.disk_slow = int(self._disk.is_slow)
+        metrics.disk_full = int(self._disk.is_full)
+        metrics.repairing = int(
+            self._repair.phase is RepairPhase.ACTIVE or self._store.is_rewriting
+        )
+        metrics.disk_scans = self._store.scan_count
+        metrics.disk_damage_found = self._store.damage_count
         if self.links is not None:
             self.links.update_metrics(metrics)
         return metrics
@@ -742,10 +819,10 @@ class LockNode:
         """Return the reason why the node is not ready, or `None` if it is ready."""
         if self._stopping:
             return "The node is stopping"
+        if (reason := self._repair.describe() or self._disk.not_ready_reason()) is not None:
+            return reason
         if self._snapshots.is_reading:
             return "The node is reading a snapshot"
-        if self._disk_full and self._core.is_leader:
-            return "Disk full"
         if self._machine.partial_backup_id:
             return "A backup is only partly restored"
         if self._core.leader_id is not None:
@@ -753,10 +830,15 @@ class LockNode:
         reason = self._no_leader_reason()
         return f"No leader: {reason}" if reason else "No leader"
 
+    def warnings(self) -> list[str]:
+        """Return the current problems that `/readyz` lists as warnings."""
+        clock_warnings = self.links.clock_warnings() if self.links is not None else []
+        return [*self._disk.warnings(), *clock_warnings]
+
     async def stop(self) -> None:
         """Transfer leadership and fail the remaining requests. The caller closes the store."""
         if self._core.is_leader and len(self._core.configuration.voters) > 1:
-            await self._transfer_leadership()
+            await self._log_transfer(partial(self.admin.transfer, None))
         self._stop_serving()
         if self._timer is not None:
             self._timer.cancel()
@@ -769,7 +851,7 @@ class LockNode:
     def _no_leader_reason(self) -> str:
         unreachable = self.links.unreachable if self.links is not None else {}
         reason = no_leader_reason(self._core, self._directory, unreachable)
-        return reason or ("this node's disk is full" if self._disk_full else "")
+        return reason or ("this node's disk is full" if self._disk.is_full else "")
 
     def _leader_name_and_url(self) -> tuple[str | None, str | None]:
         return self._directory.leader(self._core.configuration, self._core.leader_id)

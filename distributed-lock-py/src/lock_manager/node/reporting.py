@@ -94,8 +94,8 @@ class Reporter:
             case PeerLostEntries(sender):
                 self._log_error(
                     f"{self._directory.name(sender) or f'peer {sender}'} lacks entries that it "
-                    "acknowledged, so its disk has lost data. Remove the node and add it again "
-                    "with an empty data directory."
+                    "acknowledged, so its disk has lost data. Stop the node, move its data "
+                    "directory away, and start it again."
                 )
             case _:
                 pass

@@ -8,6 +8,8 @@ A node uses the store as follows:
    one fsync, and a callback reports when they are durable.
 4. `Store.close` completes the queued writes and closes the database.
 
+If the store finds damage while it is running, it rewrites its files from the node's memory.
+
 After a write fails, the store writes nothing more and reports no further success. The node must
 then halt.
 """

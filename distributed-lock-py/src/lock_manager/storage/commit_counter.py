@@ -16,10 +16,10 @@ import sys
 import zlib
 from pathlib import Path
 
+from lock_manager.storage.directory import COMMITS_FILE
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.vendor.nodekit.system import files
 
-FILE_NAME = "commits"
 _RECORD = struct.Struct(">QI")  # The count, and the CRC-32 of its eight bytes.
 
 
@@ -27,29 +27,13 @@ class CommitCounter:
     """The open commit count file. Only the thread that is currently committing may use it."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file in the directory `path`.
-
-        Raises:
-            CorruptStoreError: The file is missing or corrupt.
-        """
-        file = path / FILE_NAME
-        try:
-            self._file = file.open("r+b", buffering=0)
-        except FileNotFoundError:
-            raise CorruptStoreError(f"the accompanying file {FILE_NAME!r} is missing") from None
-        commits = read_commit_count(path)
-        if commits is None:
-            self._file.close()
-            raise CorruptStoreError(f"the accompanying file {FILE_NAME!r} is damaged")
-        self.commits = commits
+        """Open the file in the directory `path`."""
+        self._file = (path / COMMITS_FILE).open("r+b", buffering=0)
 
     @staticmethod
     def create(path: Path) -> None:
         """Durably create the file with a count of zero."""
-        with (path / FILE_NAME).open("wb") as file:
-            file.write(_encode_record(0))
-            file.flush()
-            files.sync(file.fileno())
+        files.write_durably(path / COMMITS_FILE, _encode_record(0))
 
     def record(self, commits: int) -> None:
         """Record that the commit with this number is synced."""
@@ -67,12 +51,29 @@ class CommitCounter:
 def read_commit_count(path: Path) -> int | None:
     """Return the count stored in the directory `path`, or `None` if it cannot be read."""
     try:
-        record = (path / FILE_NAME).read_bytes()
+        record = (path / COMMITS_FILE).read_bytes()
     except OSError:
         return None
     if len(record) != _RECORD.size or _RECORD.unpack(record)[1] != zlib.crc32(record[:8]):
         return None
     commits: int = _RECORD.unpack(record)[0]
+    return commits
+
+
+def require_commit_count(path: Path) -> int:
+    """Return the count stored in the directory `path`.
+
+    Raises:
+        CorruptStoreError: The file is missing or damaged.
+        OSError: The file cannot be opened.
+    """
+    try:
+        (path / COMMITS_FILE).open("r+b").close()  # A lack of permission is not damage.
+    except FileNotFoundError:
+        raise CorruptStoreError(f"the accompanying file {COMMITS_FILE!r} is missing") from None
+    commits = read_commit_count(path)
+    if commits is None:
+        raise CorruptStoreError(f"the accompanying file {COMMITS_FILE!r} is damaged")
     return commits
 
 

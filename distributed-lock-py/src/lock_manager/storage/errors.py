@@ -14,8 +14,7 @@ class StoreError(Exception):
 class CorruptStoreError(StoreError):
     """The stored data differs from what was written.
 
-    The node must not start, because it may have acknowledged data that it no longer has. To repair
-    the node, empty its data directory, remove it from the cluster and add it again.
+    The node must not use these files, because they may lack data that it has acknowledged.
     """
 
 

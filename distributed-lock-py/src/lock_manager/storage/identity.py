@@ -1,17 +1,4 @@
-"""The identity of the node that owns a data directory.
-
-A data directory contains these files:
-
-* `lock` is locked for as long as the process runs.
-* `identity.json` is written last, once the store is complete and synced. It is rewritten when the
-  node moves.
-* `raft.sqlite3` is the store, together with its `-wal` and `-shm` files.
-* `commits` is described in `commit_counter`.
-* `reserve` is described in `disk_reserve`.
-
-If `identity.json` is absent, the node has never acknowledged anything, whatever other files exist.
-If it is present and the store is missing or has a different ID, data has been lost.
-"""
+"""The identity of the node that owns a data directory."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ and share its fsync. No timer is needed, because the next batch accumulates whil
 runs.
 
 Either the event loop or a writer thread commits, but never both at once. The thread handles
-everything that may be slow: snapshots, checkpoints, and all writes while the disk is slow. A small
+everything that may be slow: snapshots, checkpoints, scans, and all writes to a slow disk. A small
 write to a fast disk takes 0.2 ms, which is less than a round trip to the thread (see "Committing on
 the event loop" in DESIGN.md), so the event loop commits it inline. It does so in the iteration
 after the write was submitted. By then, the entries have been sent to the followers, whose disks
@@ -15,35 +15,27 @@ work in parallel.
 from __future__ import annotations
 
 import asyncio
-import secrets
-import sqlite3
+import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from pathlib import Path
-from time import perf_counter
 from typing import NamedTuple
 
-import msgspec
-
 from lock_manager.core.peer_registry import PeerIdentity
-from lock_manager.core.raft import Persist, RestoredState, Snapshot
-from lock_manager.storage import tables
-from lock_manager.storage.commit_counter import CommitCounter
-from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve, is_out_of_space
-from lock_manager.storage.errors import CorruptStoreError, StoreError, StoreFailedError
-from lock_manager.storage.identity import SERVICE, Identity, Owner
-from lock_manager.vendor.nodekit.config.settings import ConfigError
-from lock_manager.vendor.nodekit.system import files
-from lock_manager.vendor.nodekit.system.data_dir import DataDir
+from lock_manager.core.raft import Persist, RestoredState
+from lock_manager.storage.database import PAGE_BYTES, Database, payload_bytes
+from lock_manager.storage.directory import DATABASE_FILE, has_damaged_store
+from lock_manager.storage.disk_latency import SLOW_S, DiskLatency
+from lock_manager.storage.disk_reserve import DiskFullError
+from lock_manager.storage.errors import CorruptStoreError, StoreFailedError
+from lock_manager.storage.identity import Owner
+from lock_manager.storage.loading import StoreContents
+from lock_manager.storage.startup import open_database
 
-FILE_NAME = "raft.sqlite3"
-# A checkpoint lets SQLite overwrite the WAL from the start. While the WAL is still growing, each
-# sync also needs a file system journal commit and takes twice as long, so this limit is small. It
-# is not smaller because a checkpoint costs two extra syncs.
-CHECKPOINT_AFTER_BYTES = 4 << 20
-PAGE_BYTES = 4096
+log = logging.getLogger(__name__)
+
 # Larger backlogs are committed by the writer thread.
 MAX_INLINE_COMMIT_BYTES = 256 << 10
 # If inline commits take longer than this on average, the writer thread takes over for the next
@@ -53,10 +45,29 @@ LEADER_SLOW_COMMIT_S = 0.0007
 FOLLOWER_SLOW_COMMIT_S = 0.005
 THREAD_COMMITS_WHEN_SLOW = 100
 SPACE_CHECK_INTERVAL_S = 1.0
-# The errors at startup that suggest a full disk. Other I/O errors are excluded, because on Windows
-# reading a truncated file causes one.
-_WRITE_ERROR_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
+SCAN_STEP_INTERVAL_S = 0.25
+SCAN_PASS_INTERVAL_S = 60.0  # The pause before each pass of the scan.
+MAX_REWRITES = 3  # A disk that damages the store more often in one run halts the node.
 _AVERAGE_WEIGHT = 1 / 16  # The weight of the latest commit in the moving average.
+
+
+class _Task(Enum):
+    """Work for the writer thread other than a write."""
+
+    WAKE = auto()  # Take over the pending inline writes, and checkpoint if that is due.
+    PROBE = auto()  # Commit even without a write, to measure the disk.
+    SCAN = auto()  # Run one step of the scan.
+    RECLAIM = auto()  # Return unused space to the file system.
+
+
+class _Rewrite(NamedTuple):
+    """The contents for a new store. They include all writes that are queued before this item."""
+
+    image: RestoredState
+    peers: tuple[PeerIdentity, ...]
+
+
+_Item = Persist | PeerIdentity | _Task | _Rewrite
 
 
 class Store:
@@ -69,31 +80,26 @@ class Store:
         restored: The Raft state that was loaded at startup.
         peers: The identity of the node first seen at each position in `--peers`.
         moved: Whether the node's addresses have changed since it joined the cluster.
+        replaces_damaged_store: Whether the store is empty, and a damaged one has been set aside.
         backlog_bytes: The size of the payloads that are submitted but not yet durable.
+        latency: How long the disk takes.
+        scan_count: The number of completed passes of the scan.
+        damage_count: How often damage was found since startup.
+        is_rewriting: Whether the store is replacing its damaged files.
     """
 
-    def __init__(
-        self,
-        data_dir: DataDir[Identity],
-        connection: sqlite3.Connection,
-        commit_counter: CommitCounter,
-    ) -> None:
-        self.store_id = tables.load_store_id(connection)
-        if data_dir.identity is None or data_dir.identity.store_id != self.store_id:
-            raise CorruptStoreError("its store ID does not match identity.json")
-        self.restored, self._state = tables.load(connection)
-        if self._state.commits < commit_counter.commits:
-            raise CorruptStoreError(
-                f"it lost its last {commit_counter.commits - self._state.commits} commits"
-            )
-        self.moved = False
-        self.peers = {peer.position: peer for peer in tables.load_peers(connection)}
+    def __init__(self, database: Database, contents: StoreContents) -> None:
+        self.store_id = contents.store_id
+        self.restored = contents.restored
+        self.peers = {peer.position: peer for peer in contents.peers}
+        self.moved = database.identity.moved
+        is_empty = not (self.restored.entries or self.restored.snapshot.index)
+        self.replaces_damaged_store = is_empty and has_damaged_store(database.path)
         self.backlog_bytes = 0
-        self._data_dir = data_dir
-        self._connection = connection
-        self._commit_counter = commit_counter
-        self._wal_budget = CHECKPOINT_AFTER_BYTES  # Bytes left until the next checkpoint.
-        self._snapshot_job: _SnapshotJob | None = None  # Used only by the writer thread.
+        self.latency = DiskLatency()
+        self.scan_count = self.damage_count = 0
+        self.is_rewriting = False
+        self._database = database
         self._slow_commit_s = FOLLOWER_SLOW_COMMIT_S
         self._mean_commit_s = 0.0  # A moving average over inline commits.
         self._thread_commits_left = 0  # Nonzero after the disk was slow.
@@ -101,83 +107,32 @@ class Store:
         self._in_flight = 0  # Items that the thread has not reported as complete.
         self._thread_is_saving = False  # Whether the thread is partway through a snapshot.
         self._failed = False
-        self._reserve = DiskReserve(data_dir.path)
         self._is_blocked = False  # Whether a write is waiting for disk space.
         self._is_full = False  # The value last passed to on_full.
         self._loop: asyncio.AbstractEventLoop
         self._on_durable: Callable[[int], None]
         self._on_failure: Callable[[StoreFailedError], None]
         self._on_full: Callable[[bool], None]
-        self._space_timer: asyncio.TimerHandle
-        self._queue: deque[Persist | PeerIdentity | _Checkpoint] = deque()
+        self._current_image: Callable[[], RestoredState] | None
+        self._disk_timer: asyncio.TimerHandle
+        self._scan_timer: asyncio.TimerHandle
+        self._queue: deque[_Item] = deque()
         self._condition = threading.Condition()
         self._stopping = False
         self._thread: threading.Thread | None = None
 
-    # Opening
-
     @classmethod
-    def open(cls, path: Path, owner: Owner) -> Store:
+    def open(cls, path: Path, owner: Owner, *, has_peers: bool = False) -> Store:
         """Open or create the store in the directory `path`, and verify every row.
 
-        This method blocks.
+        If the store is damaged and the node `has_peers` to copy the data from, the files are set
+        aside and the result is an empty store with a new ID. This method blocks.
 
         Raises:
             ConfigError: The directory is in use or belongs to another node. Nothing was written.
-            StoreError: The store cannot be opened or is corrupt.
+            StoreError: The store cannot be opened, or is damaged and the node has no peers.
         """
-        data_dir = DataDir.open(path, Identity, lambda identity: identity.check_owner(path, owner))
-        try:
-            return cls._open(data_dir, owner)
-        except (sqlite3.Error, TypeError, ValueError, OverflowError) as error:
-            # The non-SQLite errors occur when a stored value has the wrong type for its column.
-            data_dir.close()
-            if getattr(error, "sqlite_errorcode", 0) in _WRITE_ERROR_CODES:
-                raise StoreError(f"{path / FILE_NAME}: {error}; is the disk full?") from error
-            raise CorruptStoreError(f"{path / FILE_NAME} is corrupt: {error}") from error
-        except OSError as error:
-            data_dir.close()
-            raise StoreError(f"{path / FILE_NAME}: {error.strerror or error}") from error
-        except CorruptStoreError as error:
-            data_dir.close()
-            raise CorruptStoreError(f"{path / FILE_NAME} is corrupt: {error}") from error
-        except ConfigError:
-            data_dir.close()
-            raise
-
-    @classmethod
-    def _open(cls, data_dir: DataDir[Identity], owner: Owner) -> Store:
-        file = data_dir.path / FILE_NAME
-        if data_dir.identity is None:
-            _create_store(file, owner, data_dir)
-        elif not file.exists():
-            raise CorruptStoreError("the file is missing, although this node has run before")
-        DiskReserve(data_dir.path).release_for_startup()
-        _sync_wal(file)
-        with ExitStack() as cleanup:
-            commit_counter = CommitCounter(data_dir.path)
-            cleanup.callback(commit_counter.close)
-            connection = _connect(file)
-            cleanup.callback(connection.close)
-            check_result = connection.execute("PRAGMA quick_check(1)").fetchone()
-            if check_result != ("ok",):
-                raise CorruptStoreError(" ".join(str(check_result[0]).split()))
-            store = cls(data_dir, connection, commit_counter)
-            store._update_identity(owner)
-            cleanup.pop_all()
-        return store
-
-    def _update_identity(self, owner: Owner) -> None:
-        """Update `identity.json` if the node has moved or its flags were corrected."""
-        identity = self._data_dir.identity
-        if identity is None:
-            raise CorruptStoreError("the accompanying file 'identity.json' is missing")
-        has_state = self.restored != RestoredState()
-        if has_state and identity.owner.position != owner.position:
-            raise ConfigError(f"{self._data_dir.path} {identity.mismatch_message(owner)}")
-        self.moved = identity.moved or (has_state and identity.owner != owner)
-        if identity.owner != owner:
-            self._data_dir.claim(Identity(SERVICE, owner, self.store_id, self.moved))
+        return cls(*open_database(path, owner, has_peers=has_peers))
 
     # Writing
 
@@ -186,20 +141,25 @@ class Store:
         on_durable: Callable[[int], None],
         on_failure: Callable[[StoreFailedError], None],
         on_full: Callable[[bool], None] = lambda _: None,
+        current_image: Callable[[], RestoredState] | None = None,
     ) -> None:
-        """Start the writer thread. All callbacks run on the current event loop.
+        """Start the writer thread and the scan. All callbacks run on the current event loop.
 
         Args:
             on_durable: Called with `seq` once all writes up to `seq` are synced.
             on_failure: Called at most once. Nothing is written afterward.
             on_full: Called with true when the disk becomes full, and with false when it has space
                 again. Writes that do not fit wait until then.
+            current_image: Returns the result of all submitted writes from memory, so that damaged
+                files can be replaced. Without it, damage is a failure.
         """
         self._loop = asyncio.get_running_loop()
         self._on_durable = on_durable
         self._on_failure = on_failure
         self._on_full = on_full
-        self._check_space()
+        self._current_image = current_image
+        self._check_disk()
+        self._schedule_scan(SCAN_PASS_INTERVAL_S)
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._thread.start()
 
@@ -209,7 +169,7 @@ class Store:
         A leader with concurrent requests sets `is_busy_leader`, which lowers the threshold at which
         commits move to the writer thread.
         """
-        self.backlog_bytes += _payload_size(write)
+        self.backlog_bytes += payload_bytes(write)
         self._slow_commit_s = LEADER_SLOW_COMMIT_S if is_busy_leader else FOLLOWER_SLOW_COMMIT_S
         if not self._can_commit_inline(write):
             self._send_to_thread(write)
@@ -233,12 +193,13 @@ class Store:
             self._thread is not None
             and not self._stopping  # The thread may be closing the connection.
             and not (self._in_flight or self._thread_is_saving or self._thread_commits_left)
+            and not self.latency.was_noticeable  # Such a commit would delay the heartbeats.
             and write.snapshot is None
             and write.compact_to is None
             and self.backlog_bytes <= MAX_INLINE_COMMIT_BYTES
         )
 
-    def _send_to_thread(self, item: Persist | PeerIdentity | _Checkpoint) -> None:
+    def _send_to_thread(self, item: _Item) -> None:
         """Queue an item for the writer thread, preceded by any pending inline writes."""
         if self._failed:
             return  # The thread is unaware of a failed inline commit and would keep writing.
@@ -254,21 +215,22 @@ class Store:
         if not batch or self._failed:
             return  # The thread has taken over the batch, or the store has failed.
         self._inline_batch = []
-        started_s = perf_counter()
+        self.latency.start()
         try:
-            seq = self._commit(batch)
-        except DiskFullError:  # Let the thread retry.
+            seq = self._database.commit(batch)
+        except (DiskFullError, CorruptStoreError):  # The thread retries, and handles the cause.
+            self.latency.finish(has_synced=False)
             self._inline_batch = [*batch, *self._inline_batch]
-            self._send_to_thread(_Checkpoint())
+            self._send_to_thread(_Task.WAKE)
             return
         except Exception as error:  # noqa: BLE001 - any failure must halt the node
+            self.latency.finish(has_synced=False)
             self._fail(error)
             return
-        self._record_commit_time(perf_counter() - started_s)
-        self._charge_wal_budget(self.backlog_bytes)
+        self._record_commit_time(self.latency.finish(has_synced=True))
         self.backlog_bytes = 0  # The thread has no writes while the event loop commits.
-        if self._wal_budget < 0:
-            self._send_to_thread(_Checkpoint())
+        if self._database.needs_checkpoint:
+            self._send_to_thread(_Task.WAKE)
         self._on_durable(seq)
 
     def _record_commit_time(self, commit_s: float) -> None:
@@ -281,26 +243,7 @@ class Store:
     def _fail(self, error: Exception) -> None:
         if not self._failed:
             self._failed = True
-            self._on_failure(StoreFailedError(f"{self._data_dir.path / FILE_NAME}: {error}"))
-
-    def _check_space(self) -> None:
-        self._space_timer = self._loop.call_later(SPACE_CHECK_INTERVAL_S, self._check_space)
-        try:
-            full = self._is_blocked or self._reserve.check()
-        except OSError:
-            full = False  # This is not a lack of space. The next write will report it.
-        self._set_full(full)
-
-    def _set_full(self, full: bool) -> None:
-        if full != self._is_full:
-            self._is_full = full
-            self._on_full(full)
-
-    def _set_blocked(self, is_blocked: bool) -> None:
-        """Record whether the writer thread is waiting for disk space. Runs on the event loop."""
-        self._is_blocked = is_blocked
-        if is_blocked:
-            self._set_full(True)
+            self._on_failure(StoreFailedError(f"{self._database.path / DATABASE_FILE}: {error}"))
 
     async def close(self) -> None:
         """Complete the submitted writes and close the store.
@@ -310,99 +253,211 @@ class Store:
         """
         thread = self._thread
         if thread is not None:
-            self._space_timer.cancel()
+            self._disk_timer.cancel()
+            self._scan_timer.cancel()
             # An inline commit here could submit further inline writes through `on_durable`.
-            self._send_to_thread(_Checkpoint())
+            self._send_to_thread(_Task.WAKE)
             with self._condition:
                 self._stopping = True
                 self._condition.notify()
             await asyncio.get_running_loop().run_in_executor(None, thread.join)
         else:
-            self._connection.close()
-            self._commit_counter.close()
-        self._data_dir.close()
+            self._database.close_files()
+        self._database.unlock()
+
+    # Monitoring the disk, on the event loop
+
+    def _check_disk(self) -> None:
+        """Check the free space, and find out whether a slow or full disk can recover."""
+        self._disk_timer = self._loop.call_later(SPACE_CHECK_INTERVAL_S, self._check_disk)
+        self._check_space()
+        if not self._in_flight and not self._thread_is_saving:
+            if self.latency.recent_s:
+                self._send_to_thread(_Task.PROBE)
+            if self._is_full:
+                self._send_to_thread(_Task.RECLAIM)
+
+    def _check_space(self) -> None:
+        try:
+            full = self._is_blocked or self._database.reserve.check()
+        except OSError:
+            full = False  # This is not a lack of space. The next write will report it.
+        if full != self._is_full:
+            self._is_full = full
+            self._on_full(full)
+
+    def _set_blocked(self, is_blocked: bool) -> None:
+        """Record whether the writer thread is waiting for disk space."""
+        self._is_blocked = is_blocked
+        if is_blocked:
+            self._check_space()
+
+    def _schedule_scan(self, delay_s: float) -> None:
+        if not self._stopping:
+            self._scan_timer = self._loop.call_later(delay_s, self._send_to_thread, _Task.SCAN)
+
+    def _on_scan_step(self, is_complete: bool) -> None:
+        self.scan_count += is_complete
+        self._schedule_scan(SCAN_PASS_INTERVAL_S if is_complete else SCAN_STEP_INTERVAL_S)
+
+    def _on_damage(self, error: CorruptStoreError) -> None:
+        """Have the thread, which is waiting for this, rewrite the store from the node's memory."""
+        self.damage_count += 1
+        if self._current_image is None or self.damage_count > MAX_REWRITES:
+            self._fail(CorruptStoreError(f"the disk keeps damaging the store: {error}"))
+            return
+        file = self._database.path / DATABASE_FILE
+        log.error("%s is corrupt: %s. Rewriting the store from memory", file, error)
+        self.is_rewriting = True
+        self._send_to_thread(_Rewrite(self._current_image(), tuple(self.peers.values())))
+
+    def _on_rewritten(self, damaged_directory: Path | None) -> None:
+        self.is_rewriting = False
+        log.warning("the store is repaired, and the damaged files are in %s", damaged_directory)
 
     # The writer thread
 
     def _run_writer(self) -> None:
-        """Commit the queued items until the store is closed or a write fails.
+        has_failed = True
+        try:
+            self._process_queue()
+            has_failed = self._failed
+        except Exception as error:  # noqa: BLE001 - any failure must halt the node
+            self._call_on_loop(self._fail, error)
+        self._database.close_files(has_failed=has_failed)
+
+    def _process_queue(self) -> None:
+        """Process the queued items until the store is closed. Raise any error that is fatal."""
+        database = self._database
+        while (batch := self._take_batch()) or database.is_saving_snapshot:
+            try:
+                seq = self._write_batch(batch)
+            except CorruptStoreError as error:
+                self._wait_for_rewrite(error, batch)
+                continue
+            has_tasks = database.needs_checkpoint or _Task.SCAN in batch or _Task.RECLAIM in batch
+            # Report the commit before the tasks, but leave one item in flight so that the event
+            # loop does not commit inline until they are done.
+            self._report_progress(seq, batch, len(batch) - has_tasks)
+            if has_tasks:
+                try:
+                    self._run_tasks(batch)
+                except CorruptStoreError as error:
+                    self._wait_for_rewrite(error, [])
+                self._report_progress(0, [], 1)
+
+    def _take_batch(self) -> list[_Item]:
+        """Wait for work. Meanwhile, report an inline commit that blocks the event loop."""
+        has_reported = False
+        while True:
+            with self._condition:
+                if self._queue or self._stopping or self._database.is_saving_snapshot:
+                    batch = list(self._queue)
+                    self._queue.clear()
+                    return batch
+                self._condition.wait(SLOW_S)
+            is_hung = self.latency.running_s >= SLOW_S
+            if is_hung and not has_reported:
+                log.warning(
+                    "the disk that holds %s hangs: the node is blocked until a sync returns",
+                    self._database.path,
+                )
+            has_reported = is_hung
+
+    def _write_batch(self, batch: Sequence[_Item]) -> int:
+        """Make the writes of a batch durable, and return its last `seq` or 0 if it has none."""
+        writes: list[Persist | PeerIdentity] = []
+        seq = 0
+        for item in batch:
+            if isinstance(item, _Rewrite):
+                writes.clear()
+                self.latency.start()
+                self._call_on_loop(self._on_rewritten, self._database.rewrite(*item))
+                self.latency.finish(has_synced=True)
+            elif not isinstance(item, _Task):
+                writes.append(item)
+                seq = item.seq if isinstance(item, Persist) else seq
+        if writes:
+            self._commit_with_reserve(writes)
+        elif _Task.PROBE in batch or self._database.is_saving_snapshot:
+            self._try_commit([], is_retry=False)  # Neither is worth a part of the reserve.
+        return seq
+
+    def _commit_with_reserve(self, writes: Sequence[Persist | PeerIdentity]) -> None:
+        """Commit the writes, however long that takes on a full disk.
 
         If the disk is full, retry after a checkpoint, and then after freeing a growing part of the
         reserve. Once the reserve is empty, wait for space.
         """
-        blocked = False
-        space_errors = 0  # Consecutive failures for lack of space.
-        while True:
-            with self._condition:
-                while not (self._queue or self._stopping or self._snapshot_job):
-                    self._condition.wait()
-                batch = list(self._queue)
-                self._queue.clear()
-            if not batch and self._snapshot_job is None:
-                if not self._failed:
-                    self._connection.close()
-                self._commit_counter.close()
-                return
-            try:
-                if space_errors:
-                    self._checkpoint()  # This lets SQLite reuse the WAL instead of growing it.
-                writes = [item for item in batch if not isinstance(item, _Checkpoint)]
-                seq = self._commit(writes) if writes or self._snapshot_job else 0
-                space_errors = 0
-                if blocked:
-                    blocked = False
-                    _call_on_loop(self._loop, self._set_blocked, False)
-                self._charge_wal_budget(
-                    sum(_entry_bytes(item) for item in writes if isinstance(item, Persist))
-                )
-                is_saving_snapshot = self._snapshot_job is not None
-                needs_checkpoint = self._wal_budget < 0
-                # Report the commit before the checkpoint, but leave one item in flight so that the
-                # event loop does not commit inline until the checkpoint is done.
-                deferred_count = 1 if needs_checkpoint else 0
-                _call_on_loop(
-                    self._loop,
-                    self._on_thread_progress,
-                    seq,
-                    batch,
-                    is_saving_snapshot,
-                    len(batch) - deferred_count,
-                )
-                if needs_checkpoint:
-                    self._checkpoint()
-                    _call_on_loop(
-                        self._loop,
-                        self._on_thread_progress,
-                        0,
-                        [],
-                        is_saving_snapshot,
-                        deferred_count,
-                    )
-            except DiskFullError as error:
+        space_errors, is_blocked = 0, False
+        try:
+            while not self._try_commit(writes, is_retry=space_errors > 0):
                 space_errors += 1
-                with self._condition:
-                    self._queue.extendleft(reversed(batch))
                 # The amount freed doubles with each failure, up to 2**16 pages.
-                if space_errors == 1 or self._reserve.release(PAGE_BYTES << min(space_errors, 16)):
+                release_bytes = PAGE_BYTES << min(space_errors, 16)
+                if space_errors == 1 or self._database.reserve.release(release_bytes):
                     continue
+                is_blocked = True
+                self._call_on_loop(self._set_blocked, True)
                 with self._condition:
-                    if not self._stopping:
-                        blocked = True
-                        _call_on_loop(self._loop, self._set_blocked, True)
-                        self._condition.wait(SPACE_CHECK_INTERVAL_S)
-                        continue
-                _call_on_loop(self._loop, self._fail, error)  # The batch was never acknowledged.
-                self._commit_counter.close()
-                return
-            except Exception as error:  # noqa: BLE001 - any failure must halt the node
-                _call_on_loop(self._loop, self._fail, error)
-                self._commit_counter.close()
-                return
+                    if self._stopping:
+                        raise DiskFullError("the disk is full")  # Nothing was acknowledged.
+                    self._condition.wait(SPACE_CHECK_INTERVAL_S)
+        finally:
+            if is_blocked:
+                self._call_on_loop(self._set_blocked, False)
+
+    def _try_commit(self, writes: Sequence[Persist | PeerIdentity], *, is_retry: bool) -> bool:
+        """Commit the writes, or return false if the disk is full."""
+        has_synced = False
+        self.latency.start()
+        try:
+            if is_retry:
+                self._database.checkpoint()  # SQLite can then reuse the WAL instead of growing it.
+            self._database.commit(writes)
+            has_synced = True
+        except DiskFullError:
+            return False
+        finally:
+            self.latency.finish(has_synced=has_synced)
+        return True
+
+    def _run_tasks(self, batch: Sequence[_Item]) -> None:
+        database, is_scan_complete = self._database, False
+        self.latency.start()
+        try:
+            if database.needs_checkpoint:
+                database.checkpoint()
+                self._call_on_loop(self._check_space)  # A small disk can fill within a second.
+            if _Task.RECLAIM in batch and not database.is_saving_snapshot:
+                database.reclaim_space()
+            if _Task.SCAN in batch:
+                is_scan_complete = database.scan_step()
+        finally:
+            self.latency.finish(has_synced=False)
+            if _Task.SCAN in batch:
+                self._call_on_loop(self._on_scan_step, is_scan_complete)
+
+    def _wait_for_rewrite(self, error: CorruptStoreError, batch: Sequence[_Item]) -> None:
+        """Report damage, put the batch back, and wait until a `_Rewrite` is queued behind it."""
+        if any(isinstance(item, _Rewrite) for item in batch):
+            raise error  # Even the new files are damaged.
+        self._call_on_loop(self._on_damage, error)
+        with self._condition:
+            self._queue.extendleft(reversed(batch))
+            while not any(isinstance(item, _Rewrite) for item in self._queue):
+                if self._stopping:
+                    raise error
+                self._condition.wait()
+
+    def _report_progress(self, seq: int, batch: Sequence[_Item], finished_count: int) -> None:
+        is_saving = self._database.is_saving_snapshot
+        self._call_on_loop(self._on_thread_progress, seq, batch, is_saving, finished_count)
 
     def _on_thread_progress(
-        self, seq: int, batch: Sequence[object], is_saving_snapshot: bool, finished_count: int
+        self, seq: int, batch: Sequence[_Item], is_saving_snapshot: bool, finished_count: int
     ) -> None:
-        """Handle a commit or checkpoint completed by the thread. Runs on the event loop.
+        """Handle a commit or a task completed by the thread. Runs on the event loop.
 
         `seq` is 0 if no Raft write became durable.
         """
@@ -410,180 +465,12 @@ class Store:
         self._thread_is_saving = is_saving_snapshot
         self._thread_commits_left = max(0, self._thread_commits_left - 1)
         self.backlog_bytes -= sum(
-            _payload_size(item) for item in batch if isinstance(item, Persist)
+            payload_bytes(item) for item in batch if isinstance(item, Persist)
         )
         if seq:
             self._on_durable(seq)
 
-    # Committing, on either the event loop or the writer thread
-
-    def _commit(self, batch: Sequence[Persist | PeerIdentity]) -> int:
-        """Commit a batch in one transaction, and return its last `seq` or 0 if it has none.
-
-        Raises:
-            DiskFullError: The transaction was rolled back and can be retried.
-        """
-        saved_state, snapshot_job = self._state.copy(), self._snapshot_job
-        try:
-            return self._run_transaction(batch)
-        except sqlite3.Error as error:
-            if not is_out_of_space(error, self._data_dir.path / FILE_NAME):
-                raise
-            if self._connection.in_transaction:
-                self._connection.execute("ROLLBACK")
-            self._state = saved_state
-            self._snapshot_job = snapshot_job and self._start_snapshot_job(
-                snapshot_job.snapshot, snapshot_job.compact_to
-            )
-            raise DiskFullError(str(error)) from error
-
-    def _run_transaction(self, batch: Sequence[Persist | PeerIdentity]) -> int:
-        seq = 0
-        connection = self._connection
-        write = batch[0] if len(batch) == 1 else None
-        if isinstance(write, Persist) and _is_single_append(write) and self._snapshot_job is None:
-            tables.append(connection, self._state, write.entries[0])
-            self._commit_counter.record(self._state.commits)
-            return write.seq
-        connection.execute("BEGIN IMMEDIATE")
-        for item in batch:
-            if isinstance(item, PeerIdentity):
-                tables.bind_peer(connection, item)
-            else:
-                tables.apply(connection, self._state, self._defer_local_snapshot(item))
-                seq = item.seq
-        self._advance_snapshot_job()
-        self._state.save(connection)
-        connection.execute("COMMIT")
-        self._commit_counter.record(self._state.commits)
-        return seq
-
-    def _defer_local_snapshot(self, write: Persist) -> Persist:
-        """Move a local snapshot out of `write`, to be saved in steps.
-
-        This is safe because the entries that the snapshot covers are still on this disk. A snapshot
-        from the leader replaces the log, so it stays in the write and is saved immediately.
-        """
-        if write.snapshot is None:
-            return write
-        self._snapshot_job = None  # The new snapshot supersedes an unfinished one.
-        if write.truncate_from is not None or write.snapshot.index > self._state.last_index:
-            return write
-        self._snapshot_job = self._start_snapshot_job(write.snapshot, write.compact_to)
-        return msgspec.structs.replace(write, snapshot=None, compact_to=None)
-
-    def _start_snapshot_job(self, snapshot: Snapshot, compact_to: int | None) -> _SnapshotJob:
-        return _SnapshotJob(tables.snapshot_steps(self._connection, snapshot), snapshot, compact_to)
-
-    def _advance_snapshot_job(self) -> None:
-        """Save one chunk of the current snapshot. After the last chunk, compact the log."""
-        if self._snapshot_job is None:
-            return
-        self._wal_budget -= tables.SNAPSHOT_CHUNK_BYTES
-        if next(self._snapshot_job.steps, _DONE) is _DONE:
-            if self._snapshot_job.compact_to is not None:
-                tables.compact(self._connection, self._state, self._snapshot_job.compact_to)
-            self._snapshot_job = None
-
-    def _charge_wal_budget(self, entry_bytes: int) -> None:
-        """Subtract the estimated WAL growth of a commit from the budget for the next checkpoint."""
-        # Each commit rewrites at least a page of the log and the state row.
-        self._wal_budget -= 3 * PAGE_BYTES + entry_bytes
-
-    def _checkpoint(self) -> None:
-        """Copy the WAL into the database. This delays only the next write.
-
-        All nodes write the same entries, so the next checkpoint is randomized to keep them from
-        checkpointing at the same time.
-        """
-        try:
-            self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
-        except sqlite3.Error as error:
-            if not is_out_of_space(error, self._data_dir.path / FILE_NAME):
-                raise
-        self._wal_budget = CHECKPOINT_AFTER_BYTES // 2
-        self._wal_budget += secrets.randbelow(CHECKPOINT_AFTER_BYTES // 2)
-
-
-_DONE = object()  # Marks the end of a snapshot job's steps.
-
-
-class _Checkpoint:
-    """A request for the writer thread to checkpoint."""
-
-
-class _SnapshotJob(NamedTuple):
-    """A snapshot that is being saved, and the index to which the log is compacted afterward."""
-
-    steps: Iterator[None]
-    snapshot: Snapshot
-    compact_to: int | None
-
-
-def _is_single_append(write: Persist) -> bool:
-    other_fields = (write.hard_state, write.snapshot, write.truncate_from, write.compact_to)
-    return len(write.entries) == 1 and other_fields == (None, None, None, None)
-
-
-def _entry_bytes(write: Persist) -> int:
-    return sum([len(entry.payload) for entry in write.entries])
-
-
-def _payload_size(write: Persist) -> int:
-    return _entry_bytes(write) + (len(write.snapshot.data) if write.snapshot is not None else 0)
-
-
-def _call_on_loop(
-    loop: asyncio.AbstractEventLoop, callback: Callable[..., None], *args: object
-) -> None:
-    """Schedule a callback on the event loop, unless the loop is closed."""
-    if not loop.is_closed():
-        loop.call_soon_threadsafe(callback, *args)
-
-
-def _connect(file: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(file, isolation_level=None, check_same_thread=False, timeout=0)
-    try:
-        connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA synchronous = FULL")
-        connection.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync is not durable.
-        connection.execute("PRAGMA checkpoint_fullfsync = ON")
-        connection.execute("PRAGMA wal_autocheckpoint = 0")
-        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
-        connection.execute("PRAGMA temp_store = MEMORY")
-    except BaseException:
-        connection.close()
-        raise
-    return connection
-
-
-def _sync_wal(file: Path) -> None:
-    """Make a commit durable whose sync was interrupted by the death of the previous process.
-
-    SQLite reads such a commit from the page cache. The node then acknowledges its entries, so they
-    must survive a power failure.
-    """
-    wal_file = file.with_name(f"{file.name}-wal")
-    if wal_file.exists():
-        with wal_file.open("r+b") as wal:  # Windows syncs only files that are open for writing.
-            files.sync(wal.fileno())
-
-
-def _create_store(file: Path, owner: Owner, data_dir: DataDir[Identity]) -> None:
-    """Create an empty store, and write `identity.json` once the store is durable.
-
-    Files left by an interrupted first start contain nothing acknowledged and are deleted.
-    """
-    for suffix in ("", "-wal", "-shm", "-journal"):
-        files.unlink(file.with_name(file.name + suffix), missing_ok=True)
-    store_id = secrets.token_hex(16)
-    connection = _connect(file)
-    try:
-        connection.execute("BEGIN IMMEDIATE")
-        tables.create(connection, store_id)
-        connection.execute("COMMIT")
-    finally:
-        connection.close()  # Closing checkpoints, so the main file is self-contained.
-    CommitCounter.create(data_dir.path)
-    files.sync_directory(data_dir.path)
-    data_dir.claim(Identity(SERVICE, owner, store_id))
+    def _call_on_loop(self, callback: Callable[..., None], *args: object) -> None:
+        """Schedule a callback on the event loop, unless the loop is closed."""
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(callback, *args)

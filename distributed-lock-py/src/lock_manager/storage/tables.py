@@ -13,6 +13,7 @@ from __future__ import annotations
 import sqlite3
 import zlib
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from typing import Any
 
 import msgspec
@@ -104,15 +105,17 @@ class StoreState:
         )
 
 
-def create(connection: sqlite3.Connection, store_id: str) -> None:
-    """Create the tables of an empty store in the caller's transaction."""
+def create(connection: sqlite3.Connection, store_id: str) -> StoreState:
+    """Create the tables of an empty store in the caller's transaction, and return its state."""
     for statement in SCHEMA.split(";"):
         connection.execute(statement)
     connection.execute(
         "INSERT INTO identity VALUES ('store_id', ?, ?)",
         (store_id, checksum("store_id", store_id)),
     )
-    StoreState(HardState(), 1, 0, 0).save(connection)  # An empty log, and no commits so far.
+    state = StoreState(HardState(), 1, 0, 0)  # An empty log, and no commits so far.
+    state.save(connection)
+    return state
 
 
 def apply(connection: sqlite3.Connection, state: StoreState, write: Persist) -> None:
@@ -194,6 +197,13 @@ def snapshot_steps(connection: sqlite3.Connection, snapshot: Snapshot) -> Iterat
         )
 
 
+def delete_unused_chunks(connection: sqlite3.Connection) -> None:
+    """Delete the chunks that an abandoned `snapshot_steps` has left behind."""
+    connection.execute(
+        "DELETE FROM snapshot_chunks WHERE log_index NOT IN (SELECT log_index FROM snapshot)"
+    )
+
+
 def bind_peer(connection: sqlite3.Connection, peer: PeerIdentity) -> None:
     """Store the identity of the peer at a position."""
     row = (peer.position, peer.node_id, peer.store_id)
@@ -205,6 +215,23 @@ def bind_peer(connection: sqlite3.Connection, peer: PeerIdentity) -> None:
 
 def load(connection: sqlite3.Connection) -> tuple[RestoredState, StoreState]:
     """Load and verify the Raft state. Raise `CorruptStoreError` if any row is invalid."""
+    state = load_state(connection)
+    snapshot = _load_snapshot(connection)
+    entries = _load_entries(connection, state)
+    _verify_log_start(state, snapshot.index)
+    restored = RestoredState(hard_state=state.hard_state, snapshot=snapshot, entries=tuple(entries))
+    return restored, state
+
+
+def verify_structure(connection: sqlite3.Connection) -> None:
+    """Verify SQLite's own structures, such as its trees and its list of unused pages."""
+    (result,) = connection.execute("PRAGMA quick_check(1)").fetchall()[0]
+    if result != "ok":
+        raise CorruptStoreError(" ".join(str(result).split()))
+
+
+def load_state(connection: sqlite3.Connection) -> StoreState:
+    """Load and verify the `state` row, which lacks the entries that were appended singly."""
     state_rows = connection.execute(
         "SELECT term, voted_for, first_index, last_index, commits, crc FROM state"
     ).fetchall()
@@ -212,15 +239,7 @@ def load(connection: sqlite3.Connection) -> tuple[RestoredState, StoreState]:
         raise CorruptStoreError("the state row is missing")
     _verify_row(state_rows[0], "the state row")
     term, voted_for, first_index, last_index, commits, _ = state_rows[0]
-    state = StoreState(HardState(term, voted_for), first_index, last_index, commits)
-    snapshot = _load_snapshot(connection)
-    entries = _load_entries(connection, state)
-    if first_index > snapshot.index + 1:
-        raise CorruptStoreError(
-            f"the log begins at {first_index}, the snapshot ends at {snapshot.index}"
-        )
-    restored = RestoredState(hard_state=state.hard_state, snapshot=snapshot, entries=tuple(entries))
-    return restored, state
+    return StoreState(HardState(term, voted_for), first_index, last_index, commits)
 
 
 def load_store_id(connection: sqlite3.Connection) -> str:
@@ -246,14 +265,37 @@ def _verify_row(row: tuple[int | str | bytes | None, ...], description: str) -> 
         raise CorruptStoreError(f"{description} does not match its checksum")
 
 
-def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
-    rows = connection.execute(
+def _verify_log_start(state: StoreState, snapshot_index: int) -> None:
+    if state.first_index > snapshot_index + 1:
+        raise CorruptStoreError(
+            f"the log begins at {state.first_index}, the snapshot ends at {snapshot_index}"
+        )
+
+
+def _verify_entry(row: tuple[Any, ...], expected_index: int) -> None:
+    index, term, kind, payload, commits, crc = row
+    if index != expected_index:
+        raise CorruptStoreError(f"entry {expected_index} is missing")
+    is_blob = isinstance(payload, bytes)
+    if not is_blob or crc != entry_checksum(index, term, kind, payload, commits):
+        raise CorruptStoreError(f"entry {index} does not match its checksum")
+
+
+def _load_snapshot_row(connection: sqlite3.Connection) -> tuple[Any, ...] | None:
+    rows: list[tuple[Any, ...]] = connection.execute(
         "SELECT log_index, term, configuration, chunks, crc FROM snapshot"
     ).fetchall()
     if not rows:
-        return Snapshot()
+        return None
     _verify_row(rows[0], "the snapshot's row")
-    index, term, raw_configuration, chunk_count, _ = rows[0]
+    return rows[0]
+
+
+def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
+    row = _load_snapshot_row(connection)
+    if row is None:
+        return Snapshot()
+    index, term, raw_configuration, chunk_count, _ = row
     chunks = connection.execute(
         "SELECT log_index, number, data, crc FROM snapshot_chunks WHERE log_index = ?"
         " ORDER BY number",
@@ -277,12 +319,9 @@ def _load_entries(connection: sqlite3.Connection, state: StoreState) -> list[Log
     )
     entries: list[LogEntry] = []
     expected_index, last_term = state.first_index, 0
-    for index, term, kind, payload, commits, crc in rows:
-        if index != expected_index:
-            raise CorruptStoreError(f"entry {expected_index} is missing")
-        is_blob = isinstance(payload, bytes)
-        if not is_blob or crc != entry_checksum(index, term, kind, payload, commits):
-            raise CorruptStoreError(f"entry {index} does not match its checksum")
+    for row in rows:
+        _verify_entry(row, expected_index)
+        index, term, kind, payload, commits, _ = row
         if term < last_term:
             raise CorruptStoreError(f"entry {index} has a lower term than the one before it")
         if index > state.last_index:  # Appended after the state row was last written.
@@ -297,3 +336,41 @@ def _load_entries(connection: sqlite3.Connection, state: StoreState) -> list[Log
     if expected_index != state.last_index + 1:
         raise CorruptStoreError(f"entry {expected_index} is missing")
     return entries
+
+
+# Verifying in steps
+
+
+def verify_snapshot_chunk(connection: sqlite3.Connection, state: StoreState, number: int) -> bool:
+    """Verify one chunk of the stored snapshot. Return false if the snapshot has fewer chunks."""
+    index, _, _, chunk_count, _ = _load_snapshot_row(connection) or (0, 0, b"", 0, 0)
+    _verify_log_start(state, index)
+    if number >= chunk_count:
+        return False
+    chunks = connection.execute(
+        "SELECT log_index, number, data, crc FROM snapshot_chunks"
+        " WHERE log_index = ? AND number = ?",
+        (index, number),
+    ).fetchall()
+    if len(chunks) != 1:
+        raise CorruptStoreError("a part of the snapshot is missing")
+    _verify_row(chunks[0], f"part {number} of the snapshot")
+    return True
+
+
+def verify_entries(
+    connection: sqlite3.Connection, first_index: int, last_index: int, max_bytes: int
+) -> int:
+    """Verify the entries in a range until `max_bytes` are read, and return the next index."""
+    query = (
+        "SELECT log_index, term, kind, payload, commits, crc FROM entries"
+        " WHERE log_index BETWEEN ? AND ? ORDER BY log_index"
+    )
+    index = first_index
+    with closing(connection.execute(query, (first_index, last_index))) as rows:
+        while index <= last_index and max_bytes > 0:
+            if (row := rows.fetchone()) is None:
+                raise CorruptStoreError(f"entry {index} is missing")
+            _verify_entry(row, index)
+            index, max_bytes = index + 1, max_bytes - len(row[3])
+    return index

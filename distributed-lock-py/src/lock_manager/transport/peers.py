@@ -13,6 +13,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from weakref import WeakSet
 
 from aiohttp import web
 
@@ -42,6 +43,8 @@ class PeerTransport:
             recipient have been verified.
         on_link_broken: Called when a link to or from a peer breaks. The peer may still be alive.
         on_peers_unreachable: Called periodically once a peer has been unreachable for 3 seconds.
+        on_peer_rejected: Receives the handshake of a node that `admit` rejected, if that node was
+            found at a known address of its position.
         secret: The cluster secret that peers must present.
         client_ssl: The TLS context for outgoing connections.
         slow_motion: Whether to delay messages for `--classroom`.
@@ -55,6 +58,7 @@ class PeerTransport:
         on_messages: Callable[[int, Sequence[Message]], None],
         on_link_broken: Callable[[int], None],
         on_peers_unreachable: Callable[[], None],
+        on_peer_rejected: Callable[[Hello], None] = lambda _: None,
         secret: bytes | None = None,
         client_ssl: ssl.SSLContext | None = None,
         slow_motion: bool = False,
@@ -64,6 +68,10 @@ class PeerTransport:
         self._on_messages = on_messages
         self._on_link_broken = on_link_broken
         self._on_peers_unreachable = on_peers_unreachable
+        self._admit = admit
+        self._on_peer_rejected = on_peer_rejected
+        self._last_handshake: tuple[Hello, str | None] | None = None  # With the result of `admit`.
+        self._revoked_links: WeakSet[RaftLink] = WeakSet()
         self._secret = secret
         self._loop = asyncio.get_running_loop()
         self._urls: dict[int, tuple[str, ...]] = {}
@@ -76,7 +84,8 @@ class PeerTransport:
             path=LINK_PATH,
             message_type=Message,
             key_of=lambda hello: hello.position,
-            admit=lambda hello, _: admit(hello),
+            admit=self._check_handshake,
+            on_rejected=self._on_dial_rejected,
             on_batch=self._on_batch,
             on_down=self._on_down,
             secret=secret,
@@ -116,6 +125,17 @@ class PeerTransport:
         for position, candidates in addresses.items():
             self._urls[position] = tuple(f"{self._scheme}://{address}" for address in candidates)
         self._links.connect(self._urls)
+
+    def revoke_links(self, is_valid: Callable[[Hello], bool]) -> None:
+        """Close each open link whose handshake is no longer valid, and ignore its messages."""
+        for link in (*self._links.outgoing.values(), *self._links.incoming.values()):
+            if not is_valid(link.hello):
+                self._revoked_links.add(link)
+                link.stream.abort()
+
+    def has_link(self, position: int) -> bool:
+        """Return whether a link to or from the peer is open."""
+        return position in self._links.outgoing or position in self._links.incoming
 
     def _disconnect_removed(self, position: int) -> None:
         del self._removal_timers[position], self._urls[position]
@@ -171,8 +191,23 @@ class PeerTransport:
             raise ApiError(403, "Cluster secret required")  # The caller is not a peer.
         return await self._links.accept(request)
 
+    def _check_handshake(self, hello: Hello, _certificate: bytes | None) -> str | None:
+        rejection = self._admit(hello)
+        self._last_handshake = hello, rejection
+        return rejection
+
+    def _on_dial_rejected(self, position: int, reason: str) -> None:
+        """Handle a failed outgoing handshake. If `admit` rejected it, that was its last call."""
+        last_handshake, self._last_handshake = self._last_handshake, None
+        if last_handshake is not None:
+            hello, rejection = last_handshake
+            if (hello.position, rejection) == (position, reason):
+                self._on_peer_rejected(hello)
+
     def _on_batch(self, link: RaftLink, messages: Sequence[Message]) -> None:
         """Pass on a peer's messages, or close the link if any has a wrong sender or recipient."""
+        if link in self._revoked_links:
+            return
         for message in messages:
             if message.sender != link.key or message.to != self._me.position:
                 log.error(

@@ -58,6 +58,9 @@ class NoPeers:
     def connect(self, addresses: Any) -> None:
         assert not addresses
 
+    def revoke_links(self, is_valid: Any) -> None:
+        pass
+
 
 class SingleNode:
     """A node with its store, which records every batch that it applies."""

@@ -414,4 +414,7 @@ def test_joining_node_is_not_removed_by_earlier_configuration(old_store: str) ->
     assert commit_configuration(11, Configuration((*others, Member(node_id=3, voter=False)))) == [
         True
     ]
-    assert commit_configuration(12, Configuration(others)) == [False]
+    # That learner may have been an earlier store of this node.
+    assert commit_configuration(12, Configuration(others)) == [True]
+    assert commit_configuration(13, Configuration((*others, core.state.config.me))) == [True]
+    assert commit_configuration(14, Configuration(others)) == [False]

@@ -17,6 +17,9 @@ waiter with a value, and its log has a hold with a minimum hold time.
 `fourth-format.zip` contains a single node whose tokens were raised. Its snapshot records that ann
 has released a lock since. Its log revokes a hold of bob.
 
+`fifth-format.zip` contains a single node whose `identity.json` has a checksum, and whose database
+uses `auto_vacuum`. Its log grants ann the lock `a`.
+
 Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
@@ -240,3 +243,12 @@ async def test_fourth_format_is_readable(tmp_path: Path) -> None:
     keepalives = [Keepalive(client) for client in ("ann", "bob", "cid")]
     outcomes = machine.apply(machine.applied_index + 1, Batch(machine.now_ms, keepalives))
     assert outcomes.replies == [Renewed(0), Renewed(0, ("revoked",)), LeaseLost(())]
+
+
+async def test_fifth_format_is_readable(tmp_path: Path) -> None:
+    shutil.unpack_archive(FIXTURES / "fifth-format.zip", tmp_path)
+    store, machine = open_store(tmp_path / "node1"), LockMachine()
+    for index, batch in enumerate(batches(store.restored), 1):
+        machine.apply(index, batch)
+    await store.close()
+    assert describe_holds(machine) == [("a", "ann", "", False)]

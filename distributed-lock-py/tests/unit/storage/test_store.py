@@ -24,7 +24,7 @@ from lock_manager.core.raft import (
     RestoredState,
     Snapshot,
 )
-from lock_manager.storage import CorruptStoreError, Store, StoreError, StoreFailedError
+from lock_manager.storage import CorruptStoreError, Store, StoreError, StoreFailedError, loading
 from lock_manager.storage import store as store_module
 from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.disk_reserve import DiskFullError
@@ -99,7 +99,7 @@ async def test_commits_of_a_killed_process_are_synced_before_use(
     )
     await store.close()
     synced = []
-    monkeypatch.setattr(store_module.files, "sync", lambda fd: synced.append(os.fstat(fd)))
+    monkeypatch.setattr(loading.files, "sync", lambda fd: synced.append(os.fstat(fd)))
     store = Store.open(killed, OWNER)
     assert len(store.restored.entries) == 8
     wal = (killed / "raft.sqlite3-wal").stat()
@@ -115,7 +115,7 @@ async def test_queued_writes_share_one_transaction(tmp_path: Path) -> None:
         nonlocal commit_count
         commit_count += statement == "COMMIT"
 
-    store._connection.set_trace_callback(count_commits)
+    store._database.connection.set_trace_callback(count_commits)
     for seq in range(1, 501):  # These queue up, because the writer has not started.
         store.submit(Persist(seq=seq, entries=(entry(seq, 1),)))
     await submit_and_wait(store, [Persist(seq=501, entries=(entry(501, 1),))])
@@ -146,18 +146,20 @@ async def test_event_loop_does_not_use_the_database_during_close(tmp_path: Path)
 async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None:
     store = Store.open(tmp_path / "live", OWNER)
     entries = tuple(entry(i, 1) for i in range(1, 21))
-    store._commit([Persist(seq=1, hard_state=HardState(1, 1), entries=entries)])
-    store._commit([Persist(seq=2, snapshot=Snapshot(5, 1, MEMBERS, b"old"), compact_to=5)])
-    while store._snapshot_job is not None:
-        store._commit([])
+    store._database.commit([Persist(seq=1, hard_state=HardState(1, 1), entries=entries)])
+    store._database.commit([Persist(seq=2, snapshot=Snapshot(5, 1, MEMBERS, b"old"), compact_to=5)])
+    while store._database.is_saving_snapshot:
+        store._database.commit([])
     large_snapshot = Snapshot(15, 1, MEMBERS, os.urandom(5 << 20))
     snapshot_indexes = []
     step = 0
-    store._commit([Persist(seq=3, snapshot=large_snapshot, compact_to=15, entries=(entry(21, 1),))])
-    while store._snapshot_job is not None:
+    store._database.commit(
+        [Persist(seq=3, snapshot=large_snapshot, compact_to=15, entries=(entry(21, 1),))]
+    )
+    while store._database.is_saving_snapshot:
         step += 1
         # Other writes continue. After a crash at any step, one of the two snapshots is complete.
-        store._commit([Persist(seq=3 + step, entries=(entry(21 + step, 1),))])
+        store._database.commit([Persist(seq=3 + step, entries=(entry(21 + step, 1),))])
         shutil.copytree(tmp_path / "live", tmp_path / str(step))
         copy = await asyncio.to_thread(Store.open, tmp_path / str(step), OWNER)
         restored = copy.restored
@@ -177,11 +179,11 @@ async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None
 async def test_newer_snapshot_supersedes_unfinished_one(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     entries = tuple(entry(i, 1) for i in range(1, 21))
-    store._commit([Persist(seq=1, entries=entries)])
+    store._database.commit([Persist(seq=1, entries=entries)])
     older_snapshot = Snapshot(5, 1, MEMBERS, os.urandom(4 << 20))
     newer_snapshot = Snapshot(12, 1, MEMBERS, os.urandom(3 << 20))
-    store._commit([Persist(seq=2, snapshot=older_snapshot, compact_to=5)])
-    store._commit([])
+    store._database.commit([Persist(seq=2, snapshot=older_snapshot, compact_to=5)])
+    store._database.commit([])
     await submit_and_wait(store, [Persist(seq=3, snapshot=newer_snapshot, compact_to=12)])
     await store.close()
     reopened = Store.open(tmp_path, OWNER)
@@ -205,7 +207,7 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
 ) -> None:
     store = Store.open(tmp_path, OWNER)
     durable_seqs: asyncio.Queue[int] = asyncio.Queue()
-    commit = store._commit
+    commit = store._database.commit
     ran_inline: list[bool] = []
     is_slow = False
 
@@ -215,7 +217,7 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
             time.sleep(0.005)  # Simulate the disk's latency.
         return commit(batch)
 
-    monkeypatch.setattr(store, "_commit", slow_commit)
+    monkeypatch.setattr(store._database, "commit", slow_commit)
     monkeypatch.setattr(store_module, "LEADER_SLOW_COMMIT_S", 0.002)
     store.start(durable_seqs.put_nowait, pytest.fail)
     seq = 0
@@ -268,7 +270,7 @@ async def test_failed_commit_is_reported_once_and_stops_all_writes(
         report_received.set()
 
     store.start(record, record)
-    connection = store._connection
+    connection = store._database.connection
 
     class FailingConnection:
         """A connection whose statement fails once and then appears to succeed, like a bad fsync."""
@@ -285,7 +287,7 @@ async def test_failed_commit_is_reported_once_and_stops_all_writes(
         def executemany(self, statement: str, rows: Iterable[object]) -> sqlite3.Cursor:
             return connection.executemany(statement, rows)  # type: ignore[arg-type]
 
-    store._connection = FailingConnection()  # type: ignore[assignment]
+    store._database.connection = FailingConnection()  # type: ignore[assignment]
     store.submit(write)
     async with asyncio.timeout(20):
         await report_received.wait()
@@ -296,7 +298,7 @@ async def test_failed_commit_is_reported_once_and_stops_all_writes(
     store.bind_peer(PeerIdentity(2, "node2", "abc"))
     await store.close()
     await asyncio.sleep(0)  # Run any callbacks that the thread has scheduled.
-    assert store._state.hard_state == HardState()
+    assert store._database.state.hard_state == HardState()
     connection.close()
     assert len(reports) == 1
 
@@ -330,18 +332,20 @@ async def test_full_disk_blocks_writes_until_space_is_available(
     failures: list[StoreFailedError] = []
     full_reports: list[bool] = []
     store.start(durable_seqs.append, failures.append, full_reports.append)
-    pages = store._connection.execute("PRAGMA page_count").fetchone()[0]
-    extra_pages, commit = 0, store._commit
+    pages = store._database.connection.execute("PRAGMA page_count").fetchone()[0]
+    extra_pages, commit = 0, store._database.commit
 
     def commit_with_limit(batch: list[Persist]) -> int:
         """Set the page limit in the committing thread, and then commit.
 
         Setting the limit from another thread would disrupt a checkpoint.
         """
-        store._connection.execute(f"PRAGMA max_page_count = {pages + extra_pages}").fetchall()
+        store._database.connection.execute(
+            f"PRAGMA max_page_count = {pages + extra_pages}"
+        ).fetchall()
         return commit(batch)
 
-    monkeypatch.setattr(store, "_commit", commit_with_limit)
+    monkeypatch.setattr(store._database, "commit", commit_with_limit)
     writes = [
         Persist(seq=1, hard_state=HardState(1, 1), entries=(entry(1, 1, 50_000),)),
         Persist(seq=2, entries=(entry(2, 1),)),
@@ -377,7 +381,7 @@ async def test_full_disk_triggers_checkpoint_and_then_uses_reserve(
 ) -> None:
     monkeypatch.setattr(store_module, "SPACE_CHECK_INTERVAL_S", 3600)
     store = Store.open(tmp_path, OWNER)
-    reserve, commit = tmp_path / "reserve", store._commit
+    reserve, commit = tmp_path / "reserve", store._database.commit
     reserve_sizes: list[int] = []  # Recorded at each checkpoint.
 
     def commit_if_reserve_was_used(batch: list[Persist]) -> int:
@@ -385,8 +389,10 @@ async def test_full_disk_triggers_checkpoint_and_then_uses_reserve(
             raise DiskFullError
         return commit(batch)
 
-    monkeypatch.setattr(store, "_commit", commit_if_reserve_was_used)
-    monkeypatch.setattr(store, "_checkpoint", lambda: reserve_sizes.append(reserve.stat().st_size))
+    monkeypatch.setattr(store._database, "commit", commit_if_reserve_was_used)
+    monkeypatch.setattr(
+        store._database, "checkpoint", lambda: reserve_sizes.append(reserve.stat().st_size)
+    )
     await submit_and_wait(store, [Persist(seq=1, entries=(entry(1, 1),))])
     await store.close()
     assert [reserve_sizes[0] - size for size in reserve_sizes] == [0, 16 << 10]
@@ -397,7 +403,7 @@ def test_full_disk_at_startup_is_not_reported_as_corruption(
 ) -> None:
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE
-    monkeypatch.setattr(store_module, "_connect", Mock(side_effect=error))
+    monkeypatch.setattr(loading, "connect", Mock(side_effect=error))
     with pytest.raises(StoreError, match="is the disk full") as raised:
         Store.open(tmp_path, OWNER)
     assert not isinstance(raised.value, CorruptStoreError)
@@ -439,13 +445,6 @@ def test_missing_database_is_reported_as_corruption(tmp_path: Path) -> None:
         Store.open(tmp_path, OWNER)
 
 
-def test_interrupted_first_start_is_discarded(tmp_path: Path) -> None:
-    (tmp_path / "raft.sqlite3").write_bytes(b"half a file")
-    store = Store.open(tmp_path, OWNER)
-    assert store.restored == RestoredState()
-    asyncio.run(store.close())
-
-
 # Corruption
 
 
@@ -473,9 +472,9 @@ async def create_crashed_store(path: Path, *, checkpointed: bool) -> None:
     """Create a data directory as `kill -9` leaves it, with one transaction per write."""
     store = Store.open(path / "live", OWNER)
     for write in small_writes():
-        store._commit([write])
+        store._database.commit([write])
     if checkpointed:
-        store._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        store._database.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     shutil.copytree(path / "live", path / "killed")
     await store.close()
 
@@ -549,7 +548,7 @@ async def test_outdated_commit_count_is_accepted(tmp_path: Path) -> None:
 
 def test_every_commit_is_fsynced(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
-    (synchronous,) = store._connection.execute("PRAGMA synchronous").fetchone()
-    (journal,) = store._connection.execute("PRAGMA journal_mode").fetchone()
+    (synchronous,) = store._database.connection.execute("PRAGMA synchronous").fetchone()
+    (journal,) = store._database.connection.execute("PRAGMA journal_mode").fetchone()
     asyncio.run(store.close())
     assert (synchronous, journal) == (2, "wal")  # 2 is FULL, which syncs the WAL on every commit.

@@ -41,7 +41,7 @@ def on_configuration_committed(state: RaftState) -> None:
     # A node that was never a member has not been removed. It has just not received the entry that
     # adds it yet.
     was_removed = state.was_member and not is_member
-    state.was_member = is_member
+    state.was_member = is_member and (state.was_member or state.is_recorded(configuration))
     state.notifications.append(
         ConfigurationCommitted(state.members.index, configuration, not was_removed)
     )

@@ -16,7 +16,7 @@ from lock_manager.core.raft.tracker import Progress
 REMOVAL_NOTICE_TIMEOUTS = 10
 
 
-def _check_can_change(state: RaftState) -> LeaderState | Rejected:
+def check_can_change(state: RaftState) -> LeaderState | Rejected:
     """Return the leader state if a configuration change is allowed now, or else a rejection."""
     leader_state = state.leader_state
     if leader_state is None:
@@ -30,7 +30,7 @@ def _check_can_change(state: RaftState) -> LeaderState | Rejected:
     return leader_state
 
 
-def _append_configuration(
+def append_configuration(
     state: RaftState, leader_state: LeaderState, configuration: Configuration
 ) -> Accepted:
     """Append a configuration, which takes effect immediately."""
@@ -49,8 +49,8 @@ def promote_caught_up(state: RaftState, leader_state: LeaderState) -> None:
     for member in configuration.members:
         if member.promote and member.node_id in leader_state.peers:
             caught_up = leader_state.peers[member.node_id].match_index >= state.commit_index
-            if caught_up and not isinstance(_check_can_change(state), Rejected):
-                _append_configuration(
+            if caught_up and not isinstance(check_can_change(state), Rejected):
+                append_configuration(
                     state, leader_state, membership.with_promoted(configuration, member.node_id)
                 )
                 return
@@ -87,33 +87,29 @@ def drop_removed_peers(state: RaftState, leader_state: LeaderState) -> None:
 
 def add(state: RaftState, member: Member) -> Accepted | Rejected:
     """Add a learner. If `member.voter` is set, it is promoted once it has caught up."""
-    leader_state = _check_can_change(state)
+    leader_state = check_can_change(state)
     if isinstance(leader_state, Rejected):
         return leader_state
     configuration = state.members.configuration
     if configuration.get(member.node_id) is not None:
         return Rejected(RejectReason.ALREADY_MEMBER)
-    return _append_configuration(
-        state, leader_state, membership.with_learner(configuration, member)
-    )
+    return append_configuration(state, leader_state, membership.with_learner(configuration, member))
 
 
 def update(state: RaftState, member: Member) -> Accepted | Rejected:
     """Change a member's name, store ID and addresses, but not its voting status."""
-    leader_state = _check_can_change(state)
+    leader_state = check_can_change(state)
     if isinstance(leader_state, Rejected):
         return leader_state
     configuration = state.members.configuration
     if configuration.get(member.node_id) is None:
         return Rejected(RejectReason.UNKNOWN_MEMBER)
-    return _append_configuration(
-        state, leader_state, membership.with_updated(configuration, member)
-    )
+    return append_configuration(state, leader_state, membership.with_updated(configuration, member))
 
 
 def remove(state: RaftState, node_id: int) -> Accepted | Rejected:
     """Remove a voter or a learner. The leader may remove itself unless it is the last voter."""
-    leader_state = _check_can_change(state)
+    leader_state = check_can_change(state)
     if isinstance(leader_state, Rejected):
         return leader_state
     configuration = state.members.configuration
@@ -121,7 +117,7 @@ def remove(state: RaftState, node_id: int) -> Accepted | Rejected:
         return Rejected(RejectReason.UNKNOWN_MEMBER)
     if state.members.voters == {node_id}:
         return Rejected(RejectReason.LAST_VOTER)
-    return _append_configuration(state, leader_state, membership.without(configuration, node_id))
+    return append_configuration(state, leader_state, membership.without(configuration, node_id))
 
 
 def force_remove(state: RaftState, lost: frozenset[int]) -> Rejected | None:
@@ -152,4 +148,4 @@ def force_remove(state: RaftState, lost: frozenset[int]) -> Rejected | None:
 def append_forced_configuration(state: RaftState, leader_state: LeaderState) -> None:
     """Append the configuration from `force_remove`, if it was used to win this election."""
     if state.members.forced:
-        _append_configuration(state, leader_state, state.members.configuration)
+        append_configuration(state, leader_state, state.members.configuration)

@@ -12,6 +12,7 @@ from lock_manager.core.raft import (
     follower,
     quorum,
     read_index,
+    repair,
     replication,
     roles,
     snapshot_receiver,
@@ -25,6 +26,7 @@ from lock_manager.core.raft.messages import (
     BootstrapOffer,
     BootstrapStatus,
     Configuration,
+    HardState,
     InstallSnapshot,
     LogEntry,
     Member,
@@ -38,7 +40,7 @@ from lock_manager.core.raft.messages import (
 from lock_manager.core.raft.roles import RoleEvent
 from lock_manager.core.raft.safety import SafetyCheck
 from lock_manager.core.raft.settings import RaftConfig, RestoredState
-from lock_manager.core.raft.state import LeaderState, RaftState
+from lock_manager.core.raft.state import DiskState, LeaderState, RaftState
 from lock_manager.core.raft.tracker import PeerProgress, PeerState
 
 
@@ -123,7 +125,7 @@ class RaftCore:
                 bootstrap.tick(state, state.bootstrap_state)
             return
         if leader_state is None:
-            if state.now_ms >= state.election_deadline:
+            if state.now_ms >= state.campaign_deadline:
                 election.campaign(state)
             return
         if state.config.check_quorum and self._has_lost_quorum(leader_state):
@@ -254,6 +256,15 @@ class RaftCore:
         self.has_effects = True
         return confchange.remove(self.state, node_id)
 
+    def replace_store(self, node_id: int, store_id: str) -> Accepted | Rejected:
+        """Take the next step toward giving a member that has lost its data the store `store_id`."""
+        self.has_effects = True
+        return repair.replace_store(self.state, node_id, store_id)
+
+    def report_disk(self, *, current_ms: int, recent_ms: int, is_full: bool) -> None:
+        """Record the state of this node's disk. This may change `next_deadline_ms`."""
+        self.state.disk = DiskState(current_ms, recent_ms, is_full)
+
     def force_remove(self, lost: frozenset[int], now_ms: int) -> Rejected | None:
         """Drop voters that an operator has declared permanently lost, and start an election.
 
@@ -352,7 +363,7 @@ class RaftCore:
             return state.bootstrap_state.deadline
         leader_state = state.leader_state
         if leader_state is None:
-            return state.election_deadline
+            return state.campaign_deadline
         if leader_state.transfer_target is not None:
             return min(leader_state.heartbeat_deadline, leader_state.transfer_deadline)
         if leader_state.pacing_deadline is not None:
@@ -368,6 +379,11 @@ class RaftCore:
     def is_leader(self) -> bool:
         """Whether this node is the leader."""
         return self.state.leader_state is not None
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this node, with its current store, is a voter."""
+        return self.state.is_voter
 
     @property
     def term(self) -> int:
@@ -432,6 +448,18 @@ class RaftCore:
             and self.state.leader_state.transfer_target is not None
         )
 
+    def image(self) -> RestoredState:
+        """Return what the store will contain once all writes so far are durable.
+
+        The caller must have drained the core.
+        """
+        state = self.state
+        return RestoredState(
+            hard_state=HardState(state.term, state.voted_for),
+            snapshot=state.log.snapshot,
+            entries=tuple(state.log.entries),
+        )
+
     def entry_term(self, index: int) -> int | None:
         """Return the term of an entry, or `None` if it is compacted or not in the log."""
         return self.state.log.term_at(index)
@@ -456,6 +484,8 @@ class RaftCore:
                 match_index=progress.match_index,
                 next_index=progress.next_index,
                 silent_ms=max(0, self.state.now_ms - progress.last_contact_ms),
+                disk_ms=progress.disk_ms,
+                is_disk_full=progress.is_disk_full,
             )
             for peer, progress in leader_state.peers.items()
         ]

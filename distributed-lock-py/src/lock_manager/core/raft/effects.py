@@ -297,6 +297,7 @@ class RejectReason(StrEnum):
     UNKNOWN_MEMBER = "unknown_member"
     ALREADY_MEMBER = "already_member"
     LAST_VOTER = "last_voter"
+    NO_MAJORITY = "no_majority"  # Too few other voters are responsive to repair a member.
     HAS_LEADER = "has_leader"  # Recovery is unnecessary because a majority exists.
 
 

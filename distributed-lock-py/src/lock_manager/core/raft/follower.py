@@ -108,6 +108,8 @@ def acknowledge(state: RaftState, *, force: bool) -> None:
             success=True,
             match_index=durable_index,
             read_round=follower_state.latest_read_round,
+            disk_ms=state.disk.recent_ms,
+            is_disk_full=state.disk.is_full,
         )
     )
 

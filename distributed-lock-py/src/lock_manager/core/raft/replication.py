@@ -219,6 +219,7 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
     progress.record_contact(state.now_ms)
     read_index.on_round(state, leader_state, progress, reply.read_round)
     if reply.success:
+        progress.disk_ms, progress.is_disk_full = reply.disk_ms, reply.is_disk_full
         if progress.record_match(reply.match_index):
             progress.match_order = leader_state.ack_count = leader_state.ack_count + 1
             if reply.match_index > state.commit_index:

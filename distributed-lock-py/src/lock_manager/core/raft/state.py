@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from lock_manager.core.raft.effects import Notification, ReadReady, Role
 from lock_manager.core.raft.log import RaftLog
@@ -24,6 +25,14 @@ from lock_manager.core.raft.messages import (
 )
 from lock_manager.core.raft.settings import RaftConfig, RestoredState
 from lock_manager.core.raft.tracker import Progress
+
+
+class DiskState(NamedTuple):
+    """The node's latest report on its own disk. A latency of 0 means that it is negligible."""
+
+    current_ms: int = 0  # How long the running or the last write has taken.
+    recent_ms: int = 0  # The highest latency since the disk last recovered.
+    is_full: bool = False
 
 
 class ReadRound:
@@ -155,6 +164,7 @@ class RaftState:
         "config",
         "deferred",
         "delivered_index",
+        "disk",
         "election_deadline",
         "follower_state",
         "hard_state_seq",
@@ -205,7 +215,8 @@ class RaftState:
         self.members = ConfigurationHistory(bootstrap, restored.snapshot, self.log.entries)
 
         # Whether this node belongs to the last committed configuration.
-        self.was_member = self.is_member(self.members.configuration)
+        self.was_member = self.is_recorded(self.members.configuration)
+        self.disk = DiskState()
 
         # The highest term that this node has seen (`currentTerm`). It never decreases.
         self.term = restored.hard_state.term
@@ -230,7 +241,7 @@ class RaftState:
         self.votes: dict[int, bool] = {}
         self.leader_state: LeaderState | None = None  # Set if and only if `role` is LEADER.
         self.follower_state = FollowerState(self.commit_index)  # Unused on a leader.
-        self.election_deadline = 0  # When the next campaign starts. Unused on a leader.
+        self.election_deadline = 0  # When the election timer fires. Unused on a leader.
         self.reset_election_timer()
 
         # Effects collected for the next drain.
@@ -299,10 +310,31 @@ class RaftState:
         me = self.config.me
         return member is not None and (me is None or member.store_id in ("", me.store_id))
 
+    def is_recorded(self, configuration: Configuration) -> bool:
+        """Like `is_member`, but false if the configuration has no store ID for this node yet.
+
+        A node that replays the log finds such configurations from the time of an earlier store.
+        """
+        member = configuration.get(self.me)
+        me = self.config.me
+        return member is not None and (me is None or member.store_id == me.store_id)
+
     @property
     def is_voter(self) -> bool:
-        """Whether this node is a voter in the current configuration."""
-        return self.me in self.members.voters
+        """Whether this node, with its current store, is a voter in the current configuration."""
+        return self.me in self.members.voters and self.is_member(self.members.configuration)
+
+    @property
+    def campaign_deadline(self) -> int:
+        """When the next campaign starts: `election_deadline`, postponed if the disk is slow.
+
+        An election needs a sync on the candidate and then one on each voter, and each may have to
+        wait for an earlier sync. Without the delay, every election on slow disks would be
+        interrupted by the next one. The delay also keeps a node with a hung disk from campaigning,
+        and a node whose sync has blocked its event loop from blaming the leader for the silence.
+        """
+        sync_count = 4 if self.role is Role.CANDIDATE else 2
+        return self.election_deadline + sync_count * self.disk.current_ms
 
     @property
     def committed_in_term(self) -> bool:

@@ -37,6 +37,8 @@ class PeerProgress(msgspec.Struct, frozen=True, kw_only=True):
     match_index: int
     next_index: int
     silent_ms: int  # The time since the peer's last reply.
+    disk_ms: int  # See `Progress`.
+    is_disk_full: bool
 
 
 class Progress:
@@ -47,9 +49,11 @@ class Progress:
         "chunk_offset",
         "chunk_sent",
         "disconnected",
+        "disk_ms",
         "indexes_at_last_send",
         "inflight",
         "inflight_bytes",
+        "is_disk_full",
         "last_contact_ms",
         "last_entries_ms",
         "match_index",
@@ -77,6 +81,9 @@ class Progress:
         # peer a full timeout.
         self.last_contact_ms = now_ms
         self.disconnected = False  # Whether the connection broke after the last reply.
+        # The peer's last report of its disk's recent latency, and of whether the disk is full.
+        self.disk_ms = 0
+        self.is_disk_full = False
         self.probe_sent = False  # In PROBE, whether a message with entries is awaiting a reply.
         # The leader's last index and commit index at the time of the last message to this peer.
         self.indexes_at_last_send = (0, 0)

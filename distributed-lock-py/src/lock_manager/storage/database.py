@@ -1,0 +1,300 @@
+"""The blocking operations on an open store: commits, checkpoints, scans and repairs."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import secrets
+import shutil
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from lock_manager.core.peer_registry import PeerIdentity
+from lock_manager.core.raft import Persist, RestoredState
+from lock_manager.storage import directory, tables
+from lock_manager.storage.commit_counter import CommitCounter
+from lock_manager.storage.directory import DATABASE_FILE, WAL_FILE
+from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve, is_out_of_space
+from lock_manager.storage.errors import CorruptStoreError
+from lock_manager.storage.identity import Identity
+from lock_manager.storage.loading import VALUE_ERRORS, connect, stage_store
+from lock_manager.storage.scan import Scanner
+from lock_manager.vendor.nodekit.system.data_dir import DataDir
+
+log = logging.getLogger(__name__)
+
+# A checkpoint lets SQLite overwrite the WAL from the start. While the WAL is still growing, each
+# sync also needs a file system journal commit and takes twice as long, so this limit is small. It
+# is not smaller because a checkpoint costs two extra syncs.
+CHECKPOINT_AFTER_BYTES = 4 << 20
+WAL_CAPACITY_DIVISOR = 32  # On a small disk, the limit is this fraction of its capacity instead.
+PAGE_BYTES = 4096
+VACUUM_STEP_PAGES = 64  # Each step copies up to this many pages through the WAL.
+_READ_ERROR_CODES = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ)
+_DONE = object()  # Marks the end of a snapshot job's steps.
+
+
+class _SnapshotJob(NamedTuple):
+    """A snapshot that is being saved, and the index to which the log is compacted afterward."""
+
+    steps: Iterator[None]
+    compact_to: int | None
+
+
+class Database:
+    """The open files of a store. Only one thread at a time may call its methods.
+
+    Attributes:
+        path: The data directory.
+        identity: The contents of `identity.json`.
+        reserve: The free space and the reserve file of the disk.
+        connection: The only connection to the database.
+        state: The state after the last commit.
+    """
+
+    def __init__(
+        self, data_dir: DataDir[Identity], identity: Identity, state: tables.StoreState
+    ) -> None:
+        self.path = data_dir.path
+        self.identity = identity
+        self.reserve = DiskReserve(self.path)
+        self._data_dir = data_dir
+        wal_share = shutil.disk_usage(self.path).total // WAL_CAPACITY_DIVISOR
+        self._wal_limit = min(CHECKPOINT_AFTER_BYTES, wal_share or CHECKPOINT_AFTER_BYTES)
+        self._connect(state)
+
+    def _connect(self, state: tables.StoreState) -> None:
+        self.state = state
+        self._wal_budget = self._wal_limit  # Bytes left until the next checkpoint.
+        self._snapshot_job: _SnapshotJob | None = None
+        # Whether an abandoned snapshot may have left chunks, which the next transaction deletes.
+        self._has_unused_chunks = True
+        with ExitStack() as cleanup:
+            self._commit_counter = CommitCounter(self.path)
+            cleanup.callback(self._commit_counter.close)
+            self.connection = connect(self.path / DATABASE_FILE)
+            cleanup.callback(self.connection.close)
+            self._measure()
+            self._scanner = Scanner(self.path, self.identity, self.connection, lambda: self.state)
+            cleanup.pop_all()
+
+    def close_files(self, *, has_failed: bool = False) -> None:
+        """Close the files. After a failure, SQLite's stay open, because closing them writes."""
+        if not has_failed:
+            self.connection.close()
+        self._commit_counter.close()
+        self._scanner.close()
+
+    def unlock(self) -> None:
+        """Release the data directory."""
+        self._data_dir.close()
+
+    # Committing
+
+    @property
+    def is_saving_snapshot(self) -> bool:
+        """Whether further commits are needed to complete a snapshot."""
+        return self._snapshot_job is not None
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether the WAL has grown enough for a checkpoint."""
+        return self._wal_budget < 0
+
+    def commit(self, batch: Sequence[Persist | PeerIdentity]) -> int:
+        """Commit a batch in one transaction, and return its last `seq` or 0 if it has none.
+
+        A failed transaction abandons the snapshot that is being saved. The entries that the
+        snapshot covers are still stored, and a snapshot that does not fit must not block releases.
+
+        Raises:
+            DiskFullError: The transaction was rolled back and can be retried.
+            CorruptStoreError: The transaction was rolled back because the database is damaged.
+        """
+        saved_state = self.state.copy()
+        try:
+            return self._run_transaction(batch)
+        except sqlite3.Error as error:
+            is_full = is_out_of_space(error, self.path / DATABASE_FILE)
+            if not is_full and not _is_damage(error):
+                raise
+            if self.connection.in_transaction:
+                self.connection.execute("ROLLBACK")
+            self.state, self._snapshot_job, self._has_unused_chunks = saved_state, None, True
+            raise (DiskFullError if is_full else CorruptStoreError)(str(error)) from error
+
+    def _run_transaction(self, batch: Sequence[Persist | PeerIdentity]) -> int:
+        seq = 0
+        connection = self.connection
+        self._wal_budget -= 3 * PAGE_BYTES  # A commit rewrites a page of the log and the state row.
+        write = batch[0] if len(batch) == 1 else None
+        if isinstance(write, Persist) and _is_single_append(write) and self._snapshot_job is None:
+            tables.append(connection, self.state, write.entries[0])
+            self._commit_counter.record(self.state.commits)
+            self._wal_budget -= len(write.entries[0].payload)
+            return write.seq
+        connection.execute("BEGIN IMMEDIATE")
+        if self._has_unused_chunks:
+            tables.delete_unused_chunks(connection)
+            self._has_unused_chunks = False
+        for item in batch:
+            if isinstance(item, PeerIdentity):
+                tables.bind_peer(connection, item)
+            else:
+                item = self._defer_local_snapshot(item)
+                tables.apply(connection, self.state, item)
+                self._wal_budget -= payload_bytes(item)
+                seq = item.seq
+        self._advance_snapshot_job()
+        self.state.save(connection)
+        connection.execute("COMMIT")
+        self._commit_counter.record(self.state.commits)
+        return seq
+
+    def _defer_local_snapshot(self, write: Persist) -> Persist:
+        """Move a local snapshot out of `write`, to be saved in steps if it fits on the disk.
+
+        This is safe because the entries that the snapshot covers are still on this disk. A snapshot
+        from the leader replaces the log, so it stays in the write and is saved immediately.
+        """
+        if write.snapshot is None:
+            return write
+        self._snapshot_job = None  # The new snapshot supersedes an unfinished one.
+        if write.truncate_from is not None or write.snapshot.index > self.state.last_index:
+            return write
+        room_bytes = self._free_page_bytes() + shutil.disk_usage(self.path).free
+        size = len(write.snapshot.data)
+        if size + min(size, tables.SNAPSHOT_CHUNK_BYTES) <= room_bytes:  # The WAL holds one chunk.
+            steps = tables.snapshot_steps(self.connection, write.snapshot)
+            self._snapshot_job = _SnapshotJob(steps, write.compact_to)
+        return msgspec.structs.replace(write, snapshot=None, compact_to=None)
+
+    def _advance_snapshot_job(self) -> None:
+        """Save one chunk of the current snapshot. After the last chunk, compact the log."""
+        if self._snapshot_job is None:
+            return
+        self._wal_budget -= tables.SNAPSHOT_CHUNK_BYTES
+        if next(self._snapshot_job.steps, _DONE) is _DONE:
+            if self._snapshot_job.compact_to is not None:
+                tables.compact(self.connection, self.state, self._snapshot_job.compact_to)
+            self._snapshot_job = None
+            self._measure()
+
+    def checkpoint(self, *, truncates_wal: bool = False) -> None:
+        """Copy the WAL into the database. This delays only the next write.
+
+        All nodes write the same entries, so the next checkpoint is randomized to keep them from
+        checkpointing at the same time.
+        """
+        mode = "TRUNCATE" if truncates_wal else "PASSIVE"
+        with self._optional_work():
+            self.connection.execute(f"PRAGMA wal_checkpoint({mode})")
+            self._measure()
+        self._wal_budget = self._wal_limit // 2 + secrets.randbelow(self._wal_limit // 2)
+
+    @contextmanager
+    def _optional_work(self) -> Iterator[None]:
+        """Skip the rest of the block if the disk is full. Raise `CorruptStoreError` for damage."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            if _is_damage(error):
+                raise CorruptStoreError(str(error)) from error
+            if not is_out_of_space(error, self.path / DATABASE_FILE):
+                raise
+
+    # Disk space
+
+    def _read_pragma(self, name: str) -> int:
+        return int(self.connection.execute(f"PRAGMA {name}").fetchall()[0][0])
+
+    def _free_page_bytes(self) -> int:
+        return self._read_pragma("freelist_count") * PAGE_BYTES
+
+    def _measure(self) -> None:
+        """Update the size of the stored data, unless it includes a partial snapshot."""
+        if self._snapshot_job is None:
+            file_bytes = self._read_pragma("page_count") * PAGE_BYTES
+            self.reserve.data_bytes = file_bytes - self._free_page_bytes()
+
+    def reclaim_space(self) -> None:
+        """Return unused pages and the WAL to the file system, if the disk is then no longer full.
+
+        Otherwise the store keeps that space for its own writes, because another program that is
+        filling the disk would take it.
+        """
+        wal_file = self.path / WAL_FILE
+        free_bytes = shutil.disk_usage(self.path).free
+        free_bytes += wal_file.stat().st_size if wal_file.is_file() else 0
+        with self._optional_work():
+            self._measure()
+            if free_bytes + self._free_page_bytes() < self.reserve.recovery_bytes():
+                return
+            if self._read_pragma("auto_vacuum"):
+                for _ in range(0, self._read_pragma("freelist_count"), VACUUM_STEP_PAGES):
+                    self.checkpoint()
+                    self.connection.executescript(f"PRAGMA incremental_vacuum({VACUUM_STEP_PAGES})")
+            elif self.reserve.data_bytes < free_bytes:
+                # An earlier release created the file. Only a copy through the WAL can shrink it.
+                self.checkpoint()
+                self.connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+                self.connection.execute("VACUUM")
+            self.checkpoint(truncates_wal=True)
+
+    # Damage
+
+    def scan_step(self) -> bool:
+        """Verify the next part of the store, and return whether that completed a pass.
+
+        Raises:
+            CorruptStoreError: The store is damaged.
+        """
+        if self._scanner.is_between_passes:
+            # A restart reads every frame of the WAL, but a query reads only the latest ones, so
+            # empty the WAL. On a full disk, the store must keep the WAL's space.
+            self.checkpoint(truncates_wal=not self.reserve.is_full)
+        try:
+            self._scanner.step()
+        except (sqlite3.Error, *VALUE_ERRORS) as error:
+            raise CorruptStoreError(str(error)) from error
+        except OSError as error:
+            if error.errno == errno.EIO:
+                raise CorruptStoreError(str(error)) from error
+            log.warning("cannot scan the store in %s: %s", self.path, error)
+        return self._scanner.is_between_passes
+
+    def rewrite(self, image: RestoredState, peers: Iterable[PeerIdentity]) -> Path | None:
+        """Replace the files with a new store that has the same ID and the given contents.
+
+        Returns:
+            The directory in which the previous files were set aside, if any were left.
+        """
+        state = stage_store(self.path, self.identity, image, peers)
+        self.close_files()
+        damaged_directory = directory.install_staged_store(self.path)
+        self._connect(state)
+        self._commit_counter.record(state.commits)
+        return damaged_directory
+
+
+def payload_bytes(write: Persist) -> int:
+    """Return the size of a write's entries and snapshot."""
+    entry_bytes = sum([len(entry.payload) for entry in write.entries])
+    return entry_bytes + (len(write.snapshot.data) if write.snapshot is not None else 0)
+
+
+def _is_single_append(write: Persist) -> bool:
+    other_fields = (write.hard_state, write.snapshot, write.truncate_from, write.compact_to)
+    return len(write.entries) == 1 and other_fields == (None, None, None, None)
+
+
+def _is_damage(error: sqlite3.Error) -> bool:
+    """Return whether an error is caused by the contents of the files, and not by a failed write."""
+    code = getattr(error, "sqlite_errorcode", 0)
+    primary_codes = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
+    return code in _READ_ERROR_CODES or code & 0xFF in primary_codes

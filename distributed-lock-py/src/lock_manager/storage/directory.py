@@ -1,0 +1,98 @@
+"""The files of a store, and the operations that create or replace all of them together.
+
+A data directory contains these entries:
+
+* `lock` is locked for as long as the process runs.
+* `identity.json` names the node and its store. It is rewritten when the node moves.
+* `raft.sqlite3` is the database, together with its `-wal` and `-shm` files.
+* `commits` is described in `commit_counter`.
+* `reserve` is described in `disk_reserve`.
+* `staging/` contains a store that is being created.
+* `damaged-N/` contains the files of a damaged store. The node never reads or deletes them.
+
+A store is created in `staging/`, with `identity.json` last, and is then moved into place. The next
+start completes an interrupted move. A directory that has only some of a store's files has
+therefore lost the others, and is never mistaken for a first start.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_manager.vendor.nodekit.system import files
+
+DATABASE_FILE = "raft.sqlite3"
+WAL_FILE = f"{DATABASE_FILE}-wal"
+COMMITS_FILE = "commits"
+IDENTITY_FILE = "identity.json"
+DATA_FILES = (DATABASE_FILE, WAL_FILE, f"{DATABASE_FILE}-shm", COMMITS_FILE)
+_STAGING = "staging"
+
+
+def has_data_files(path: Path) -> bool:
+    """Return whether the directory contains any file that only a lock manager's store has."""
+    return any(os.path.lexists(path / name) for name in DATA_FILES)
+
+
+def has_damaged_store(path: Path) -> bool:
+    """Return whether a damaged store has been set aside in the directory."""
+    return any(path.glob(f"{files.SET_ASIDE_PREFIX}*"))
+
+
+def set_aside_store(path: Path) -> Path:
+    """Move the store's files into a new `damaged-N` subdirectory, and return that.
+
+    `identity.json` moves first. If a crash left only a corrupt `identity.json` behind, the
+    directory would look like that of another service.
+    """
+    return files.set_aside(path, [path / name for name in (IDENTITY_FILE, *DATA_FILES)])
+
+
+def create_staging(path: Path) -> Path:
+    """Return an empty staging directory. The caller must write `identity.json` into it last."""
+    discard_staging(path)
+    files.create_directory(path / _STAGING)
+    return path / _STAGING
+
+
+def discard_staging(path: Path) -> None:
+    """Delete an incomplete staged store, on which nothing depends yet."""
+    if (path / _STAGING).exists():
+        shutil.rmtree(path / _STAGING)
+
+
+def has_staged_store(path: Path) -> bool:
+    """Return whether a complete store is waiting to be moved into place."""
+    return (path / _STAGING / IDENTITY_FILE).exists()
+
+
+def install_staged_store(path: Path) -> Path | None:
+    """Move the staged store into place. This can be repeated after a crash at any point.
+
+    Returns:
+        The directory in which the previous store was set aside, if there was one.
+    """
+    staging, damaged_directory = path / _STAGING, None
+    has_previous_store = has_data_files(path) or os.path.lexists(path / IDENTITY_FILE)
+    if has_previous_store and (staging / DATABASE_FILE).exists():
+        damaged_directory = set_aside_store(path)
+    for name in (DATABASE_FILE, COMMITS_FILE, IDENTITY_FILE):
+        if (staging / name).exists():
+            files.replace(staging / name, path / name)
+            files.sync_directory(path)
+    discard_staging(path)
+    return damaged_directory
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Lock a directory without reading its `identity.json`, which may be damaged."""
+    with (path / "lock").open("ab") as lock_file:
+        if not files.try_lock(lock_file):
+            raise ConfigError(f"{path} is in use by another process")
+        yield

@@ -1,0 +1,171 @@
+"""Creating, connecting to and verifying the files of a store."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from lock_manager.core.peer_registry import PeerIdentity
+from lock_manager.core.raft import Persist, RestoredState
+from lock_manager.storage import directory, tables
+from lock_manager.storage.commit_counter import CommitCounter, require_commit_count
+from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE, WAL_FILE
+from lock_manager.storage.errors import CorruptStoreError, StoreError
+from lock_manager.storage.identity import Identity
+from lock_manager.vendor.nodekit.formats import checked_json
+from lock_manager.vendor.nodekit.system import files
+
+HEADER_BYTES = 24
+# The errors at startup that suggest a full disk. Other I/O errors are excluded, because on Windows
+# reading a truncated file causes one.
+_WRITE_ERROR_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
+# The errors at startup that do not depend on the contents of the files.
+_ENVIRONMENT_ERROR_CODES = (
+    sqlite3.SQLITE_BUSY,
+    sqlite3.SQLITE_CANTOPEN,
+    sqlite3.SQLITE_PERM,
+    sqlite3.SQLITE_READONLY,
+)
+# These occur when a stored value has the wrong type for its column.
+VALUE_ERRORS = (TypeError, ValueError, OverflowError)
+
+
+class StoreContents(NamedTuple):
+    """Everything that a database contains."""
+
+    store_id: str
+    restored: RestoredState
+    state: tables.StoreState
+    peers: list[PeerIdentity]
+
+
+def connect(file: Path, *, is_new: bool = False) -> sqlite3.Connection:
+    """Open the database for writing."""
+    connection = sqlite3.connect(file, isolation_level=None, check_same_thread=False, timeout=0)
+    try:
+        if is_new:  # This lets the file shrink later without free space for a second copy.
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync is not durable.
+        connection.execute("PRAGMA checkpoint_fullfsync = ON")
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+        connection.execute("PRAGMA temp_store = MEMORY")
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def stage_store(
+    path: Path, identity: Identity, image: RestoredState, peers: Iterable[PeerIdentity] = ()
+) -> tables.StoreState:
+    """Write a complete store with the given contents into the staging directory of `path`."""
+    staging = directory.create_staging(path)
+    with closing(connect(staging / DATABASE_FILE, is_new=True)) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        state = tables.create(connection, identity.store_id)
+        if image != RestoredState():
+            write = Persist(
+                seq=0,
+                hard_state=image.hard_state,
+                snapshot=image.snapshot if image.snapshot.index else None,
+                compact_to=image.entries[0].index - 1 if image.entries else image.snapshot.index,
+                entries=image.entries,
+            )
+            tables.apply(connection, state, write)
+            state.save(connection)
+        for peer in peers:
+            tables.bind_peer(connection, peer)
+        connection.execute("COMMIT")
+        # Only the main file is moved into place. Closing would checkpoint too, but ignores errors.
+        connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    CommitCounter.create(staging)
+    files.write_durably(staging / IDENTITY_FILE, checked_json.encode(identity))
+    return state
+
+
+def load_store(path: Path) -> StoreContents:
+    """Load the store in the directory `path`, and verify every row.
+
+    The connection is read-only. Closing any other connection would checkpoint and delete the WAL,
+    and so destroy the frames that follow a damaged one.
+
+    Raises:
+        CorruptStoreError: A file is missing or damaged, or the database has lost commits.
+    """
+    _check_files(path)
+    commit_count = require_commit_count(path)
+    uri = f"{(path / DATABASE_FILE).resolve().as_uri()}?mode=ro"
+    # SQLite rejects a URI with a host, so move the host of a Windows network path into the path.
+    uri = uri if uri.startswith("file:///") else uri.replace("file://", "file:////", 1)
+    with closing(sqlite3.connect(uri, uri=True, isolation_level=None, timeout=0)) as connection:
+        tables.verify_structure(connection)
+        contents = StoreContents(
+            tables.load_store_id(connection),
+            *tables.load(connection),
+            tables.load_peers(connection),
+        )
+    if contents.state.commits < commit_count:
+        lost_count = commit_count - contents.state.commits
+        raise CorruptStoreError(f"it or {WAL_FILE!r} lost its last {lost_count} commits")
+    return contents
+
+
+def check_header(header: bytes) -> None:
+    """Check the constant fields at the start of a database file, except for the page size.
+
+    SQLite treats an empty file as a new database and deletes its WAL. It treats an unknown format
+    version as a read-only database.
+    """
+    if (header[:16], header[18:HEADER_BYTES]) != (b"SQLite format 3\0", b"\2\2\0\x40\x20\x20"):
+        raise CorruptStoreError("its header is damaged")
+
+
+def _check_files(path: Path) -> None:
+    """Check that SQLite can open the files, and sync the WAL.
+
+    The previous process may have died during the sync of a commit. SQLite reads such a commit from
+    the page cache. The node then acknowledges its entries, so they must survive a power failure.
+    """
+    for name in directory.DATA_FILES:
+        if os.path.lexists(path / name) and not (path / name).is_file():
+            raise CorruptStoreError(f"{name!r} is not a readable file")
+    if not (path / DATABASE_FILE).exists():
+        raise CorruptStoreError("the file is missing, although this node has run before")
+    with (path / DATABASE_FILE).open("r+b") as file:
+        check_header(file.read(HEADER_BYTES))
+    if (path / WAL_FILE).exists():
+        with (path / WAL_FILE).open("r+b") as wal:  # Windows syncs only writable files.
+            files.sync(wal.fileno())
+
+
+@contextmanager
+def startup_errors(path: Path) -> Iterator[None]:
+    """Convert an error to one line that names the file, and distinguish damage from other causes.
+
+    Raises:
+        CorruptStoreError: A file is damaged.
+        StoreError: The files may be intact, but the disk is full or access is denied.
+    """
+    file = path / DATABASE_FILE
+    try:
+        yield
+    except (CorruptStoreError, sqlite3.Error, *VALUE_ERRORS) as error:
+        code, text = getattr(error, "sqlite_errorcode", 0), " ".join(str(error).split())
+        if code in _WRITE_ERROR_CODES:
+            raise StoreError(f"{file}: {text}; is the disk full?") from error
+        if code & 0xFF in _ENVIRONMENT_ERROR_CODES:  # The low byte is the primary code.
+            raise StoreError(
+                f"{file}: {text}; check its permissions and its other users"
+            ) from error
+        raise CorruptStoreError(f"{file} is corrupt: {text}") from error
+    except OSError as error:
+        error_type = CorruptStoreError if error.errno == errno.EIO else StoreError
+        raise error_type(f"{error.filename or file}: {error.strerror or error}") from error
