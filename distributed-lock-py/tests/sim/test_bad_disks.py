@@ -10,6 +10,7 @@ from itertools import product
 
 import pytest
 
+from lock_manager.core.locks import dedup
 from lock_manager.storage import disk_reserve, store
 from lock_support.disk_faults import (
     Ledger,
@@ -127,6 +128,7 @@ async def test_full_leader_hands_over_to_the_only_node_with_space(service):
 async def test_releases_free_disks_that_the_service_has_filled(service, monkeypatch):
     cluster = service.cluster
     monkeypatch.setattr(disk_reserve, "LOW_SPACE_BYTES", 32 << 20)
+    monkeypatch.setattr(dedup, "RETAIN_MS", 6_000)  # The cached responses take as much space.
     for machine in service.machines:
         machine.kill()
         machine.capacity_bytes = 6 << 20
@@ -134,7 +136,7 @@ async def test_releases_free_disks_that_the_service_has_filled(service, monkeypa
 
     async def acquire(number: int) -> bool:
         locks = [{"lock_name": f"{number} {index} {'x' * 230}"} for index in range(64)]
-        body = {"locks": locks, "client_id": f"client {number}"}
+        body = {"locks": locks, "client_id": f"client {number}", "request_id": "acquire"}
         return "error" not in await cluster.call("/acquire", body, also="Disk full")
 
     client_count = 0

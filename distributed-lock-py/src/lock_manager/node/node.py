@@ -566,7 +566,11 @@ class LockNode:
         On a full disk, one entry is enough, because only a snapshot frees the space of released
         locks.
         """
-        is_early = self._disk.is_full and self._loop.time() >= self._next_early_snapshot_s
+        is_early = (
+            self._disk.is_full
+            and self._applied_index == self._core.commit_index
+            and self._loop.time() >= self._next_early_snapshot_s
+        )
         min_entries = 1 if is_early else self._config.snapshot_entries
         entries_since_snapshot = self._applied_index - self._core.snapshot_index
         if entries_since_snapshot >= min_entries and not self._snapshots.is_writing:

@@ -10,12 +10,11 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
 from lock_manager.core.peer_registry import PeerIdentity
-from lock_manager.core.raft import Persist, RestoredState
+from lock_manager.core.raft import Persist, RestoredState, Snapshot
 from lock_manager.storage import directory, tables
 from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.directory import DATABASE_FILE, WAL_FILE
@@ -37,13 +36,6 @@ PAGE_BYTES = 4096
 VACUUM_STEP_PAGES = 64  # Each step copies up to this many pages through the WAL.
 _READ_ERROR_CODES = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ)
 _DONE = object()  # Marks the end of a snapshot job's steps.
-
-
-class _SnapshotJob(NamedTuple):
-    """A snapshot that is being saved, and the index to which the log is compacted afterward."""
-
-    steps: Iterator[None]
-    compact_to: int | None
 
 
 class Database:
@@ -71,7 +63,7 @@ class Database:
     def _connect(self, state: tables.StoreState) -> None:
         self.state = state
         self._wal_budget = self._wal_limit  # Bytes left until the next checkpoint.
-        self._snapshot_job: _SnapshotJob | None = None
+        self._snapshot_job: Iterator[None] | None = None  # The remaining steps of a snapshot.
         # Whether an abandoned snapshot may have left chunks, which the next transaction deletes.
         self._has_unused_chunks = True
         with ExitStack() as cleanup:
@@ -167,21 +159,28 @@ class Database:
         self._snapshot_job = None  # The new snapshot supersedes an unfinished one.
         if write.truncate_from is not None or write.snapshot.index > self.state.last_index:
             return write
-        room_bytes = self._free_page_bytes() + shutil.disk_usage(self.path).free
-        size = len(write.snapshot.data)
-        if size + min(size, tables.SNAPSHOT_CHUNK_BYTES) <= room_bytes:  # The WAL holds one chunk.
-            steps = tables.snapshot_steps(self.connection, write.snapshot)
-            self._snapshot_job = _SnapshotJob(steps, write.compact_to)
+        if self._make_room(len(write.snapshot.data)):
+            self._snapshot_job = self._snapshot_steps(write.snapshot, write.compact_to or 0)
         return msgspec.structs.replace(write, snapshot=None, compact_to=None)
 
+    def _snapshot_steps(self, snapshot: Snapshot, compact_to: int) -> Iterator[None]:
+        """Save a snapshot and compact the log, yielding between transactions.
+
+        Deleting entries copies their pages into the WAL, so a single transaction for all of them
+        could need as much free space as the log takes.
+        """
+        yield from tables.snapshot_steps(self.connection, snapshot)
+        step_bytes = min(tables.SNAPSHOT_CHUNK_BYTES, self._wal_limit)
+        while self.state.first_index <= compact_to:
+            yield
+            index = tables.find_end_of_prefix(self.connection, compact_to, step_bytes)
+            tables.compact(self.connection, self.state, index)
+
     def _advance_snapshot_job(self) -> None:
-        """Save one chunk of the current snapshot. After the last chunk, compact the log."""
         if self._snapshot_job is None:
             return
         self._wal_budget -= tables.SNAPSHOT_CHUNK_BYTES
-        if next(self._snapshot_job.steps, _DONE) is _DONE:
-            if self._snapshot_job.compact_to is not None:
-                tables.compact(self.connection, self.state, self._snapshot_job.compact_to)
+        if next(self._snapshot_job, _DONE) is _DONE:
             self._snapshot_job = None
             self._measure()
 
@@ -222,15 +221,38 @@ class Database:
             file_bytes = self._read_pragma("page_count") * PAGE_BYTES
             self.reserve.data_bytes = file_bytes - self._free_page_bytes()
 
+    def _wal_bytes(self) -> int:
+        wal_file = self.path / WAL_FILE
+        return wal_file.stat().st_size if wal_file.is_file() else 0
+
+    def _make_room(self, snapshot_bytes: int) -> bool:
+        """Return whether a snapshot fits. It may use the reserve if it halves the stored data.
+
+        A commit needs space only in the WAL. If the database could not grow to match, no checkpoint
+        would succeed, and the WAL could never be reused.
+        """
+        self._measure()
+        if self.reserve.is_full and snapshot_bytes > 0.9 * self.reserve.data_bytes:
+            return False  # The snapshot would take the space that releases need, and free little.
+        step_bytes = min(snapshot_bytes, tables.SNAPSHOT_CHUNK_BYTES)
+        wal_growth = max(0, step_bytes + self._wal_limit - self._wal_bytes())
+        file_growth = max(0, snapshot_bytes + snapshot_bytes // 64 - self._free_page_bytes())
+        missing_bytes = wal_growth + file_growth - shutil.disk_usage(self.path).free
+        if missing_bytes <= 0:
+            return True
+        return (
+            2 * snapshot_bytes <= self.reserve.data_bytes
+            and missing_bytes <= self.reserve.reserved_bytes()
+            and self.reserve.release(missing_bytes + PAGE_BYTES)
+        )
+
     def reclaim_space(self) -> None:
         """Return unused pages and the WAL to the file system, if the disk is then no longer full.
 
         Otherwise the store keeps that space for its own writes, because another program that is
         filling the disk would take it.
         """
-        wal_file = self.path / WAL_FILE
-        free_bytes = shutil.disk_usage(self.path).free
-        free_bytes += wal_file.stat().st_size if wal_file.is_file() else 0
+        free_bytes = shutil.disk_usage(self.path).free + self._wal_bytes()
         with self._optional_work():
             self._measure()
             if free_bytes + self._free_page_bytes() < self.reserve.recovery_bytes():

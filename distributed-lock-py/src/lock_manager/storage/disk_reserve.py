@@ -57,7 +57,7 @@ class DiskReserve:
         is_full = self.is_full = usage.free - self.data_bytes < (
             threshold * RECOVERY_FACTOR if self.is_full else threshold
         )
-        if not is_full and self._reserved_bytes() < threshold // RESERVE_DIVISOR:
+        if not is_full and self.reserved_bytes() < threshold // RESERVE_DIVISOR:
             _allocate(self._reserve_file, threshold // RESERVE_DIVISOR)
         return is_full
 
@@ -70,7 +70,7 @@ class DiskReserve:
         """Free up to `size` bytes of the reserve. Return false if it was already empty."""
         self.is_full = True
         try:
-            reserved_bytes = self._reserved_bytes()
+            reserved_bytes = self.reserved_bytes()
             os.truncate(self._reserve_file, max(0, reserved_bytes - size))
         except OSError:
             return False
@@ -81,7 +81,8 @@ class DiskReserve:
         if shutil.disk_usage(self._directory).free < STARTUP_BYTES:
             self.release(STARTUP_BYTES)
 
-    def _reserved_bytes(self) -> int:
+    def reserved_bytes(self) -> int:
+        """Return the current size of the reserve."""
         return self._reserve_file.stat().st_size if self._reserve_file.exists() else 0
 
 

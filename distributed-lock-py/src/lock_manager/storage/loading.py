@@ -57,6 +57,8 @@ def connect(file: Path, *, is_new: bool = False) -> sqlite3.Connection:
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute("PRAGMA temp_store = MEMORY")
+        # Some builds zero deleted pages by default, which needs as much space in the WAL.
+        connection.execute("PRAGMA secure_delete = OFF")
     except BaseException:
         connection.close()
         raise

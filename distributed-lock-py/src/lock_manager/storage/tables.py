@@ -31,6 +31,7 @@ from lock_manager.core.raft import (
 from lock_manager.storage.errors import CorruptStoreError
 
 SNAPSHOT_CHUNK_BYTES = 1 << 20
+_ENTRY_OVERHEAD_BYTES = 32  # An estimate of a row's size without its payload.
 
 SCHEMA = """
 CREATE TABLE identity (key TEXT PRIMARY KEY, value TEXT NOT NULL, crc INTEGER NOT NULL);
@@ -163,6 +164,17 @@ def compact(connection: sqlite3.Connection, state: StoreState, index: int) -> No
         connection.execute("DELETE FROM entries WHERE log_index <= ?", (index,))
         state.first_index = index + 1
         state.last_index = max(state.last_index, index)
+
+
+def find_end_of_prefix(connection: sqlite3.Connection, max_index: int, max_bytes: int) -> int:
+    """Return the index at which the log's first entries reach `max_bytes`, at most `max_index`."""
+    query = "SELECT log_index, length(payload) FROM entries WHERE log_index < ? ORDER BY log_index"
+    with closing(connection.execute(query, (max_index,))) as rows:
+        for index, size in rows:
+            max_bytes -= size + _ENTRY_OVERHEAD_BYTES
+            if max_bytes <= 0:
+                return int(index)
+    return max_index
 
 
 def snapshot_steps(connection: sqlite3.Connection, snapshot: Snapshot) -> Iterator[None]:

@@ -361,16 +361,15 @@ async def test_full_disk_blocks_writes_until_space_is_available(
             store.submit(write)
         await asyncio.sleep(0.05)
         assert (full_reports, durable_seqs, failures) == ([True], [], [])
-        extra_pages = 60  # Enough for the log entries, but only part of the snapshot.
-        await asyncio.sleep(0.1)
-        extra_pages = 100_000
+        extra_pages = 60  # Enough for the log entries. The snapshot must not block them.
         while full_reports[-1] or durable_seqs[-1:] != [4]:
             assert not failures
             await asyncio.sleep(0.01)
     await store.close()
     image = DiskImage()
     for write in writes:
-        image.apply(write)
+        if write.snapshot is None:
+            image.apply(write)
     reopened = Store.open(tmp_path, OWNER)
     assert reopened.restored == image.restored
     await reopened.close()
@@ -473,6 +472,8 @@ async def create_crashed_store(path: Path, *, checkpointed: bool) -> None:
     store = Store.open(path / "live", OWNER)
     for write in small_writes():
         store._database.commit([write])
+        while store._database.is_saving_snapshot:  # The writer thread would run these steps.
+            store._database.commit([])
     if checkpointed:
         store._database.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     shutil.copytree(path / "live", path / "killed")
