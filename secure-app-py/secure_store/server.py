@@ -14,7 +14,7 @@ import sqlite3
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 
 from secure_store.api import access
@@ -34,6 +34,7 @@ from secure_store.core.records import Record
 from secure_store.node import status
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
+from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage import commit_marker, repair
 from secure_store.storage.audit_files import segments
@@ -244,40 +245,6 @@ def reporting_file_errors(config: Config) -> Iterator[None]:
         raise ConfigError(f"{config.data_dir / 'store.db'}: {e}") from None
 
 
-@dataclass(slots=True)
-class Outcome:
-    """The reasons, other than a signal, for which one run of the node ends."""
-
-    # The errors that halt the process.
-    faults: list[str] = field(default_factory=list)
-    # The damage for which the database must be replaced, or "".
-    damage: str = ""
-    # The final commit marker, or None until all files are closed.
-    marker: commit_marker.CommitMarker | None = None
-    # Set as soon as there is a fault or damage.
-    has_failed: asyncio.Event = field(default_factory=asyncio.Event)
-
-    def on_fatal(self, reason: str) -> None:
-        """Halt the process."""
-        self.faults.append(reason)
-        self.has_failed.set()
-
-    def request_repair(self, damage: str) -> None:
-        """Stop the node, and repair its database if the other node has every write."""
-        self.damage = self.damage or damage
-        self.has_failed.set()
-
-
-async def wait_for_any(*events: asyncio.Event) -> None:
-    """Wait until one of the events is set."""
-    waiters = [asyncio.create_task(event.wait()) for event in events]
-    try:
-        await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for waiter in waiters:
-            waiter.cancel()
-
-
 async def run_node(
     config: Config,
     listening_socket: socket.socket,
@@ -383,7 +350,7 @@ async def run_node(
         await http_server.listen(listening_socket, None, listener.accept)
         process.tune_garbage_collector()
         log.info("listening on https://%s", config.addr)
-        await wait_for_any(stop, outcome.has_failed)
+        await outcome.wait(stop)
         log.info("stopping")
         listener.close()
         async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):

@@ -243,7 +243,7 @@ async def test_interrupted_repair_starts_again(pair: SimulatedPair, step: str) -
 
 
 @simulated()
-async def test_only_copy_is_kept_and_can_be_salvaged(pair: SimulatedPair) -> None:
+async def test_only_copy_stays_in_place_and_can_be_salvaged(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     pair.expects_refusals = True
     b.kill()
