@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
@@ -162,6 +163,8 @@ def parse_line(raw: bytes) -> ParsedLine | None:
         return None
     fields = msgspec.structs.asdict(line)
     mac = fields.pop("mac")
+    if not re.fullmatch("(?:[0-9a-fA-F]{2})*", mac):  # Callers decode it with `bytes.fromhex`.
+        return None
     body = _encode(AuditEntry(**fields))
     if raw != b'%s,"mac":"%s"}\n' % (body[:-1], mac.encode()):
         return None
