@@ -4,7 +4,8 @@ The checksums of a table are in a second table with the same keys, and cover the
 columns. A checksum inside the row could not reveal a row that a lookup no longer finds, because
 its key or its page is damaged. With two B-trees, such a row leaves a checksum without a row.
 
-Temporary triggers on the writing connection keep the checksums up to date.
+Temporary triggers on the writing connection keep the checksums up to date. The exception is the
+insertion of records, which must use `write_records`, because a trigger would triple its cost.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from itertools import islice
+from functools import cached_property, lru_cache
+from itertools import chain, islice
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -23,7 +26,8 @@ from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.store import PAGE_SIZE, take_page
 
 Row = tuple[Any, ...]
-_MAX_KEYS = 500  # Per statement, to stay below SQLite's limit.
+RecordRow = tuple[str, bytes | None, int, int]
+_MAX_KEYS = 200  # Per statement, to stay below SQLite's limit on parameters.
 _MISMATCH = "a row of table {} does not match its checksum"
 
 
@@ -56,12 +60,11 @@ class CheckedTable:
         )
         return f"row_checksum({', '.join(arguments)})"
 
-    @property
+    @cached_property
     def selection(self) -> str:
         """The columns of the row `t`, and whether they match the checksum `c`, in SQL."""
         columns = ", ".join(f"t.{column}" for column in self.columns)
-        checksum = f"CASE WHEN t.{self.key} IS NOT NULL THEN {self.checksum_of('t')} END"
-        return f"{columns}, c.checksum IS {checksum}"
+        return f"{columns}, t.{self.key} IS NOT NULL AND c.checksum IS {self.checksum_of('t')}"
 
 
 # `last_uses` has no checksums, because it only determines the order of eviction.
@@ -128,15 +131,49 @@ def maintain_checksums(connection: sqlite3.Connection) -> None:
             f"IS NOT (SELECT checksum FROM {table.checksums} WHERE key = old.{table.key})"
         )
         delete = f"DELETE FROM {table.checksums} WHERE key = old.{table.key}"  # noqa: S608 - constants
-        for event, body in (
-            ("INSERT", store),
-            ("UPDATE", f"{verify}; {store}"),
-            ("DELETE", delete),
-        ):
+        bodies = {"UPDATE": f"{verify}; {store}", "DELETE": delete}
+        if table.name != "main_memory":
+            bodies["INSERT"] = store
+        for event, body in bodies.items():
             connection.execute(
                 f"CREATE TEMP TRIGGER {table.name}_{event} AFTER {event} ON {table.name} "
                 f"BEGIN {body}; END"
             )
+
+
+def write_records(connection: sqlite3.Connection, rows: Sequence[RecordRow]) -> None:
+    """Insert or replace rows of `main_memory`, together with their checksums."""
+    encode = msgspec.msgpack.Encoder().encode
+    # These are the arguments that `CheckedTable.checksum_of` passes to `row_checksum`.
+    checksums = [
+        (key, zlib.crc32(encode(("text", key.encode(), value, version, expires_ms))))
+        for key, value, version, expires_ms in rows
+    ]
+    execute_for_rows(connection, "REPLACE INTO main_memory VALUES {}", rows)
+    execute_for_rows(connection, "REPLACE INTO main_memory_checksums VALUES {}", checksums)
+
+
+def execute_for_rows(connection: sqlite3.Connection, statement: str, rows: Sequence[Row]) -> None:
+    """Run a statement in which `{}` stands for a list of rows.
+
+    `executemany` would compete with the event loop for the interpreter lock after every row.
+    """
+    rows = sorted(rows, key=itemgetter(0))  # Each statement then changes few pages.
+    for start in range(0, len(rows), _MAX_KEYS):
+        chunk = rows[start : start + _MAX_KEYS]
+        placeholders = ",".join([f"({','.join('?' * len(chunk[0]))})"] * len(chunk))
+        connection.execute(statement.format(placeholders), list(chain.from_iterable(chunk)))
+
+
+@lru_cache(maxsize=256)
+def _lookup_query(name: str, key_count: int) -> str:
+    table = TABLES[name]
+    return (
+        f"SELECT {table.selection} FROM (VALUES {','.join(['(?)'] * key_count)}) k "  # noqa: S608 - constants
+        f"LEFT JOIN {name} t ON t.{table.key} = k.column1 "
+        f"LEFT JOIN {table.checksums} c ON c.key = k.column1 "
+        f"WHERE t.{table.key} IS NOT NULL OR c.key IS NOT NULL"
+    )
 
 
 def read_rows(connection: sqlite3.Connection, name: str, keys: Sequence[object]) -> list[Row]:
@@ -145,16 +182,11 @@ def read_rows(connection: sqlite3.Connection, name: str, keys: Sequence[object])
     Raises:
         DamageError: One of the rows is altered or lost.
     """
-    table, rows = TABLES[name], list[Row]()
+    rows: list[Row] = []
     for start in range(0, len(keys), _MAX_KEYS):
         chunk = keys[start : start + _MAX_KEYS]
-        rows += connection.execute(
-            f"SELECT {table.selection} FROM (VALUES {','.join(['(?)'] * len(chunk))}) k "  # noqa: S608 - constants
-            f"LEFT JOIN {name} t ON t.{table.key} = k.column1 "
-            f"LEFT JOIN {table.checksums} c ON c.key = k.column1",
-            chunk,
-        )
-    return [row for row in _verified(name, rows) if row[0] is not None]
+        rows += connection.execute(_lookup_query(name, len(chunk)), chunk)
+    return _verified(name, rows) if rows else rows
 
 
 def read_page(

@@ -17,7 +17,7 @@ from mesi_cache.storage.store import StoreUnavailableError
 log = logging.getLogger(__name__)
 
 PASS_INTERVAL_S = 30.0
-PAGE_INTERVAL_S = 0.2
+PAGE_INTERVAL_S = 0.4
 PAGE_ROWS = 100  # The loads of clients wait for a page, because they use the same thread.
 
 

@@ -59,7 +59,10 @@ RAISE_FLOOR = (
     "SET version = max(version, excluded.version)"
 )
 # A key that has been removed since its last use gets no row.
-SET_LAST_USE = "REPLACE INTO last_uses SELECT key, ?2 FROM main_memory WHERE key = ?1"
+SET_LAST_USES = (
+    "REPLACE INTO last_uses "
+    "SELECT key, column2 FROM (VALUES {}) CROSS JOIN main_memory ON key = column1"
+)
 COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
 COUNT_ORIGIN_VERSIONS = "SELECT count(*) FROM known"
 COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"

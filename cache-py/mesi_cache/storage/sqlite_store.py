@@ -153,6 +153,7 @@ class SqliteFile:
             self._writer.execute("PRAGMA fullfsync=ON")  # On macOS, fsync alone is not durable.
             # Some builds overwrite freed pages, so a delete would need its value's size in the WAL.
             self._writer.execute("PRAGMA secure_delete=FAST")
+            self._writer.execute("PRAGMA temp_store=MEMORY")  # For the journal of each statement.
             if not has_checksums:
                 self._create_or_migrate()
             row_checksums.maintain_checksums(self._writer)
@@ -493,19 +494,23 @@ class SqliteFile:
                 return
             if table not in sql.TABLES:
                 raise ValueError(f"cannot import a page of unknown table {table!r}")
-            for row in rows:
-                if not self._writer.execute(sql.SKIP_IMPORT[table], row[:1]).fetchone():
-                    self._writer.execute(f"REPLACE INTO {table} VALUES ({_placeholders(row)})", row)  # noqa: S608 - checked
-                    if table == "main_memory":
-                        self._record_import(row[0], Record(*row[1:]), last_uses.get(row[0]))
-        if table != "main_memory":
-            self._recount()
+            skip_query = sql.SKIP_IMPORT[table]
+            rows = [row for row in rows if not self._writer.execute(skip_query, row[:1]).fetchone()]
+            if table == "main_memory":
+                self._import_records(rows, last_uses)
+                return
+            statement = f"REPLACE INTO {table} VALUES {{}}"  # noqa: S608 - checked
+            row_checksums.execute_for_rows(self._writer, statement, rows)
+        self._recount()
 
-    def _record_import(self, key: str, record: Record, last_use_us: int | None) -> None:
-        self._tombstone_count += record.value is None
-        self._changed_sizes.append((key, value_info(record, last_use_us)))
-        if last_use_us is not None:
-            self._writer.execute(sql.SET_LAST_USE, (key, last_use_us))
+    def _import_records(self, rows: Sequence[row_checksums.RecordRow], last_uses: LastUses) -> None:
+        row_checksums.write_records(self._writer, rows)
+        for key, value, version, expires_ms in rows:
+            self._tombstone_count += value is None
+            record = Record(value, version, expires_ms)
+            self._changed_sizes.append((key, value_info(record, last_uses.get(key))))
+        uses = [(row[0], last_uses[row[0]]) for row in rows if row[0] in last_uses]
+        row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, uses)
 
     def _import_floors(self, rows: Sequence[tuple[int, int]]) -> None:
         for bucket_number, version in rows:
@@ -582,9 +587,9 @@ class SqliteFile:
             )
             for key, record in batch.records
         ]
-        self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
+        row_checksums.write_records(self._writer, rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
-        self._writer.executemany(sql.SET_LAST_USE, batch.last_uses.items())
+        row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, [*batch.last_uses.items()])
         self._writer.execute("DELETE FROM applied")
         self._writer.executemany(
             "INSERT INTO applied VALUES (?, ?, ?, ?)",
@@ -621,7 +626,7 @@ class SqliteFile:
     def _save_pending(self, pending: Sequence[tuple[str, PendingWriteBack]]) -> None:
         records = [(key, write.record) for key, write in pending]
         rows = [(key, record.value, record.version, record.expires_ms) for key, record in records]
-        self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
+        row_checksums.write_records(self._writer, rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
         encode = msgspec.msgpack.Encoder().encode
         self._writer.executemany(
