@@ -146,7 +146,7 @@ class DiskWatch:
 
     @property
     def withdrawal_reason(self) -> str:
-        """Why this member leaves its keys to the others because of its disk, or ""."""
+        """The message that explains this member's withdrawal, or "" if its disk is in use."""
         if self._policy.fault is None:
             return ""
         state = "full" if self._policy.fault is DiskFault.FULL else "slow or hung"

@@ -25,9 +25,7 @@ _DAMAGE_CODES = frozenset(
         sqlite3.SQLITE_TOOBIG,
     }
 )
-_READ_ERROR_CODES = frozenset(
-    {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
-)
+_READ_ERROR_CODES = frozenset({sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ})
 # The exceptions that `is_damage` must examine. SQLite's error messages can quote damaged text.
 DATABASE_ERRORS = (DamageError, sqlite3.DatabaseError, UnicodeDecodeError)
 

@@ -5,7 +5,8 @@ columns. A checksum inside the row could not reveal a row that a lookup no longe
 its key or its page is damaged. With two B-trees, such a row leaves a checksum without a row.
 
 Temporary triggers on the writing connection keep the checksums up to date. The exception is the
-insertion of records, which must use `write_records`, because a trigger would triple its cost.
+insertion of records, which must use `write_records`, because a trigger would double the cost of
+a save.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from mesi_cache.storage.store import PAGE_SIZE, take_page
 
 Row = tuple[Any, ...]
 RecordRow = tuple[str, bytes | None, int, int]
-_MAX_KEYS = 200  # Per statement, to stay below SQLite's limit on parameters.
+_MAX_KEYS = 150  # Per statement, to stay below SQLite's limit on parameters.
 _MISMATCH = "a row of table {} does not match its checksum"
 
 

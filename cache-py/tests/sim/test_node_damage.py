@@ -28,7 +28,9 @@ STOPS = ("kill", "stop")
 # After a restart of all members, the order of their names decides which holder keeps a key.
 ROLES = (0, 1, 2)
 CLUSTER_CASES = [
-    *product((*DATA_FILES, *STATE_FILES), Damage, ROLES, ORDERS, STOPS),
+    *product(DATA_FILES, Damage, ROLES, ORDERS, STOPS),
+    # A member repairs these files without its peers, so only the role that keeps most keys is used.
+    *product(STATE_FILES, Damage, ROLES[-1:], ORDERS, STOPS),
     *product(OTHER_FILES, Damage, ROLES[-1:], ORDERS, STOPS[:1]),
 ]
 REPORTED_CASES = [
