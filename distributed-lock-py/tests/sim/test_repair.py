@@ -214,3 +214,16 @@ async def test_store_that_has_voted_is_not_adopted_automatically(service):
     await asyncio.sleep(2)
     assert not is_learner(service, machine, leader)
     assert "empty data directory" in (await readiness(service, machine))[1]
+
+
+@simulated(size=4)
+async def test_member_that_missed_the_repair_of_the_leader_catches_up(service):
+    repaired, absent, _ = followers(service)
+    replace_disk(repaired)
+    await time_until(service, lambda: is_learner(service, repaired, service.leader))
+    absent.kill()
+    await time_until(service, lambda: not is_learner(service, repaired, service.leader))
+    await service.cluster.call("/admin/transfer", {"target": repaired.name})
+    absent.start()
+    await until_all_vote(service)
+    assert service.leader is not repaired

@@ -175,9 +175,10 @@ class PeerRegistry:
             remedy = (
                 "the leader adds it again once a majority of intact nodes is running"
                 if hello.is_catching_up
-                else "start it with an empty data directory, or remove the node and add it again"
+                else "unless it was repaired while this node was away, start it with an empty data "
+                "directory"
             )
-            return f"node {hello.node_id!r} has a different store, so {LOST_DISK}: {remedy}"
+            return f"{describe_lost_disk(hello.node_id)}: {remedy}"
         self._handshakes[position] = hello
         self._peer_rules[position] = hello.rules
         identity = PeerIdentity(position, hello.node_id, hello.store_id)
@@ -303,6 +304,11 @@ class PeerRegistry:
     def _store_binding(self, peer: PeerIdentity) -> None:
         self._bindings[peer.position] = peer
         self._bind(peer)
+
+
+def describe_lost_disk(node_id: str) -> str:
+    """Return how the rejection of a node with an unexpected store begins, in every release."""
+    return f"node {node_id!r} has a different store than before, so {LOST_DISK}"
 
 
 def _addresses(member: Member) -> tuple[str, str]:

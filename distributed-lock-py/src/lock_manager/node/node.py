@@ -305,15 +305,21 @@ class LockNode:
         now_s = self._loop.time()
         if not self._core.is_bootstrapping:
             self.hello.initial_size = 0  # An empty node must accept this one whatever its --peers.
-        self._repair.update(self.links.unreachable, now_s)
+        unreachable = self.links.unreachable
+        self._repair.update(unreachable, now_s)
         self._disk.update()
         if (successor := self._disk.choose_successor(now_s)) is not None:
-            log.warning("transferring leadership because of the disk")
-            transfer = self._log_transfer(partial(self.admin.transfer_to, successor))
-            self._transfer_task = self._loop.create_task(transfer)
+            self._start_transfer(successor, "of the disk")
+        elif (successor := self._repair.choose_successor(unreachable, now_s)) is not None:
+            self._start_transfer(successor, "a member has missed this node's repair")
         if self._disk.is_full:
             self._snapshot_if_needed()
         self._set_timer()
+
+    def _start_transfer(self, successor: int, reason: str) -> None:
+        log.warning("transferring leadership because %s", reason)
+        transfer = self._log_transfer(partial(self.admin.transfer_to, successor))
+        self._transfer_task = self._loop.create_task(transfer)
 
     async def _log_transfer(self, transfer: Callable[[], Awaitable[str]]) -> None:
         try:

@@ -9,13 +9,15 @@ import logging
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
-from lock_manager.core.peer_registry import LOST_DISK, Hello
+from lock_manager.core.peer_registry import LOST_DISK, Hello, describe_lost_disk
 from lock_manager.core.raft import AppendEntries, InstallSnapshot, Message
 from lock_manager.core.raft.core import RaftCore
+from lock_manager.core.raft.tracker import PeerState
 
 log = logging.getLogger(__name__)
 
 LOG_INTERVAL_S = 5.0
+HANDOVER_INTERVAL_S = 60.0  # The minimum time between two handovers for a rejecting member.
 _WAITING = (
     "waiting for the leader to add it again. If this lasts, start the other nodes. If a majority "
     "has lost its data, run `lock-manager recover`. If the node has a new address, or the leader "
@@ -41,6 +43,7 @@ class RepairProgress:
         self._leader_commit_index = 0
         self._snapshot_percent: int | None = None  # None unless a snapshot is arriving.
         self._next_log_s = 0.0
+        self._next_handover_s = 0.0
         self._had_leader = False  # Whether the node had a leader at the time of the last log line.
 
     def on_messages(self, messages: Sequence[Message]) -> None:
@@ -80,6 +83,28 @@ class RepairProgress:
             return True
         # The same text appears if this node rejects a peer, which only a voter does.
         return any(LOST_DISK in reason for reason in unreachable.values())
+
+    def choose_successor(self, unreachable: Mapping[int, str], now_s: float) -> int | None:
+        """Return the voter to which this leader should hand over because a member rejects it.
+
+        A member that has missed this node's repair still expects the old store. It can learn of the
+        new store only from another leader.
+        """
+        if not self._core.is_leader or now_s < self._next_handover_s:
+            return None
+        rejection = describe_lost_disk(self._hello.node_id)
+        if not any(rejection in reason for reason in unreachable.values()):
+            return None
+        successors = [
+            peer.node_id
+            for peer in self._core.progress()
+            if peer.voter and peer.state is PeerState.REPLICATE and peer.node_id not in unreachable
+        ]
+        if not successors:
+            return None
+        self._next_handover_s = now_s + HANDOVER_INTERVAL_S
+        # Take the next position in turn, because the successor may have been repaired too.
+        return min(successors, key=lambda position: (position < self._hello.position, position))
 
     def describe(self) -> str | None:
         """Return the progress of the repair, or `None` if none is active."""
