@@ -546,7 +546,11 @@ class StreamLoop(VirtualLoop):
         if address in self.net.listening:
             # 98 is EADDRINUSE on Linux.
             raise OSError(98, f"error while attempting to bind on address {address}: in use")
-        return Server(self, address, protocol_factory, ssl)
+        server = Server(self, address, protocol_factory, ssl)
+        # A process that crashes between two statements still finishes its current callback.
+        if server.process is not None and not server.process.alive:
+            self.net.on_process_killed(server.process)
+        return server
 
 
 def _tls_error() -> ssl.SSLError:
