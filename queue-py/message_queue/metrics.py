@@ -31,6 +31,9 @@ class Metrics:
     dead_lettered: int = 0
     forwarded: int = 0
     damaged_records: int = 0
+    damaged_segments: int = 0
+    disk_impaired: int = 0
+    partitions_repairing: int = 0
     peer_frames_sent: int = 0
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
@@ -58,6 +61,9 @@ class Metrics:
             "messages_purged": self.purged,
             "operations_forwarded": self.forwarded,
             "damaged_records": self.damaged_records,
+            "damaged_segments": self.damaged_segments,
+            "disk_impaired": self.disk_impaired,
+            "partitions_repairing": self.partitions_repairing,
             "peer_frames_sent": self.peer_frames_sent,
             "peer_messages_sent": self.peer_messages_sent,
             "peer_messages_dropped": self.peer_messages_dropped,
@@ -94,7 +100,16 @@ class Metrics:
 
 _STATES = ("ready", "in_flight", "delayed")
 _GAUGES = frozenset(
-    {"peers_connected", "latency_ms", "queues_led", "depth", "oldest_age_seconds", "pending"}
+    {
+        "disk_impaired",
+        "partitions_repairing",
+        "peers_connected",
+        "latency_ms",
+        "queues_led",
+        "depth",
+        "oldest_age_seconds",
+        "pending",
+    }
 )
 _LABELS = {
     "replication": ("event",),

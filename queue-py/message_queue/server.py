@@ -27,7 +27,8 @@ from message_queue.node.node import AnyMessage, QueueNode
 from message_queue.sqs.dispatch import Dispatcher
 from message_queue.sqs.http_api import SqsApi, StartingApi
 from message_queue.storage.data_dir import open_data_dir
-from message_queue.storage.log import free_space_for_startup
+from message_queue.storage.disk_space import free_space_for_startup
+from message_queue.storage.metadata_repair import repair_metadata
 from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
 from message_queue.vendor.nodekit.config.reloading import accept_reload_signal
 from message_queue.vendor.nodekit.config.settings import ConfigError
@@ -96,6 +97,11 @@ async def start_node(
         http_server.serve_not_ready(reason, StartingApi)
         await http_server.listen(listener, tls.server if tls else None)
 
+    free_space_for_startup(config.data_dir / "log")
+    try:
+        repair_metadata(config.data_dir)
+    except OSError as error:
+        raise _storage_error(config, error) from error
     assignment = bootstrap.initial_assignment(config)
     if assignment is None:
         log.info("requesting admission to the ring")
@@ -111,7 +117,6 @@ async def start_node(
     with closing(
         open_data_dir(config.data_dir, bootstrap.identity(config, assignment))
     ) as data_dir:
-        free_space_for_startup(config.data_dir / "log")
         metrics, events = Metrics(), ScopedEventHub(Access(tokens))
         try:
             bootstrap.save_ring(config.data_dir, assignment.ring)
@@ -124,10 +129,14 @@ async def start_node(
             node = await opening
         except OSError as error:
             await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
-            raise ConfigError(f"{config.data_dir}: {error.strerror or error}") from error
+            raise _storage_error(config, error) from error
         return await serve(
             node, assignment.cluster, http_server, listener, tls, tokens, declarations
         )
+
+
+def _storage_error(config: Config, error: OSError) -> ConfigError:
+    return ConfigError(f"{error.filename or config.data_dir}: {error.strerror or error}")
 
 
 async def serve(
@@ -193,7 +202,7 @@ async def serve(
             peer_routes,
             peer_proxy,
             partial(SqsApi, Dispatcher(service, config.scheme, tokens)),
-            node.links.clock_warnings,
+            lambda: [*node.disk.warnings(), *node.links.clock_warnings()],
         )
     )
     await http_server.listen(listener, tls.server if tls else None)

@@ -46,7 +46,7 @@ class NodeStatus(Struct):
         changes: A counter that increases whenever one of those queues may have changed. Example:
             980
         message_memory_bytes: The memory that counts toward `--memory_bytes`. Example: 65536
-        disk: `ok`, or the reason why the disk accepts no new messages. Example: "ok"
+        disk: `ok`, `Disk full`, `Disk failing` or `Disk stalled`. Example: "ok"
         storage: Statistics of the node's log.
     """
 
@@ -85,6 +85,9 @@ class NodeMetrics(Struct):
         messages_purged: Messages that a purge or the deletion of their queue removed. Example: 0
         operations_forwarded: Operations forwarded to another node. Example: 600
         damaged_records: Records that could not be read from disk. Example: 0
+        damaged_segments: Files of the log that were found damaged or missing. Example: 0
+        disk_impaired: 1 while this node's disk is full, failing or stalled. Example: 0
+        partitions_repairing: Partitions that this node has yet to copy from its peers. Example: 0
         peer_frames_sent: Frames sent to peers. Example: 5200
         peer_messages_sent: Messages sent to peers. Example: 6100
         peer_messages_dropped: Messages for peers that were dropped. Example: 0
@@ -107,6 +110,9 @@ class NodeMetrics(Struct):
     messages_purged: int
     operations_forwarded: int
     damaged_records: int
+    damaged_segments: int
+    disk_impaired: int
+    partitions_repairing: int
     peer_frames_sent: int
     peer_messages_sent: int
     peer_messages_dropped: int

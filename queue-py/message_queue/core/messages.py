@@ -112,6 +112,27 @@ class ReplicaStatus(IntEnum):
     """
 
 
+class DiskState(IntEnum):
+    """The condition of a node's disk, from best to worst (see `replication/disks.py`)."""
+
+    HEALTHY = 0
+    SLOW = 1
+    """Writes are slow, but not enough to replace the node."""
+    STALLED = 2
+    """Writes take so long that clients would time out."""
+    FAILING = 3
+    """Writes fail for a reason other than space."""
+    FULL = 4
+    """Only the space for acks and compaction is left."""
+    EXHAUSTED = 5
+    """So little of that space is left that the node does not copy missing messages either."""
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether other replicas should take over from the node."""
+        return self > DiskState.SLOW
+
+
 def leader_of(epoch: int) -> int:
     """Return the position of the node that an epoch belongs to."""
     return epoch % MAX_NODES
@@ -241,6 +262,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     # The last `log_end` of the receiver's previous incarnation. If the receiver started with less,
     # its disk was rolled back.
     peer_log_end: Count = 0
+    disk: DiskState = DiskState.HEALTHY  # The sender's disk. Earlier releases omit and ignore it.
 
 
 @final

@@ -25,8 +25,8 @@ export function assessHealth(ring, nodes, isReady) {
   if (withDiskTrouble.length) {
     return {
       level: "degraded",
-      reason: `${withDiskTrouble.join(", ")} cannot write to disk, so some queues may reject new messages.`,
-      action: "Free disk space or consume messages, and read the node's log.",
+      reason: `${withDiskTrouble.join(", ")} cannot write to disk. The other replicas take over, and without enough of them queues reject new messages.`,
+      action: "Read the node's log. If the disk is full, free space or consume messages.",
     };
   }
   if (unreachable.length) {

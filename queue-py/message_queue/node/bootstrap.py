@@ -30,6 +30,7 @@ from message_queue.core.messages import Membership, Position
 from message_queue.core.operations import Response
 from message_queue.core.placement.membership import has_departed, initial_ring
 from message_queue.core.replication import is_valid_ring
+from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
 from message_queue.transport.peers import SECRET_HEADER
 from message_queue.vendor.nodekit.config.settings import ConfigError
@@ -123,9 +124,9 @@ def read_ring(data_dir: Path) -> Membership | None:
     Raises:
         ConfigError: The file is unreadable or invalid.
     """
-    path = data_dir / "ring.json"
+    path = data_dir / ring_file.FILE_NAME
     try:
-        ring = msgspec.json.decode(path.read_bytes(), type=Membership)
+        ring = ring_file.decode(path.read_bytes())
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (msgspec.MsgspecError, OSError) as error:
@@ -142,7 +143,7 @@ def save_ring(data_dir: Path, ring: Membership) -> None:
         OSError: The file cannot be written.
     """
     if ring.version > 1:  # Version 1 is the initial ring, which is rebuilt from the flags.
-        write_durably(data_dir / "ring.json", msgspec.json.encode(ring))
+        write_durably(data_dir / ring_file.FILE_NAME, ring_file.encode(ring))
 
 
 # --- The joining node -----------------------------------------------------------------------------

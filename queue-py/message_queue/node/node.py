@@ -30,7 +30,7 @@ from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.ids import TAG_BITS, unpack_lsn
-from message_queue.core.messages import RING_PARTITION, PeerMessage
+from message_queue.core.messages import RING_PARTITION, DiskState, PeerMessage
 from message_queue.core.operations import (
     Cancel,
     ChangeRing,
@@ -64,6 +64,7 @@ from message_queue.metrics import Metrics
 from message_queue.node.batching import Proposer
 from message_queue.node.body_reader import read_page
 from message_queue.node.bootstrap import RingAssignment
+from message_queue.node.disk_monitor import DiskMonitor
 from message_queue.node.events import EventReporter
 from message_queue.node.explain import ReplicationExplainer, with_classroom_timings
 from message_queue.node.forwarding import ForwardHandler
@@ -78,7 +79,9 @@ from message_queue.node.spare_buffer import SpareBuffer
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage import copy_check
 from message_queue.storage.data_dir import Identity
-from message_queue.storage.log import Fsync, WriteBlockReason
+from message_queue.storage.disk_space import WriteBlockReason
+from message_queue.storage.log import Fsync
+from message_queue.storage.segments import segment_path
 from message_queue.storage.store import Store
 from message_queue.transport.peers import Hello, PeerTransport
 from message_queue.vendor.nodekit.http.events import EventHub
@@ -88,6 +91,10 @@ from message_queue.vendor.nodekit.system.data_dir import DataDir
 log = logging.getLogger(__name__)
 
 AnyMessage = PeerMessage | NodeMessage
+MAX_QUEUED_BYTES = 64 << 20
+"""New messages are rejected with 429 while more than this many bytes are waiting to be written."""
+AMPLE_SPACE_BYTES = 4 * MAX_QUEUED_BYTES
+"""Below this much free space, each produce and each peer message is checked against it."""
 MIN_TICK_INTERVAL_S = 0.01
 CORE_TICK_MS = 50
 """Core tick interval while the cluster is not stable (see `BUSY_TICK_MS`)."""
@@ -151,6 +158,7 @@ class QueueNode:
         self.changed = asyncio.Event()
         """Set and then replaced whenever a leader or the ring changes. See `wait_for_change`."""
         self.store: Store
+        self.disk: DiskMonitor
         self.replicator: Replicator
         self._peer_log_ends: PeerLogEnds
         self.links: PeerTransport[AnyMessage]
@@ -208,13 +216,13 @@ class QueueNode:
             fsync=Fsync(config.fsync),
             on_durable=node._on_durable,
             on_halt=node._halt,
-            on_blocked=node._on_disk_state,
+            on_blocked=node._on_space_changed,
         )
         recovered, log_end = node.store.recovered, node.store.log_end
         if copy_check.is_copy(data_dir.path):
             log.warning(
-                "%s is a copy and may be outdated: this node does not vote until the other "
-                "replicas have confirmed its data",
+                "%s is a copy or has lost a file, and may be outdated: this node does not vote "
+                "until the other replicas have confirmed its data",
                 data_dir.path,
             )
             events.publish("rolled_back", detail="the data directory is a copy")
@@ -248,13 +256,16 @@ class QueueNode:
         )
         node._peer_log_ends = PeerLogEnds(data_dir.path, node.replicator.peers)
         node.store.on_damage = node.report_damage
+        node.store.compactor.on_damaged_segment = node._on_damaged_segment
+        node.disk = DiskMonitor(node.store, metrics, events)
         node.store.position = config.position
         for warning in recovered.warnings:
             log.warning("%s", warning)
             events.publish("storage_warning", detail=warning)
         for segment, spans in recovered.damaged.items():
-            log.error("segment %d has damaged records at bytes %s", segment, spans)
-            events.publish("storage_damaged", segment=segment)
+            path = segment_path(node.store.directory, segment)
+            log.error("%s has damaged records at bytes %s", path, spans)
+            node._on_damaged_segment(segment)
         if recovered.cut_bytes:
             log.warning(
                 "truncated a torn write of %d bytes at the end of the log", recovered.cut_bytes
@@ -491,6 +502,21 @@ class QueueNode:
         """Return whether this node currently holds the partition's leader lease."""
         return self.replicator.may_serve(partition, monotonic_ms())
 
+    def blocking_disk(self, partition: int) -> DiskState | None:
+        """Return the state of a disk that keeps a partition from storing new messages, if any."""
+        return self.replicator.blocking_disk(partition)
+
+    def is_busy_storing(self, partition_bytes: int) -> bool:
+        """Return whether a partition that is storing `partition_bytes` must accept no more yet."""
+        segment_log = self.store.log
+        if segment_log.queued_bytes + partition_bytes > MAX_QUEUED_BYTES:
+            return True
+        if segment_log.space.has_space(AMPLE_SPACE_BYTES) or self.disk.trouble:
+            return False
+        # A burst must not use up the margins before the disk has been reported as full.
+        storing_bytes = sum(leader.machine.storing_bytes for leader in self.leaders.values())
+        return not segment_log.space.has_space(storing_bytes)
+
     def propose_all(
         self, batches: list[tuple[int, tuple[Draft, ...]]]
     ) -> tuple[list[int], Effects]:
@@ -546,6 +572,8 @@ class QueueNode:
                 self._forward_handler.cancel(position, message.number)
             else:
                 core_messages.append(message)
+        if not self.store.log.space.has_space(AMPLE_SPACE_BYTES):
+            core_messages = self.disk.drop_unstorable(core_messages)
         if core_messages:
             now_ms = monotonic_ms()
             self.apply(self.replicator.receive_all(position, incarnation, core_messages, now_ms))
@@ -622,7 +650,14 @@ class QueueNode:
                         leader.machine.memory_bytes for leader in self.leaders.values()
                     )
                     self.memory.update(message_bytes, self.store.index_bytes)
-                self.apply(self.replicator.tick(now_ms, self.store.log_end))
+                self.disk.tick(now_ms)
+                self._update_disk_state()
+                purging = [
+                    leader.partition
+                    for leader in self._leaders_with_timers
+                    if leader.machine.partial_purges
+                ]
+                self.apply(self.replicator.tick(now_ms, self.store.log_end, purging))
                 self._handle_silence()
             loop_s = loop.time()
             if now_ms >= leader_check_due_ms:
@@ -631,6 +666,7 @@ class QueueNode:
                     STABLE_LEADER_CHECK_MS if stable else LEADER_CHECK_MS
                 )
                 self._check_leaders(loop_s)
+                self.disk.report_repair(self.replicator.count_recovering(), now_ms)
             cluster_ms = self.cluster_ms()
             pause_s = (self._core_due_ms - now_ms) / 1000
             for leader in list(self._leaders_with_timers):
@@ -721,9 +757,16 @@ class QueueNode:
             log.critical("halting: %s", reason)
             self.halted.set_result(reason)
 
-    def _on_disk_state(self, reason: WriteBlockReason | None) -> None:
-        if reason is None:
-            log.warning("the disk accepts new messages again")
-        else:
-            log.error("%s: rejecting new messages, still accepting acks", reason.value)
-        self.events.publish("disk", trouble=reason.value if reason else None)
+    def _on_space_changed(self, _: WriteBlockReason | None) -> None:
+        # The log calls this in the middle of a step. Before `start`, the first tick does the same.
+        if self._tasks:
+            asyncio.get_running_loop().call_soon(self.scheduler.step, self._update_disk_state)
+
+    def _update_disk_state(self) -> None:
+        if self.disk.update_state():
+            self._speed_up_ticks()
+            self.apply(self.replicator.on_disk_changed(self.disk.state, monotonic_ms()))
+
+    def _on_damaged_segment(self, segment: int) -> None:
+        self.metrics.damaged_segments += 1
+        self.events.publish("storage_damaged", segment=segment)

@@ -34,6 +34,7 @@ from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, TOPIC_LOG_PREFIX, State
 from message_queue.core.delivery.revocations import Revocations
 from message_queue.core.delivery.topics import no_such_topic
+from message_queue.core.messages import DiskState
 from message_queue.core.operations import (
     MAX_RESPONSE_BYTES,
     Cancel,
@@ -78,15 +79,13 @@ from message_queue.node.export import export_page
 from message_queue.node.fanout import Fanout
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.queue_keeper import QueueKeeper
-from message_queue.storage.log import WriteBlockReason
+from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
 
 log = logging.getLogger(__name__)
 
 COMMIT_TIMEOUT_S = 1.6
 """How long to wait for a commit before assuming that the quorum is lost."""
-MAX_QUEUED_BYTES = 64 << 20
-"""New messages are rejected with 429 while more than this many bytes are waiting to be written."""
 MAX_LONG_POLLS = 10_000
 """Maximum number of concurrent long polls per partition."""
 PURGE_WAIT_MS = 1_500
@@ -101,6 +100,8 @@ PEEK_STATES = {
 _NEVER_MS = 1 << 62
 _NO_CONTENT = Response(204)
 _UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
+_DISK_FULL = error_response(507, WriteBlockReason.FULL.value, 5, definite=True)
+_DISK_FAILING = error_response(503, WriteBlockReason.FAILING.value, 1, definite=True)
 _REVOKED = error_response(409, "Consumer was replaced")
 _TOO_COSTLY = error_response(
     400,
@@ -162,6 +163,12 @@ class LeadingNode(MovingNode, Protocol):
 
     def may_serve(self, partition: int) -> bool:
         """Return whether the node currently holds the partition's leader lease."""
+
+    def blocking_disk(self, partition: int) -> DiskState | None:
+        """Return the state of a disk that keeps a partition from storing new messages, if any."""
+
+    def is_busy_storing(self, partition_bytes: int) -> bool:
+        """Return whether a partition that is storing `partition_bytes` must accept no more yet."""
 
     def all_peers_support(self, version: int) -> bool:
         """Return whether all peers are known to support a protocol version."""
@@ -579,14 +586,12 @@ class PartitionLeader:
 
     def _check_can_store(self) -> Response | None:
         """Return an error response if the node cannot accept new messages, or None if it can."""
-        block_reason = self.store.log.block_reason
-        if block_reason is not None:
-            if block_reason is WriteBlockReason.FULL:
-                return error_response(507, str(block_reason.value), 5, definite=True)
-            return error_response(503, str(block_reason.value), 1, definite=True)
+        blocking_disk = self.node.blocking_disk(self.partition)
+        if blocking_disk is not None:
+            return _DISK_FAILING if blocking_disk is DiskState.FAILING else _DISK_FULL
         if self.node.memory.full:
             return error_response(429, "Node's memory is full of messages", 5)
-        if self.store.log.queued_bytes + self.machine.storing_bytes > MAX_QUEUED_BYTES:
+        if self.node.is_busy_storing(self.machine.storing_bytes):
             return error_response(429, "Node is busy storing", 1)
         return None
 

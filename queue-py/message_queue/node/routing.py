@@ -30,6 +30,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
+import math
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol
@@ -150,6 +151,8 @@ class PendingOperation(Struct, eq=False):
     """When to stop waiting for a leader. Zero until the first retry."""
     leader: int | None = None
     """The leader at the time of the last attempt."""
+    leader_seen_s: float = -math.inf
+    """For an overdue operation, the last time at which no other leader was known."""
     forwarded_to: int | None = None
     """For an ordered operation in flight, the node to which it was forwarded."""
     undo: Cancel | None = None
@@ -365,10 +368,15 @@ class Router:
 
     def _expire(self, pending: PendingOperation) -> None:
         """Fail an operation that has timed out, unless it is a purge that may continue."""
+        # A route can lapse briefly on a node that is busy catching up. Even after a new leader has
+        # appeared, the old leader's response may still be on its way.
+        now_s = self._loop.time()
+        if self._node.leader(pending.partition) in (pending.leader, None):
+            pending.leader_seen_s = now_s
         if (
             type(pending.op) is Purge
-            and self._node.leader(pending.partition) == pending.leader
-            and self._loop.time() < pending.started_s + PURGE_TIMEOUT_S
+            and now_s < pending.leader_seen_s + RESPONSE_TIMEOUT_S
+            and now_s < pending.started_s + PURGE_TIMEOUT_S
         ):
             pending.timer = self._loop.call_later(RETRY_S, self._expire, pending)
             return

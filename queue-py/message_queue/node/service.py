@@ -243,7 +243,7 @@ class NodeService:
             "messages": sum(leader.machine.queues.held for leader in node.leaders.values()),
             "changes": node.metrics.changes,
             "message_memory_bytes": node.memory.used,
-            "disk": node.store.log.block_reason.value if node.store.log.block_reason else "ok",
+            "disk": node.disk.trouble or "ok",
             "storage": node.store.stats(),
         }
 

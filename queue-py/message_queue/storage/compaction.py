@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -31,10 +32,11 @@ from message_queue.core.messages import ClockRecord, Copy, LogRecord
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
 from message_queue.storage import segments
+from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.records import Moved, RecordPuts, UnreadableRecordError, decode
-from message_queue.storage.segments import segment_path
+from message_queue.storage.segments import segment_of, segment_path
 from message_queue.storage.snapshot import (
     MAGIC,
     SnapshotEnd,
@@ -51,6 +53,12 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 1.0
 MIN_LIVE_FRACTION = 0.5
 """A segment is rewritten when less than this fraction of its bytes is live."""
+MIN_LIVE_FRACTION_WHEN_FULL = 0.9
+IDLE_CHECKS = 5
+"""The log is idle if it has hardly grown during this many checks."""
+MAX_IDLE_DEAD_BYTES = 4 << 20
+"""An idle log is compacted above this amount of dead data, so that space returns after a purge."""
+_MAX_IDLE_WRITE_BYTES = 64 << 10
 MAX_EXTRA_SEGMENTS = 32
 """The number of small segments that may accumulate before they trigger compaction."""
 _NO_GAIN_PAUSE_S = 30.0
@@ -108,6 +116,12 @@ class Compactor:
     ) -> None:
         self.compactions = 0
         self.snapshots = 0
+        self.on_damaged_segment: Callable[[int], None] = lambda _segment: None
+        """Called once for each segment that is found damaged after startup."""
+        self._retry: tuple[float, int] | None = None
+        """After a round without gain: the time of the next one, and the number of live puts."""
+        self._log_sizes: deque[int] = deque(maxlen=IDLE_CHECKS)
+        """The size of the log at the latest checks."""
         self._log = segment_log
         self._index = index
         self._states = states
@@ -127,23 +141,24 @@ class Compactor:
 
     async def run(self) -> None:
         """Check once per second whether compaction or a snapshot is due, until canceled."""
-        pause_s = CHECK_INTERVAL_S
         while True:
-            await asyncio.sleep(pause_s)
-            pause_s = CHECK_INTERVAL_S
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self._log_sizes.append(sum(self._log.sizes.values()))
             try:
-                if self._quarantine or self._is_compaction_due():
-                    size_before = sum(self._log.sizes.values())
-                    await self.compact()
-                    no_gain = sum(self._log.sizes.values()) > 0.9 * size_before
-                    if no_gain and self._log.block_reason is None:
-                        # Compaction freed almost nothing, for example because a file size limit
-                        # keeps the segments small.
-                        pause_s = _NO_GAIN_PAUSE_S
+                if self._is_compaction_due():
+                    await self._compact_and_assess()
                 elif self.is_snapshot_due:
                     await self.snapshot()
             except OSError as error:
                 log.warning("postponing log maintenance: %s", error)
+
+    def quarantine(self, segment: int) -> None:
+        """Make the next round rewrite a damaged segment and move it to `quarantine/`."""
+        if segment not in self._quarantine:
+            log.error("%s has damaged records", segment_path(self._log.directory, segment))
+            self._quarantine.add(segment)
+            self._retry = None
+            self.on_damaged_segment(segment)
 
     @property
     def pending_replay_cost(self) -> int:
@@ -177,7 +192,7 @@ class Compactor:
         instead and return False, because acks need the space. Raise OSError if a write fails.
         """
         size = self._snapshot_size(self._index.count())
-        if self._log.block_reason is not None or not await self._log.has_space(size):
+        if self._log.block_reason is not None or not self._log.space.has_space(size):
             await self.drop_snapshot()
             return False
         temp_path = self._path.with_suffix(".new")
@@ -238,51 +253,79 @@ class Compactor:
         return min(live.bytes, self._log.sizes[segment]) if live is not None else 0
 
     def _is_compaction_due(self) -> bool:
-        closed_segments = [segment for segment in self._log.sizes if segment != self._log.segment]
-        live_bytes = sum(self._live_bytes(segment) for segment in closed_segments)
-        total_bytes = sum(self._log.sizes[segment] for segment in closed_segments)
-        # Keep dead data below half of a large log. Also limit the number of segments, because every
-        # restart leaves a small one.
-        too_many = (
-            len(closed_segments) > MAX_EXTRA_SEGMENTS + 4 * live_bytes // self._log.segment_bytes
-        )
-        dead_bytes = total_bytes - live_bytes
-        if self._log.block_reason is not None:
-            return dead_bytes > total_bytes / 10
-        return too_many or dead_bytes > max(self._log.segment_bytes, live_bytes)
+        is_full = self._log.block_reason is WriteBlockReason.FULL
+        if self._retry is not None:
+            retry_s, put_count = self._retry
+            has_new_garbage = is_full and self._index.count() < put_count
+            if asyncio.get_running_loop().time() < retry_s and not has_new_garbage:
+                return False
+        segment_bytes, includes_open = self._log.segment_bytes, self._includes_open_segment()
+        candidates = [n for n in self._log.sizes if includes_open or n != self._log.segment]
+        live_bytes = sum(self._live_bytes(segment) for segment in candidates)
+        dead_bytes = sum(self._log.sizes[segment] for segment in candidates) - live_bytes
+        # Every restart leaves a small segment, so their number needs a limit too.
+        too_many = len(candidates) > MAX_EXTRA_SEGMENTS + 4 * live_bytes // segment_bytes
+        if is_full:
+            max_dead_bytes = min(live_bytes, segment_bytes) // 10
+        elif includes_open:
+            max_dead_bytes = max(min(segment_bytes, MAX_IDLE_DEAD_BYTES), live_bytes)
+        else:
+            max_dead_bytes = max(segment_bytes, live_bytes)
+        return bool(self._quarantine) or too_many or dead_bytes > max_dead_bytes
+
+    def _includes_open_segment(self) -> bool:
+        """Return whether a round should close the open segment before it is full."""
+        sizes = self._log_sizes
+        is_idle = len(sizes) == IDLE_CHECKS and 0 <= sizes[-1] - sizes[0] < _MAX_IDLE_WRITE_BYTES
+        is_full = self._log.block_reason is WriteBlockReason.FULL
+        return is_idle or is_full or self._log.segment in self._quarantine
+
+    async def _compact_and_assess(self) -> None:
+        """Run a round, and postpone the next one if this one has freed almost nothing.
+
+        That happens if a file size limit keeps the segments small, or if the disk is full of live
+        messages.
+        """
+        size_before, put_count = sum(self._log.sizes.values()), self._index.count()
+        if self._includes_open_segment():
+            self._log.rotate()
+            await self._barrier()
+        await self.compact()
+        freed_bytes = size_before - sum(self._log.sizes.values())
+        has_gain = freed_bytes > min(size_before, self._log.segment_bytes) // 10
+        retry_s = asyncio.get_running_loop().time() + _NO_GAIN_PAUSE_S
+        self._retry = None if has_gain else (retry_s, put_count)
 
     async def compact(self) -> None:
         """Run one round: checkpoint all partitions, then rewrite and delete closed segments."""
         closed_segments = [segment for segment in self._log.sizes if segment != self._log.segment]
-        quarantined = self._quarantine & set(closed_segments)
         for state in list(self._states.values()):
             # Take and append the checkpoint without yielding, so that its position in the log
             # matches the state that it describes.
             self._append(state.checkpoint())
             await asyncio.sleep(0)
         await self._barrier()
-        obsolete = []
-        for segment in closed_segments:
-            live = self._index.live.get(segment)
-            if live is not None:
-                size = self._log.sizes[segment]
-                is_small = size * 2 < self._log.segment_bytes
-                live_fraction = self._live_bytes(segment) / size
-                should_rewrite = (
-                    live_fraction < MIN_LIVE_FRACTION or is_small or segment in quarantined
-                )
-                # On a full disk, the copies would use the space that acks need.
-                if should_rewrite and await self._log.has_space(live.bytes):
+        obsolete: list[int] = []
+        # The cheapest segments come first, because they free the space that the others need.
+        for segment in sorted(closed_segments, key=self._live_bytes):
+            if segment in self._index.live and self._is_worth_rewriting(segment):
+                if not self._log.space.has_space(self._live_bytes(segment)):
+                    await self._remove_all(obsolete)
+                    obsolete = []
+                if self._log.space.has_space_for_compaction(self._live_bytes(segment)):
                     await self._rewrite(segment)
             if segment not in self._index.live:
                 obsolete.append(segment)
-        if self._snapshot_segments & set(obsolete):
-            await self.snapshot(without=obsolete)
-            if self._snapshot_segments & set(obsolete):
-                await self.drop_snapshot()
-        for segment in obsolete:
-            await self._remove(segment, quarantine=segment in quarantined)
+        await self._remove_all(obsolete)
         self.compactions += 1
+
+    def _is_worth_rewriting(self, segment: int) -> bool:
+        size, live_bytes = self._log.sizes[segment], self._live_bytes(segment)
+        if segment in self._quarantine:
+            return True
+        if self._log.block_reason is WriteBlockReason.FULL:
+            return live_bytes < MIN_LIVE_FRACTION_WHEN_FULL * size
+        return live_bytes < MIN_LIVE_FRACTION * size or size * 2 < self._log.segment_bytes
 
     async def _rewrite(self, segment: int) -> None:
         """Copy the live puts of a closed segment to the end of the log."""
@@ -334,25 +377,36 @@ class Compactor:
                 continue
             copies += [Copy(*unpack_lsn(lsn), *puts.find(lsn)) for lsn in live_lsns]
         if lost:
+            for locator in page.keys() - payloads.keys():
+                self.quarantine(segment_of(locator))
             spans = tuple((epoch, seq, seq) for epoch, seq in map(unpack_lsn, sorted(lost)))
             self._on_damage(partition, spans)
         if copies:
             self._append(Moved(partition, tuple(copies)))
             await self._barrier()
 
-    async def _remove(self, segment: int, quarantine: bool) -> None:
-        """Delete a segment, or move it to `quarantine/` if it is damaged."""
-        if quarantine:
-            await wrap(_move_to_quarantine)(self._log.directory, segment)
-            self._quarantine.discard(segment)
-            log.warning("moved segment %d to quarantine/ because it has damaged records", segment)
-        await self._log.delete(segment)
+    async def _remove_all(self, obsolete: list[int]) -> None:
+        """Delete segments without live data, or move them to `quarantine/` if they are damaged."""
+        if not obsolete:
+            return
+        if self._snapshot_segments & set(obsolete):
+            await self.snapshot(without=obsolete)
+        await self._log.force_sync()
+        for segment in obsolete:
+            if segment in self._quarantine:
+                await self._log.delete(segment, _move_to_quarantine)
+                self._quarantine.discard(segment)
+            else:
+                await self._log.delete(segment)
+        await self._log.check_space()
 
 
-def _move_to_quarantine(directory: Path, segment: int) -> None:
-    quarantine = directory / "quarantine"
+def _move_to_quarantine(path: Path) -> None:
+    if not path.exists():
+        return
+    quarantine = path.parent / "quarantine"
     quarantine.mkdir(exist_ok=True)
-    path = segment_path(directory, segment)
     replace(path, quarantine / path.name)
     segments.sync_directory(quarantine)
-    segments.sync_directory(directory)
+    segments.sync_directory(path.parent)
+    log.warning("moved %s to %s because it has damaged records", path.name, quarantine)

@@ -49,6 +49,11 @@ def mark_original(directory: Path) -> None:
     write_durably(directory / IDENTITY_FILE, _file_identity(directory / ANCHOR_FILE))
 
 
+def mark_unverified(directory: Path) -> None:
+    """Make `directory` count as a copy until `mark_original` is called."""
+    write_durably(directory / IDENTITY_FILE, b"unverified")
+
+
 def _file_identity(path: Path) -> bytes:
     with path.open("rb") as file:
         stat = os.fstat(file.fileno())

@@ -38,4 +38,6 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
     data_dir = DataDir.open(path, Identity, describe_mismatch)
     if data_dir.identity is None:
         data_dir.claim(identity)
+    else:
+        data_dir.add_identity_checksum()
     return data_dir

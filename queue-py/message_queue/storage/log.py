@@ -17,7 +17,7 @@ active at the same time.
 If a write fails, for example on a full disk, nothing is lost, because the batch has not been
 reported. The segment is truncated to its last good byte and closed, and the batch is written to a
 new segment. On a full disk, the reserve file is deleted first, so that acks, which free space,
-still fit. Until the reserve is restored, `block_reason` is set and the node rejects new messages.
+still fit (see `disk_space`).
 
 If a sync fails, the kernel may have dropped the file's dirty pages, and a second fsync would then
 report success (Rebello et al., "Can Applications Recover from fsync Failures?", 2020). The sync is
@@ -33,9 +33,10 @@ import errno
 import logging
 import os
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from time import perf_counter
 from typing import Any, Generic, TypeVar
@@ -47,6 +48,8 @@ from aiofiles.threadpool.binary import AsyncFileIO
 from msgspec import Struct
 
 from message_queue.storage import segments
+from message_queue.storage.disk_space import RESERVE_BYTES, DiskSpace, WriteBlockReason
+from message_queue.storage.extent import ExtentRecorder
 from message_queue.storage.segments import (
     HEADER,
     SegmentEnd,
@@ -82,10 +85,8 @@ _MOVING_AVERAGE_WEIGHT = 1 / 8
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 _INITIAL_RETRY_S = 0.02
 _MAX_RETRY_S = 1.0
-RESERVE_BYTES = 8 * 1024 * 1024
-STARTUP_WRITE_BYTES = 256 * 1024
-"""The space that a node needs in order to start on a full disk."""
-_RESERVE_FILE = "reserve"
+FROZEN_SYNC_S = 1.0
+"""An inline sync that takes this long is logged, because the node could not respond meanwhile."""
 
 
 class Fsync(StrEnum):
@@ -118,13 +119,12 @@ class SegmentLog(Generic[T]):
 
     Args:
         directory: The directory that holds the segments.
-        segment_bytes: The size at which a new segment is started.
+        segment_bytes: The size at which a new segment is started, unless the disk is small.
         fsync: When a record counts as stored.
         on_durable: Called with the records that have been stored, in order.
         on_halt: Called at most once, with a reason. Nothing is reported afterward, and the process
             must exit.
-        on_blocked: Called with a reason when new messages must be rejected, and with None when they
-            can be accepted again.
+        on_blocked: Called with `block_reason` whenever the state of `space` changes.
         reserve_bytes: The size of the reserve file.
     """
 
@@ -140,15 +140,15 @@ class SegmentLog(Generic[T]):
         reserve_bytes: int = RESERVE_BYTES,
     ) -> None:
         self.directory = directory
-        self.segment_bytes = segment_bytes
         self.sizes: dict[int, int] = {}
         """The size of every segment on disk. The last key is the segment being written."""
         self.crcs: dict[int, int] = {}
         """The running CRC-32 of every segment."""
-        self.block_reason: WriteBlockReason | None = None
         self.queued_bytes = 0
         """The bytes that were appended but not yet reported, used for backpressure."""
         self.syncs = 0
+        self.batches = 0
+        """The number of batches that have been reported."""
         self._fsync = fsync
         self._on_durable = on_durable
         self._on_halt = on_halt
@@ -169,7 +169,9 @@ class SegmentLog(Generic[T]):
         self._failure: OSError | _SyncError | None = None
         """The error from writing the first waiting batch, which the writer task must handle."""
         self._writer: asyncio.Task[None] | None = None
-        self._monitor: asyncio.Task[None] | None = None
+        self._is_retrying = False
+        """Whether the current batch has failed to be written at least once."""
+        self._periodic_tasks: list[asyncio.Task[None]] = []
         self._threaded_batches_left = 0
         """The number of batches still to be written by the thread because the disk was slow."""
         self._slow_sync_fraction = 0.0
@@ -181,9 +183,9 @@ class SegmentLog(Generic[T]):
         # Reads have their own thread, so that a slow read never delays a commit.
         self._write_thread = ThreadPoolExecutor(1, thread_name_prefix="log-writer")
         self._read_thread = ThreadPoolExecutor(1, thread_name_prefix="log-reader")
-        self._write_and_sync = wrap(self._write_and_sync_blocking)
-        self._reserve = DiskReserve(
-            directory, reserve_bytes, self._write_thread, self._read_thread, self._set_block_reason
+        self._extent = ExtentRecorder(directory)
+        self.space = DiskSpace(
+            directory, reserve_bytes, segment_bytes, self._read_thread, self._on_space_changed
         )
 
     async def start(self, sizes: dict[int, int], crcs: dict[int, int]) -> None:
@@ -191,10 +193,15 @@ class SegmentLog(Generic[T]):
         self.sizes = dict(sorted(sizes.items()))
         self.crcs = dict(crcs)
         self._segment = max(self.sizes, default=0)
-        await self._reserve.start()
         await self._next_segment()
+        await self.check_space()
         self._writer = self.start_task(self._write_loop(), "writer")
-        self._monitor = self.start_task(self._monitor_loop(), "monitor")
+        self._periodic_tasks.append(self.start_task(self._monitor_loop(), "monitor"))
+
+    async def record_extent(self) -> None:
+        """Start recording how far the log reaches. Call this while no batch is being written."""
+        await self._extent.start(self.sizes)
+        self._periodic_tasks.append(self.start_task(self._extent.sync_periodically(), "extent"))
 
     def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a background task without which the log cannot work. Its failure halts the log."""
@@ -210,14 +217,15 @@ class SegmentLog(Generic[T]):
         framed = encode_frame(payload)
         self._waiting.append((framed, token))
         self.queued_bytes += len(framed)
+        self.space.charge(len(framed))
         if self._writer_idle and not self._flush_scheduled:
             self._schedule_flush()
 
     async def read(self, locators: list[int]) -> dict[int, bytes]:
         """Read payloads from disk and return them by locator.
 
-        A payload is omitted if it is damaged or its segment was deleted. Raise OSError if the disk
-        cannot be read.
+        A payload is omitted if it is damaged or unreadable, or its segment was deleted. Raise
+        OSError if a read fails for another reason.
         """
         by_segment: dict[int, list[int]] = {}
         for locator in locators:
@@ -227,12 +235,11 @@ class SegmentLog(Generic[T]):
         for segment, segment_locators in by_segment.items():
             path = segment_path(self.directory, segment)
             spans = [span_of(locator) for locator in segment_locators]
-            with suppress(FileNotFoundError):
-                parts = await read_at(path, spans, executor=self._read_thread)
-                for locator, part in zip(segment_locators, parts, strict=True):
-                    frame = frame_at(part, 0)
-                    if frame is not None and frame.end == span_of(locator)[1]:
-                        payloads[locator] = bytes(frame.payload)
+            parts = await read_at(path, spans, executor=self._read_thread)
+            for locator, part in zip(segment_locators, parts, strict=True):
+                frame = frame_at(part, 0)
+                if frame is not None and frame.end == span_of(locator)[1]:
+                    payloads[locator] = bytes(frame.payload)
         return payloads
 
     def segment_ends(self) -> list[SegmentEnd]:
@@ -247,18 +254,39 @@ class SegmentLog(Generic[T]):
         if self._fsync is not ALWAYS:
             await self._sync_now()
 
-    async def delete(self, segment: int) -> None:
-        """Delete a closed segment. The open segment is never deleted."""
+    async def delete(self, segment: int, remove: Callable[[Path], None] | None = None) -> None:
+        """Delete a closed segment, or pass its path to `remove`. The open segment is kept."""
         if (segment == self._segment and self._file is not None) or segment not in self.sizes:
             return
         del self.sizes[segment]
         self.crcs.pop(segment, None)
-        path = segment_path(self.directory, segment)
-        await wrap(unlink)(path, missing_ok=True, executor=self._read_thread)
+        await self._extent.record_segments(self.sizes)
+        remove = remove or partial(unlink, missing_ok=True)
+        await wrap(remove)(segment_path(self.directory, segment), executor=self._read_thread)
 
-    async def has_space(self, size: int) -> bool:
-        """Return whether the disk has space for twice `size` bytes plus the reserve."""
-        return await self._reserve.has_space(size)
+    async def check_space(self) -> None:
+        """Measure the free space now. Raise OSError if that fails."""
+        await self.space.check(
+            sum(self.sizes.values()), self.queued_bytes, is_write_failing=self._is_retrying
+        )
+
+    def rotate(self) -> None:
+        """Make the next batch start a new segment, so that compaction can process the open one."""
+        self._rotate = True
+
+    def prefer_thread(self) -> None:
+        """Keep the next writes off the event loop, because the disk is slow."""
+        self._threaded_batches_left = THREADED_BATCHES
+
+    @property
+    def block_reason(self) -> WriteBlockReason | None:
+        """The reason why the disk accepts no new messages, or None if it does."""
+        return self.space.block_reason
+
+    @property
+    def segment_bytes(self) -> int:
+        """The size at which a new segment is started."""
+        return self.space.segment_bytes
 
     @property
     def segment(self) -> int:
@@ -269,10 +297,10 @@ class SegmentLog(Generic[T]):
         """Write and sync the waiting records, then stop. Do not wait for a full disk to recover."""
         self._closing = True
         self._wake.set()
-        if self._monitor is not None:
-            self._monitor.cancel()
+        for task in self._periodic_tasks:
+            task.cancel()
             with suppress(asyncio.CancelledError):
-                await self._monitor
+                await task
         if self._writer is not None:
             finished_tasks, _ = await asyncio.wait({self._writer}, timeout=2)
             if not finished_tasks:
@@ -281,6 +309,7 @@ class SegmentLog(Generic[T]):
                 await self._writer
         if self._file is not None:
             await self._file.close()
+        self._extent.close()
         self._write_thread.shutdown(wait=False)
         self._read_thread.shutdown(wait=False)
 
@@ -306,20 +335,18 @@ class SegmentLog(Generic[T]):
             return
         batch, self._waiting = self._waiting, []
         data = batch[0][0] if len(batch) == 1 else b"".join([framed for framed, _ in batch])
-        descriptor, old_crc = self._descriptor, self.crcs[self._segment]
+        position = self._write_position()
         if self._threaded_batches_left or len(data) > MAX_INLINE_WRITE_BYTES:
             self._threaded_batches_left = max(0, self._threaded_batches_left - 1)
             self._thread_busy = True
-            future = self._write_thread.submit(
-                self._write_and_sync_blocking, descriptor, data, old_crc
-            )
+            future = self._write_thread.submit(self._store_batch, data, *position)
             future.add_done_callback(
                 lambda done: self._loop.call_soon_threadsafe(self._on_thread_done, batch, done)
             )
             return
         started_s = perf_counter()
         try:
-            crc = self._write_and_sync_blocking(descriptor, data, old_crc)
+            crc = self._store_batch(data, *position)
         except Exception as error:  # noqa: BLE001 - _on_write_failed re-raises unexpected errors.
             self._on_write_failed(batch, error)
             return
@@ -330,6 +357,8 @@ class SegmentLog(Generic[T]):
         # A stalled sync adds 1, which always exceeds the threshold.
         self._slow_sync_fraction += duration_s > STALLED_SYNC_S
         if self._slow_sync_fraction > MAX_SLOW_SYNC_FRACTION:
+            if duration_s > FROZEN_SYNC_S:
+                logger.warning("a write to the disk blocked the node for %.1f s", duration_s)
             self._threaded_batches_left, self._slow_sync_fraction = (
                 THREADED_BATCHES,
                 MAX_SLOW_SYNC_FRACTION,
@@ -414,9 +443,8 @@ class SegmentLog(Generic[T]):
                     raise error
                 if self._file is None or self._would_overflow(len(data)):
                     await self._next_segment()
-                descriptor, old_crc = self._descriptor, self.crcs[self._segment]
-                crc: int = await self._write_and_sync(
-                    descriptor, data, old_crc, executor=self._write_thread
+                crc: int = await wrap(self._store_batch)(
+                    data, *self._write_position(), executor=self._write_thread
                 )
                 break
             except _SyncError as error:
@@ -426,13 +454,15 @@ class SegmentLog(Generic[T]):
                     return False
                 await self._abandon_segment()
             except OSError as error:
+                self._is_retrying = True
                 await self._abandon_segment()
-                await self._reserve.on_write_failed(error)
+                await self.space.on_write_failed(error)
                 if self._closing:
                     self.halt(f"stopped with unwritten records: {error}")
                     return False
                 await asyncio.sleep(retry_s)
                 retry_s = min(retry_s * 2, _MAX_RETRY_S)
+        self._is_retrying = False
         self._report(batch, crc)
         return True
 
@@ -449,6 +479,7 @@ class SegmentLog(Generic[T]):
         if self._fsync is not INTERVAL:
             self._synced_size = offset
         self.queued_bytes -= offset - start
+        self.batches += 1
         try:
             self._on_durable(written)
         except Exception as error:
@@ -458,10 +489,21 @@ class SegmentLog(Generic[T]):
     def _would_overflow(self, extra_bytes: int) -> bool:
         """Return whether writing `extra_bytes` more requires a new segment."""
         size = self.sizes[self._segment]
-        too_long = size + extra_bytes > self.segment_bytes or self._rotate
+        too_long = size + extra_bytes > self.space.segment_bytes or self._rotate
         return size > len(HEADER) and too_long
 
-    def _write_and_sync_blocking(self, descriptor: int, data: bytes, crc: int) -> int:
+    def _write_position(self) -> tuple[int, int, int, int]:
+        """Return the open segment's descriptor, number, size and CRC."""
+        segment = self._segment
+        return self._descriptor, segment, self.sizes[segment], self.crcs[segment]
+
+    def _store_batch(self, data: bytes, descriptor: int, segment: int, size: int, crc: int) -> int:
+        """Append a batch to the open segment, and return the new CRC. This blocks."""
+        crc = self._write_and_sync(descriptor, data, crc)
+        self._extent.record_end(segment, size + len(data))
+        return crc
+
+    def _write_and_sync(self, descriptor: int, data: bytes, crc: int) -> int:
         """Write and sync `data`, and return the segment's `crc` updated with it."""
         segments.write_all(descriptor, data)
         if self._fsync is ALWAYS:
@@ -479,11 +521,13 @@ class SegmentLog(Generic[T]):
                 await self._sync_now()
             await self._file.close()
             self._file = None
+        await self._extent.record_segments(self.sizes)
         number = self._segment + 1
         path = segment_path(self.directory, number)
         file = await aiofiles.open(path, "wb", buffering=0, executor=self._write_thread)
         try:
-            crc = await self._write_and_sync(file.fileno(), HEADER, 0, executor=self._write_thread)
+            write = wrap(self._write_and_sync)
+            crc = await write(file.fileno(), HEADER, 0, executor=self._write_thread)
             sync_directory = wrap(segments.sync_directory)
             await sync_directory(self.directory, executor=self._write_thread)
         except (OSError, _SyncError) as error:
@@ -532,18 +576,14 @@ class SegmentLog(Generic[T]):
             self._halted = True
             self._on_halt(reason)
 
-    def _set_block_reason(self, reason: WriteBlockReason | None) -> None:
-        # On a full disk, start a new segment, so that the current one can be deleted once its
-        # messages are acked.
-        self._rotate = reason is not None
-        self.block_reason = reason
-        self._on_blocked(reason)
+    def _on_space_changed(self) -> None:
+        self._on_blocked(self.space.block_reason)
 
     # Periodic work
 
     async def _monitor_loop(self) -> None:
         """Sync on the interval, check the free space, and restore the reserve when possible."""
-        checked_s, syncs_at_check = 0.0, -1
+        checked_s, batches_at_check = 0.0, -1
         while True:
             if self._fsync is INTERVAL:
                 await asyncio.sleep(SYNC_INTERVAL_S)
@@ -551,105 +591,16 @@ class SegmentLog(Generic[T]):
             else:
                 await asyncio.sleep(SPACE_CHECK_INTERVAL_S)
             # Other programs can fill the disk too, but an idle log need not notice quickly.
-            now_s, busy = asyncio.get_running_loop().time(), syncs_at_check != self.syncs
-            blocked = self._reserve.block_reason is not None
+            now_s, busy = asyncio.get_running_loop().time(), batches_at_check != self.batches
+            blocked = self.block_reason is not None
             pause_s = SPACE_CHECK_INTERVAL_S if busy or blocked else 10 * SPACE_CHECK_INTERVAL_S
             if now_s - checked_s >= pause_s:
-                checked_s, syncs_at_check = now_s, self.syncs
+                checked_s, batches_at_check = now_s, self.batches
                 try:
-                    await self._reserve.check(writes_pending=bool(self._waiting))
+                    await self.check_space()
                 except OSError as error:
                     logger.warning("cannot check the free disk space: %s", error)
 
 
 class _SyncError(Exception):
     """A failed fdatasync. Unlike a failed write, it must not be retried on the same file."""
-
-
-# Disk space
-
-
-class WriteBlockReason(StrEnum):
-    """The reason why the node rejects new messages. The values are sent to clients."""
-
-    FULL = "Disk full"
-    FAILING = "Disk failing"
-
-
-def free_space_for_startup(directory: Path) -> None:
-    """On a full disk, shrink the reserve by as much as startup needs to write.
-
-    The node must be able to start, because only acks can free space.
-    """
-    with suppress(OSError):  # The reserve may not exist.
-        if segments.free_bytes(directory) < STARTUP_WRITE_BYTES:
-            reserve = directory / _RESERVE_FILE
-            os.truncate(reserve, max(0, reserve.stat().st_size - STARTUP_WRITE_BYTES))
-
-
-class DiskReserve:
-    """A file that reserves disk space, so that acks can still be written when the disk is full.
-
-    `on_blocked` is called whenever `block_reason` changes.
-    """
-
-    def __init__(
-        self,
-        directory: Path,
-        reserve_bytes: int,
-        write_thread: Executor,
-        read_thread: Executor,
-        on_blocked: Callable[[WriteBlockReason | None], None],
-    ) -> None:
-        self.block_reason: WriteBlockReason | None = None
-        self._directory = directory
-        self._path = directory / _RESERVE_FILE
-        self._reserve_bytes = reserve_bytes
-        self._write_thread = write_thread
-        self._read_thread = read_thread
-        self._on_blocked = on_blocked
-
-    async def start(self) -> None:
-        """Create the reserve file, limited to a sixteenth of the free space."""
-        free = await wrap(segments.free_bytes)(self._directory)
-        self._reserve_bytes = max(64 * 1024, min(self._reserve_bytes, free // 16))
-        await self._create_file()
-
-    async def has_space(self, size: int) -> bool:
-        """Return whether the disk has space for twice `size` bytes plus the reserve."""
-        free = await wrap(segments.free_bytes)(self._directory, executor=self._read_thread)
-        return free > 2 * size + self._reserve_bytes
-
-    async def check(self, *, writes_pending: bool) -> None:
-        """Check the free space, and restore the reserve unless writes are pending."""
-        free_bytes = wrap(segments.free_bytes)
-        free = await free_bytes(self._directory, executor=self._read_thread)
-        if self.block_reason is None:
-            if free < self._reserve_bytes:
-                self._set_block_reason(WriteBlockReason.FULL)
-        elif not writes_pending and free >= 2 * self._reserve_bytes and await self._create_file():
-            self._set_block_reason(None)
-
-    async def on_write_failed(self, error: OSError) -> None:
-        """Block new messages after a failed write, and release the reserve if the disk is full."""
-        full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-        # EFBIG is a limit on a single file (RLIMIT_FSIZE, FAT), which a new segment avoids.
-        if error.errno != errno.EFBIG:
-            self._set_block_reason(WriteBlockReason.FULL if full else WriteBlockReason.FAILING)
-        if full:
-            await wrap(unlink)(self._path, missing_ok=True, executor=self._write_thread)
-
-    async def _create_file(self) -> bool:
-        """Create the reserve file. Return False if there is no space for it."""
-        reserve = wrap(segments.reserve)
-        try:
-            await reserve(self._path, self._reserve_bytes, executor=self._read_thread)
-        except OSError:
-            self._set_block_reason(WriteBlockReason.FULL)
-            return False
-        return True
-
-    def _set_block_reason(self, reason: WriteBlockReason | None) -> None:
-        if reason is not self.block_reason:
-            self.block_reason = reason
-            self._on_blocked(reason)

@@ -4,8 +4,9 @@ Recovery loads the snapshot, verifies it against the segments, and replays the r
 Without a usable snapshot, it replays the whole log. Every byte is checked at every startup: by one
 CRC per segment where the snapshot covers it, and otherwise frame by frame.
 
-A torn end of the last segment is a write that was never reported, so it is truncated. Damage
-anywhere else is reported and skipped, and all valid frames after it are read.
+A torn end of the last segment is truncated if it lies beyond the recorded extent of the log,
+because that write was never reported (see `extent`). Anything else that is unreadable or missing is
+damage. It is reported and skipped, and all valid frames after it are read.
 
 There is no way to know which records the damage destroyed, so every partition that it may have
 affected is withdrawn (see `WithdrawRecord`). The node does not count toward that partition's
@@ -21,10 +22,12 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 from zlib import crc32
 
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import (
+    RING_PARTITION,
     CheckpointRecord,
     ClockRecord,
     EpochRecord,
@@ -35,7 +38,7 @@ from message_queue.core.messages import (
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
-from message_queue.storage import segments, snapshot
+from message_queue.storage import extent, segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
 from message_queue.storage.records import (
     Moved,
@@ -56,6 +59,8 @@ from message_queue.storage.segments import (
 )
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadableError
 from message_queue.vendor.nodekit.system.files import unlink
+
+_ALL_PARTITIONS = (*range(PARTITIONS), RING_PARTITION)
 
 
 @dataclass
@@ -87,6 +92,16 @@ class RecoveryResult:
     """The unreadable byte ranges of each damaged segment."""
     withdrawn: list[LogRecord] = field(default_factory=list)
     """Records that were applied to `states` and must be written before any others."""
+
+
+class _Segment(NamedTuple):
+    """A segment that is about to be replayed."""
+
+    number: int
+    data: bytes
+    minimum_size: int
+    """The number of bytes that are known to have been reported as stored."""
+    is_last: bool
 
 
 def recover(directory: Path) -> RecoveryResult:
@@ -128,18 +143,17 @@ def recover(directory: Path) -> RecoveryResult:
             }
             replay_from = stored_snapshot.end.replay_from
     checkpointed: set[int] = set()
+    minimum_sizes = extent.read_minimum_sizes(directory, numbers)
     for number in numbers:
         if number < replay_from[0] and number not in recovered.snapshot_segments:
             # Compaction had finished with this segment but was interrupted before deleting it.
             unlink(segment_path(directory, number))
-    for number, data, crc in _load_segments(
-        directory, [number for number in numbers if number >= replay_from[0]], segment_ends
-    ):
+    numbers = sorted(number for number in {*numbers, *minimum_sizes} if number >= replay_from[0])
+    for number, data, crc in _load_segments(directory, numbers, segment_ends):
         offset = replay_from[1] if number == replay_from[0] else 0
         recovered.crcs[number] = crc
-        _read_segment(
-            recovered, directory, number, data, offset, number == numbers[-1], checkpointed
-        )
+        segment = _Segment(number, data, minimum_sizes.get(number, 0), number == numbers[-1])
+        _read_segment(recovered, directory, segment, offset, checkpointed)
     _prune(recovered)
     _withdraw(recovered, checkpointed)
     _withdraw_ahead(recovered, snapshot_states)
@@ -154,8 +168,10 @@ def _mismatched_segments(directory: Path, stored_snapshot: Snapshot) -> list[int
             actual = segments.checksum(
                 segment_path(directory, segment_end.segment), segment_end.size
             )
-        except FileNotFoundError:
-            return True
+        except OSError as error:
+            if segments.indicates_damage(error):
+                return True
+            raise
         return actual != (segment_end.size, segment_end.crc)
 
     segment_ends = stored_snapshot.end.marks
@@ -178,7 +194,7 @@ def _load_segments(
     """
 
     def load(number: int) -> tuple[bytes, int]:
-        data = segment_path(directory, number).read_bytes()
+        data = segments.read_readable_parts(segment_path(directory, number))
         segment_end = segment_ends.get(number)
         if segment_end is None:
             return data, crc32(data)
@@ -195,15 +211,15 @@ def _load_segments(
 def _read_segment(
     recovered: RecoveryResult,
     directory: Path,
-    number: int,
-    data: bytes,
+    segment: _Segment,
     offset: int,
-    is_last: bool,
     checkpointed: set[int],
 ) -> None:
     """Replay one segment, starting at `offset`."""
+    number, data, minimum_size, is_last = segment
     path = segment_path(directory, number)
-    if is_last and len(data) < len(HEADER):
+    may_be_torn = is_last and path.is_file()
+    if may_be_torn and not minimum_size and len(data) < len(HEADER):
         # The node crashed after creating the file but before writing its header.
         recovered.cut_bytes += len(data)
         del recovered.crcs[number]
@@ -214,7 +230,7 @@ def _read_segment(
         match item:
             case LogFrame():
                 _replay(recovered, number, item, checkpointed)
-            case Damage(start, end, torn=True) if is_last:
+            case Damage(start, end, torn=True) if may_be_torn and start >= minimum_size:
                 recovered.cut_bytes += end - start
                 if start < len(HEADER):
                     path.write_bytes(HEADER)
@@ -224,7 +240,10 @@ def _read_segment(
             case Damage(start, end):
                 recovered.damaged.setdefault(number, []).append((start, end))
                 checkpointed.clear()
-    if is_last:
+    if len(data) < minimum_size:
+        recovered.damaged.setdefault(number, []).append((len(data), minimum_size))
+        checkpointed.clear()
+    if may_be_torn:
         # If the process died between a write and its sync, those records came from the page cache.
         # The node will acknowledge them as durable, so they must survive a power failure.
         segments.sync_file(path)
@@ -288,7 +307,7 @@ def _withdraw(recovered: RecoveryResult, checkpointed: set[int]) -> None:
     covers every partition.
     """
     withdraw_all = recovered.damaged and not checkpointed
-    for partition in range(PARTITIONS) if withdraw_all else sorted(recovered.states):
+    for partition in sorted({*recovered.states, *(_ALL_PARTITIONS if withdraw_all else ())}):
         state = recovered.states.setdefault(partition, PartitionState(partition))
         lost = missing_bodies(state, recovered.index)
         if lost or (recovered.damaged and partition not in checkpointed):

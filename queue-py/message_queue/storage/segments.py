@@ -16,6 +16,7 @@ its own threads, except for small writes.
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import struct
@@ -39,6 +40,13 @@ _LENGTH = struct.Struct("<I")
 MAX_PAYLOAD_BYTES = 64 * 1024 * 1024
 """A larger length field indicates damage, because no request body reaches this size."""
 sync_data = sync
+_BLOCK_BYTES = 4096
+_DAMAGE_ERRORS = frozenset(
+    # File systems report a failed checksum as EIO or EBADMSG, and broken metadata as EUCLEAN.
+    getattr(errno, name, errno.EIO)
+    for name in ("EIO", "EBADMSG", "EUCLEAN", "ENOENT", "EISDIR")
+)
+_WINDOWS_DAMAGE_ERRORS = frozenset({23, 1117, 1392})  # CRC error, device error, corrupt file.
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +182,34 @@ class SegmentEnd(NamedTuple):
 # File system calls
 
 
+def indicates_damage(error: OSError) -> bool:
+    """Return whether a read failed because of the file, and not, say, for lack of descriptors."""
+    return (
+        error.errno in _DAMAGE_ERRORS or getattr(error, "winerror", None) in _WINDOWS_DAMAGE_ERRORS
+    )
+
+
+def read_readable_parts(path: Path) -> bytes:
+    """Read a whole file, with zeros for unreadable blocks. A file that is lost reads as empty."""
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        if not indicates_damage(error):
+            raise
+    size = path.stat().st_size if path.is_file() else 0
+    spans = [(start, min(_BLOCK_BYTES, size - start)) for start in range(0, size, _BLOCK_BYTES)]
+    return b"".join(_read_span(path, span).ljust(span[1], b"\0") for span in spans)
+
+
+def _read_span(path: Path, span: tuple[int, int]) -> bytes:
+    try:
+        return _read_spans(path, [span])[0]
+    except OSError as error:
+        if not indicates_damage(error):
+            raise
+        return b""
+
+
 def write_all(descriptor: int, data: bytes) -> None:
     """Write all of `data`, continuing after partial writes, as on a disk that is filling up."""
     written = os.write(descriptor, data)
@@ -200,10 +236,20 @@ _MAX_GAP_BYTES = 16 << 10
 
 
 def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
-    """Read each (offset, length) span of a file. A span past the end of the file is cut short.
+    """Read each (offset, length) span of a file.
 
-    Spans that are close together are read with one call.
+    A span past the end of the file is cut short, and an unreadable one is empty.
     """
+    try:
+        return _read_spans(path, spans)
+    except OSError as error:
+        if not indicates_damage(error):
+            raise
+    return [_read_span(path, span) for span in spans]
+
+
+def _read_spans(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
+    """Read spans, using one call for those that are close together."""
     data_by_span: dict[tuple[int, int], bytes] = {}
     with path.open("rb", buffering=0) as file:
         ordered = sorted(set(spans))
@@ -250,12 +296,10 @@ def checksum(path: Path, size: int) -> tuple[int, int]:
 
 
 def reserve(path: Path, size: int) -> None:
-    """Create a file that occupies `size` bytes, unless it exists with at least half that size.
+    """Create a file that occupies `size` bytes.
 
     If there is not enough space, delete the file and raise OSError.
     """
-    if path.exists() and path.stat().st_size >= size // 2:
-        return
     try:
         with path.open("wb") as file:
             # Write real data, because tmpfs and copy-on-write file systems may overcommit space

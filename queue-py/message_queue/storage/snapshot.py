@@ -143,13 +143,17 @@ def read(path: Path) -> Snapshot | None:
 
     Raises:
         SnapshotUnreadableError: The snapshot is damaged or incompatible.
-        OSError: The file cannot be read.
+        OSError: The file cannot be read for another reason.
     """
     try:
         with path.open("rb", buffering=0) as file:
             return parse(segments.read_fully(file, path.stat().st_size))
     except FileNotFoundError:
         return None
+    except OSError as error:
+        if segments.indicates_damage(error):
+            raise SnapshotUnreadableError(str(error)) from error
+        raise
 
 
 def parse(data: bytes) -> Snapshot:

@@ -37,8 +37,9 @@ from message_queue.core.messages import (
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
 from message_queue.storage.compaction import Compactor
+from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.index import Location, PartitionIndexView
-from message_queue.storage.log import Fsync, SegmentLog, WriteBlockReason, WrittenRecord
+from message_queue.storage.log import Fsync, SegmentLog, WrittenRecord
 from message_queue.storage.records import (
     Moved,
     RecordPuts,
@@ -49,8 +50,10 @@ from message_queue.storage.records import (
     stored_runs,
 )
 from message_queue.storage.recovery import RecoveryResult, recover
-from message_queue.storage.segments import HEADER, span_of
+from message_queue.storage.scanner import scan_periodically
+from message_queue.storage.segments import HEADER, segment_of, span_of
 from message_queue.vendor.nodekit.invariants import InvariantViolation
+from message_queue.vendor.nodekit.system.files import create_directory
 
 log = logging.getLogger(__name__)
 
@@ -137,7 +140,7 @@ class Store:
         """The replay cost of all records appended since startup."""
         self._last_batch = 0
         """The number of the last batch that was appended, or 0. It only grows."""
-        self._compactor_task: asyncio.Task[None] | None = None
+        self._maintenance_tasks: list[asyncio.Task[None]] = []
         self.position: int | None = None
         """This node's position, which distinguishes its own records from those of other leaders.
 
@@ -174,7 +177,7 @@ class Store:
 
         See `SegmentLog` for the other arguments. Raise OSError if the disk fails.
         """
-        await wrap(Path.mkdir)(directory, parents=True, exist_ok=True)
+        await wrap(create_directory)(directory)
         recovered = await asyncio.to_thread(recover, directory)
         store = cls(
             directory,
@@ -188,10 +191,13 @@ class Store:
         await store.log.start(recovered.sizes, recovered.crcs)
         for record in recovered.withdrawn:
             store.log.append(encode(record), _AppendToken(0, record))
-        if recovered.has_unusable_snapshot:
-            # The records derived from the snapshot must be durable before it is deleted.
+        if recovered.withdrawn:
+            # The withdrawals must be durable before the evidence for them is replaced.
             await store.flush()
+            await store.log.force_sync()
+        if recovered.has_unusable_snapshot:
             await store.compactor.drop_snapshot()
+        await store.log.record_extent()
         return store
 
     async def withdraw_all(self) -> None:
@@ -207,21 +213,26 @@ class Store:
         await self.flush()
 
     def start(self) -> None:
-        """Start compaction. Call this after the replication core has taken over `states`."""
-        self._compactor_task = self.log.start_task(self.compactor.run(), "compactor")
+        """Start compaction and the scan. Call this once the core has taken over `states`."""
+        scan = scan_periodically(self.log, self.compactor.quarantine)
+        self._maintenance_tasks = [
+            self.log.start_task(self.compactor.run(), "compactor"),
+            self.log.start_task(scan, "scan"),
+        ]
 
     async def close(self) -> None:
         """Flush and close the log. Write a snapshot first if the next startup would be slow."""
-        if self._compactor_task is not None:
-            self._compactor_task.cancel()
+        for task in self._maintenance_tasks:
+            task.cancel()
             with suppress(asyncio.CancelledError):
-                await self._compactor_task
-            if self.compactor.pending_replay_cost > _MIN_SHUTDOWN_SNAPSHOT_COST:
-                try:
-                    async with asyncio.timeout(_SHUTDOWN_SNAPSHOT_TIMEOUT_S):
-                        await self.compactor.snapshot()
-                except (OSError, TimeoutError) as error:
-                    log.warning("could not write an index snapshot at shutdown: %s", error)
+                await task
+        is_replay_slow = self.compactor.pending_replay_cost > _MIN_SHUTDOWN_SNAPSHOT_COST
+        if self._maintenance_tasks and is_replay_slow:
+            try:
+                async with asyncio.timeout(_SHUTDOWN_SNAPSHOT_TIMEOUT_S):
+                    await self.compactor.snapshot()
+            except (OSError, TimeoutError) as error:
+                log.warning("could not write an index snapshot at shutdown: %s", error)
         await self.log.close()
 
     async def compact(self) -> None:
@@ -351,6 +362,8 @@ class Store:
                 if current_locator is not None:
                     # Compaction may have moved the put between the lookup and the read.
                     (damaged if current_locator == locator else moved).append(lsn)
+                    if current_locator == locator:
+                        self.compactor.quarantine(segment_of(locator))
         if moved:
             moved_puts, moved_damaged = await self.read(partition, moved)
             return stored_puts + moved_puts, damaged + moved_damaged
@@ -381,6 +394,10 @@ class Store:
         # Records are reported in order, so repeating the latest clock record acts as a barrier.
         self.log.append(encode(self._clock), _AppendToken(0, waiting=flushed))
         await flushed
+
+    def probe(self) -> None:
+        """Append a record without effect, in order to measure the disk."""
+        self.log.append(encode(self._clock), _AppendToken(0))
 
     # Statistics
 

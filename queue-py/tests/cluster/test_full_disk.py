@@ -1,53 +1,43 @@
-"""A test of a queue's owner (its leader node) with a full disk.
+"""A test of a node that has filled a real file system.
 
-The owner must reject new messages, accept acks, and recover when space is freed.
+It must reject new messages, accept acks, and recover when they have freed space.
+`tests/sim/test_impaired_disks.py` covers clusters.
 """
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from subprocess import CalledProcessError
 
 import pytest
 
-from message_queue.core.placement.ring import HashRing, partition_of
 from queue_support.nodes import queue_cluster, until
 from testkit.cluster import Reply
+from testkit.cluster.disks import small_file_system
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
-
-
-def queue_owned_by(position: int) -> str:
-    """Return the name of a queue whose preferred owner is the node at this position."""
-    ring = HashRing(range(3), 128, 3)  # The defaults: 128 virtual nodes and 3 replicas.
-    names = (f"full{n}" for n in range(1000))
-    return next(name for name in names if ring.preference[partition_of(name)][0] == position)
 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A data directory for node 0 on a file system of 16 MiB."""
-    directory = tmp_path / "data0"
-    directory.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", "size=16m", "queue-test", str(directory)]
-    if sys.platform != "linux" or subprocess.run(command, capture_output=True).returncode:
-        pytest.skip("needs Linux and permission to mount a tmpfs")
-    try:
-        yield directory
-    finally:
-        subprocess.run(["umount", "-l", str(directory)], check=True)
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(small_file_system(tmp_path / "data0", 16 << 20))
+        except (OSError, CalledProcessError):
+            pytest.skip("needs Linux and permission to mount a tmpfs")
+        yield tmp_path / "data0"
 
 
 async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
     tmp_path: Path, small_disk: Path
 ) -> None:
-    queue = queue_owned_by(0)
+    queue = "large"
     padding = "x" * 200_000
-    async with queue_cluster(tmp_path) as cluster:
+    async with queue_cluster(tmp_path, size=1) as cluster:
         async with cluster.client(0) as client:
-            await until("node 0 owns the queue", lambda: is_local_owner(client, queue))
             confirmed_ids = []
             rejection = None
             for n in range(200):
@@ -92,9 +82,3 @@ async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
             reply = await client.get(f"/consume?queue={queue}&max=100")
             assert isinstance(reply, Reply)
             assert {message["body"] for message in reply.json["messages"]} == {"after"}
-
-
-async def is_local_owner(client: object, queue: str) -> bool:
-    """Return whether the client's node serves the queue without forwarding."""
-    reply = await client.get(f"/consume?queue={queue}&forward=false")  # type: ignore[attr-defined]
-    return isinstance(reply, Reply) and reply.status == 204

@@ -16,6 +16,7 @@ from message_queue.core.ids import parse_id, unpack_lsn
 from message_queue.core.messages import (
     Ack,
     AppendRecord,
+    DiskState,
     EpochRecord,
     LogEntry,
     Put,
@@ -60,6 +61,7 @@ class SoloNode:
         self.store: Store
         self.leaders: dict[int, PartitionLeader] = {}
         self.memory = MemoryBudget(1 << 27)
+        self.disk = DiskState.HEALTHY
         self.now_ms = 1_000
         self.epoch = 65  # Arbitrary. It only has to increase with each leadership.
         self.reject: Callable[[Operation], Response | None] = lambda _: None
@@ -134,6 +136,12 @@ class SoloNode:
 
     def cluster_ms(self) -> int:
         return self.now_ms
+
+    def blocking_disk(self, partition: int) -> DiskState | None:
+        return self.disk if self.disk.is_impaired else None
+
+    def is_busy_storing(self, partition_bytes: int) -> bool:
+        return False
 
     def wall_ms(self) -> int:
         return 7

@@ -56,6 +56,7 @@ election.py         voting, and building the new leader's state
 leader.py           appending and committing
 replica.py          the follower, and the transitions between roles
 heartbeats.py       leader leases for all partitions
+disks.py            taking over from a node with a full or stalled disk
 clock.py            cluster time
 membership.py       moving partitions, joining and leaving
 replicator.py       the entry point for all partitions of a node

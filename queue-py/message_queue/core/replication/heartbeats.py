@@ -100,6 +100,7 @@ class Heartbeats:
                 tuple([partition for partition, leader in relays if leader != node]),
                 self.log_end,
                 peer.previous_log_end,
+                step.disk,
             )
             peer.record_heartbeat(step.beat, leads + candidacies, step.now_ms)
             step.send(node, heartbeat)
@@ -221,7 +222,7 @@ class Heartbeats:
         step.clock.observe(message.cluster_ms)
         peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
         peer.ring = message.ring
-        peer.relays, peer.log_end = message.relays, message.log_end
+        peer.relays, peer.log_end, peer.disk = message.relays, message.log_end, message.disk
         self._send_ring_if_newer(sender, message.ring)
         self._record_in_place(message.leads, message.moving, message.ring)
 

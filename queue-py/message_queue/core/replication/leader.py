@@ -28,6 +28,7 @@ from message_queue.core.messages import (
     Append,
     AppendRecord,
     AppendReply,
+    DiskState,
     LeaveJoint,
     LogEntry,
     Put,
@@ -36,6 +37,7 @@ from message_queue.core.messages import (
     last_seq,
     put_entry,
 )
+from message_queue.core.replication.disks import find_substitutes
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
     AckDraft,
@@ -55,6 +57,8 @@ MAX_UNACKED_RECORDS = 16_384
 
 A follower that reaches it must catch up before it receives more.
 """
+RELIEVED_SEAL_INTERVAL_MS = 2_000
+"""How often a relieved follower with a full disk receives the seal, to learn what it can delete."""
 BUSY_INTERVAL_MS = 8
 """The leader counts as busy if a batch follows a commit within this time.
 
@@ -122,6 +126,8 @@ class Leadership:
         """The progress of every other node in `quorum`, and of the learners, by position."""
         for peer in self.quorum.others(step.me):
             self._add_follower(peer, lease_starts.get(peer))
+        self.relieved: frozenset[int] = frozenset()
+        """The followers that receive no records, because they are impaired and dispensable."""
         self.lease_until_ms = 0
         """A majority, including this node, will not vote for another node before this time."""
         self.update_lease()
@@ -186,6 +192,19 @@ class Leadership:
             if peer not in self.followers and peer != self._step.me:
                 self._add_follower(peer)
                 self.send_seal(peer)
+
+    def find_substitutes(self, node: int) -> list[int]:
+        """Return the replicas that have the seal and make an impaired node dispensable."""
+        unsealed = [peer for peer, follower in self.followers.items() if follower.match < 0]
+        return find_substitutes(self._step, self.quorum, node, unsealed)
+
+    def update_relieved(self) -> None:
+        """Recompute `relieved`, and resend immediately to the followers that are needed again."""
+        previous = self.relieved
+        self.relieved = frozenset(filter(self.find_substitutes, self.followers))
+        for peer in sorted(previous - self.relieved):
+            if peer in self.followers and not self.is_up_to_date(peer):
+                self._resend(peer)
 
     @property
     def in_place(self) -> bool:
@@ -264,7 +283,7 @@ class Leadership:
                 if follower.match < min_match:
                     min_match = follower.match
                 if follower.match >= 0 and follower.sent == first - 1:
-                    if seq - follower.match > MAX_UNACKED_RECORDS:
+                    if seq - follower.match > MAX_UNACKED_RECORDS or peer in self.relieved:
                         continue
                     if follower.sent == follower.match:
                         follower.last_request_ms = step.now_ms
@@ -281,6 +300,8 @@ class Leadership:
 
     def send_missing(self, peer: int) -> None:
         """Send a follower the records that it lacks, or the seal if they have left the window."""
+        if peer in self.relieved:
+            return
         follower = self.followers[peer]
         follower.last_request_ms = self._step.now_ms
         if follower.match < 0:
@@ -321,7 +342,13 @@ class Leadership:
                 and step.now_ms - follower.last_request_ms >= step.config.timeout_ms
                 and step.seen_within(peer, step.config.election_timeout_ms)
             ):
-                self._resend(peer)
+                if peer not in self.relieved:
+                    self._resend(peer)
+                elif (
+                    step.disk_of(peer) >= DiskState.FULL
+                    and step.now_ms - follower.last_request_ms >= RELIEVED_SEAL_INTERVAL_MS
+                ):
+                    self.send_seal(peer)
 
     def on_peer_connected(self, peer: int) -> None:
         """Resend whatever may have been lost with the previous connection to a peer."""
@@ -364,7 +391,7 @@ class Leadership:
             self.higher_epoch = max(self.higher_epoch, current_epoch)
         elif follower is not None and follower.match >= 0:
             follower.match = -1
-            self.send_seal(peer)
+            self.send_missing(peer)
 
     def on_own_write(self, upto: int) -> None:
         """Record that the local log is durable up to `upto`."""

@@ -19,7 +19,7 @@ by the latest seal elect a new leader, which starts again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 import msgspec
 from msgspec import Struct
@@ -75,11 +75,11 @@ class Rebalancer:
         self._release_due_ms = 0
         """When to request again the release of copies that this node no longer needs."""
 
-    def tick(self, routes: dict[int, tuple[int, int]]) -> None:
+    def tick(self, routes: dict[int, tuple[int, int]], busy: Container[int]) -> None:
         """Start any transfers, moves and release requests that are due.
 
         `routes` maps each partition to its last announced leader's epoch and the time of that
-        announcement.
+        announcement. The partitions in `busy` are not handed over yet.
         """
         step = self._step
         transfers_due = step.now_ms >= self._leaders_due_ms
@@ -88,24 +88,27 @@ class Rebalancer:
         if step.shutting_down:
             return
         if transfers_due:
-            self._transfer_to_preferred()
-        self._move_partitions()
+            self._transfer_to_preferred(busy)
+        self._move_partitions(busy)
         if step.now_ms >= self._release_due_ms:
             self._release_due_ms = step.now_ms + RELEASE_INTERVAL_MS
             self._request_releases(routes)
 
-    def _transfer_to_preferred(self) -> None:
+    def _transfer_to_preferred(self, busy: Container[int]) -> None:
         """Transfer leadership to preferred replicas that are reachable and up to date."""
         step, transfers = self._step, 0
         for replica in self._replicas.values():
             leadership = replica.leadership
             if leadership is None or not leadership.serving or leadership.transfer_to is not None:
                 continue
+            if replica.partition in busy:
+                continue
             replicas = step.placement.ranked(replica.partition, leadership.quorum.replicas)
             for node in replicas[: replicas.index(step.me)]:
                 follower = leadership.followers[node]
                 if (
                     step.is_up(node)
+                    and not step.disk_of(node).is_impaired
                     and step.now_ms - step.peers[node].alive_since_ms >= step.config.prefer_ms
                     and follower.match >= leadership.committed
                 ):
@@ -115,7 +118,7 @@ class Rebalancer:
             if transfers >= MAX_TRANSFERS_PER_ROUND:
                 return
 
-    def _move_partitions(self) -> None:
+    def _move_partitions(self, busy: Container[int]) -> None:
         """Add learners to partitions that must move, and hand over those that are ready."""
         active_moves = 0
         for replica in self._replicas.values():
@@ -137,7 +140,8 @@ class Rebalancer:
                 continue
             active_moves += 1
             leadership.set_learners(learners)
-            self._hand_over(replica, leadership, target)
+            if replica.partition not in busy:
+                self._hand_over(replica, leadership, target)
 
     def _hand_over(self, replica: Replica, leadership: Leadership, target: tuple[int, ...]) -> None:
         """Transfer leadership to the first caught-up node in `target`, if the move is ready.
@@ -157,7 +161,8 @@ class Rebalancer:
         )
         if learners_ready and len(caught_up) > len(target) // 2:
             step.emit("moving", replica.partition, leadership.epoch, f"to {target}")
-            replica.transfer(caught_up[0], target)
+            successor = min(caught_up, key=lambda node: step.disk_of(node).is_impaired)
+            replica.transfer(successor, target)
 
     def _request_releases(self, routes: dict[int, tuple[int, int]]) -> None:
         """Ask the leaders for permission to drop partitions that the ring assigns elsewhere."""

@@ -28,6 +28,7 @@ from message_queue.core.messages import (
     AppendRecord,
     AppendReply,
     Copies,
+    DiskState,
     EpochRecord,
     PreVote,
     PreVoteReply,
@@ -47,6 +48,7 @@ from message_queue.core.messages import (
     last_seq,
     leader_of,
 )
+from message_queue.core.replication.disks import find_substitutes
 from message_queue.core.replication.election import Election, Fetch, Phase
 from message_queue.core.replication.leader import Leadership
 from message_queue.core.replication.state import PartitionState
@@ -71,6 +73,8 @@ old leader no longer leads.
 TRANSFER_TIMEOUT_MS = 1_000
 SUCCESSOR_HEAD_START_MS = 300
 """After a transfer, the other replicas give the successor this much time to be elected."""
+IMPAIRED_DELAY_MS = 2_000
+"""The head start in an election that the other replicas get from one with an impaired disk."""
 _VOTER = ReplicaStatus.VOTER  # Looking up an enum member is slow, and every append needs this one.
 
 
@@ -116,7 +120,7 @@ class Replica:
         self.unanimous_vote_epoch = 0
         """The last epoch of a unanimous election in which this incarnation voted, or 0.
 
-        The seal of that epoch needs no confirmers (see `CatchUp`).
+        The seal of that epoch needs no confirmers (see `CatchUp`). A withdrawal resets it.
         """
         self.seen_epoch = 0
         """The highest epoch that any node is known to have. A candidate must exceed it."""
@@ -268,6 +272,8 @@ class Replica:
             self.epoch_batch = step.batch
         self.seen_epoch = max(self.seen_epoch, message.epoch)
         if self.catch_up is not None and self.catch_up.epoch == message.epoch:
+            if step.disk >= DiskState.FULL:
+                self._withdraw_acked_puts(message)
             self.catch_up.replace_seal(message)
             self.install_seal()
         elif _is_duplicate_seal(state, message):
@@ -277,6 +283,21 @@ class Replica:
             self.catch_up = CatchUp(step, state, message, voted_in_epoch=voted_in_epoch)
             self.install_seal()
         self.abandon_old_epochs()
+
+    def _withdraw_acked_puts(self, seal: Seal) -> None:
+        """Give up the puts that a seal shows as acked, although it cannot be installed yet.
+
+        Installing it needs space for the missing bodies, which only these puts can free. The
+        replica stops being a voter, so it does this only while its confirmers are running.
+        """
+        step, summary = self.step, seal.summary
+        quorum = step.placement.sealed_quorum(self.partition, summary.replicas)
+        if not all(map(step.is_up, quorum.others(step.me))):
+            return
+        context = Intervals(summary.context)
+        not_held = self.state.bodies().difference(SequenceSet.from_chunks(summary.held))
+        if acked := join_spans(part for span in not_held.runs() for part in context.within(span)):
+            self._persist_withdrawal(acked)
 
     def on_append(self, sender: int, message: Append) -> None:
         """Store the leader's entries and acknowledge them once they are durable."""
@@ -348,6 +369,8 @@ class Replica:
     def on_pull(self, sender: int, message: Pull) -> None:
         """Read the requested bodies for a peer, and immediately report those that are missing."""
         step, partition = self.step, self.partition
+        if self.leadership is not None and sender in self.leadership.relieved:
+            return
         bodies = self.state.bodies()
         available = join_spans(part for span in message.wanted for part in bodies.within(span))
         missing = bodies.outside(message.wanted)
@@ -455,7 +478,7 @@ class Replica:
         if self.election is not None and self.election.elected:
             self.election.on_copies(sender, message)
             self._check_election()
-        elif self.catch_up is not None:
+        elif self.catch_up is not None and self.step.disk is not DiskState.EXHAUSTED:
             self.catch_up.on_copies(sender, message)
             self.install_seal()
 
@@ -512,10 +535,20 @@ class Replica:
         elif self.election is not None:
             self.election.tick()
             self._check_election()
-        elif self.step.now_ms >= self.election_due_ms:
+        elif self.step.now_ms >= self.election_due_ms and not self._yields_election():
             self._start_election()
         if self.catch_up is not None:
             self.catch_up.tick()
+
+    def _yields_election(self) -> bool:
+        """Return whether replicas with better disks still have their head start."""
+        step = self.step
+        return (
+            step.disk.is_impaired
+            and not self._target
+            and step.now_ms < self.election_due_ms + IMPAIRED_DELAY_MS * step.config.slowdown
+            and bool(find_substitutes(step, step.placement.quorum(self.state), step.me))
+        )
 
     def _tick_leader(self, leadership: Leadership) -> None:
         step = self.step
@@ -563,9 +596,14 @@ class Replica:
         """
         if lost:
             self.step.emit("damaged", self.partition, self.state.sealed, f"{lost}")
-        self.step.persist(WithdrawRecord(self.partition, lost), self.state)
+        self._persist_withdrawal(lost)
         self.election = None
         self._step_down(clean=False)
+
+    def _persist_withdrawal(self, lost: Spans) -> None:
+        self.step.persist(WithdrawRecord(self.partition, lost), self.state)
+        # The replica must refuse the next lease. Otherwise, an idle leader would send it no seal.
+        self.unanimous_vote_epoch = 0
 
     # Leadership transfer
 
@@ -584,6 +622,19 @@ class Replica:
         step.effects.pausing.append(self.partition)
         self._finish_transfer()
 
+    def react_to_disks(self) -> None:
+        """Relieve impaired followers, and hand over if this node is an impaired leader."""
+        leadership = self.leadership
+        if leadership is None:
+            return
+        leadership.update_relieved()
+        if leadership.serving and leadership.transfer_to is None:
+            for node in leadership.find_substitutes(self.step.me):
+                is_current = leadership.followers[node].match >= leadership.committed
+                if is_current and node in leadership.quorum.replicas:
+                    self.transfer(node)
+                    return
+
     def transfer_away(self) -> None:
         """Hand leadership to another replica before shutdown, preferably one that is up to date."""
         self.election = None
@@ -593,6 +644,7 @@ class Replica:
         others = [
             node for node in leadership.quorum.replicas if node != step.me and step.is_up(node)
         ]
+        others = [node for node in others if not step.disk_of(node).is_impaired] or others
         ready = [node for node in others if leadership.is_up_to_date(node)]
         self.transfer(next(iter(ready or others), step.me))
 
@@ -702,7 +754,7 @@ class CatchUp:
                     missing.remove_range(*acked)
         fetch = Fetch(self._step, state, seal.epoch, missing)
         fetch.add_source(leader_of(seal.epoch), held)
-        if missing:
+        if missing and self._step.disk is not DiskState.EXHAUSTED:
             fetch.request_page()
         return fetch
 
@@ -752,7 +804,8 @@ class CatchUp:
     def tick(self) -> None:
         """Resend requests for bodies and confirmers that have timed out."""
         step = self._step
-        self._fetch.tick()
+        if step.disk is not DiskState.EXHAUSTED:
+            self._fetch.tick()
         if step.now_ms - self._last_request_ms >= step.config.timeout_ms:
             self._last_request_ms = step.now_ms
             self._request_confirmations()

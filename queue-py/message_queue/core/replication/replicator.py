@@ -7,7 +7,7 @@ time. Nothing in this module blocks, reads a clock or uses unseeded randomness.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, assert_never
 
@@ -19,6 +19,7 @@ from message_queue.core.messages import (
     ConsumerLeases,
     Copies,
     Copy,
+    DiskState,
     Heartbeat,
     HeartbeatReply,
     Member,
@@ -32,6 +33,7 @@ from message_queue.core.messages import (
     Refusal,
     Release,
     ReleaseRequest,
+    ReplicaStatus,
     RequestVote,
     RingUpdate,
     Seal,
@@ -43,6 +45,7 @@ from message_queue.core.messages import (
 )
 from message_queue.core.placement.membership import ChangeRejected, is_changing, nodes
 from message_queue.core.replication.clock import MIN_JUMP_MS, ClusterClock
+from message_queue.core.replication.disks import find_blocking_disk
 from message_queue.core.replication.heartbeats import Heartbeats
 from message_queue.core.replication.membership import (
     ChangeAccepted,
@@ -147,6 +150,28 @@ class Replicator:
             and leadership.committed >= last_seq(append.entries[-1])
         )
 
+    def blocking_disk(self, partition: int) -> DiskState | None:
+        """Return the state of a disk that keeps a partition from storing new messages, if any."""
+        if not self._step.has_impaired_disk:
+            return None
+        quorum = self._step.placement.quorum(self.replicas[partition].state)
+        return find_blocking_disk(self._step, quorum)
+
+    def count_recovering(self) -> int:
+        """Return how many of this node's partitions must be copied again before they count.
+
+        During a ring change the result is 0, because new replicas are in the same state.
+        """
+        step = self._step
+        if is_changing(step.placement.ring):
+            return 0
+        return sum(
+            replica.state.status is ReplicaStatus.RECOVERING
+            and step.me in step.placement.preference[partition]
+            for partition, replica in self.replicas.items()
+            if partition != RING_PARTITION
+        )
+
     def leading(self) -> tuple[int, ...]:
         """Return the partitions that this node leads or is a candidate for."""
         return tuple(
@@ -190,19 +215,21 @@ class Replicator:
 
     # Steps
 
-    def tick(self, now_ms: int, log_end: int = 0) -> Effects:
+    def tick(self, now_ms: int, log_end: int = 0, busy: Container[int] = ()) -> Effects:
         """Run all timers.
 
         Call this about every 50 ms. Its cost does not depend on the stored data. `log_end` is
-        the current value for `Heartbeat.log_end`.
+        the current value for `Heartbeat.log_end`. `busy` holds the partitions with a long operation
+        in progress, whose planned handovers must wait.
         """
         effects = self._begin(now_ms)
         self._heartbeats.log_end = log_end
         self._heartbeats.tick()
         self.reachability.tick()
+        self._react_to_disks()
         for replica in self.replicas.values():
             replica.tick()
-        self._rebalancer.tick(self._heartbeats.routes)
+        self._rebalancer.tick(self._heartbeats.routes, busy)
         if self.may_serve(RING_PARTITION, now_ms):
             self._ring_coordinator.tick()
         self._persist_clock()
@@ -338,6 +365,14 @@ class Replicator:
             self.replicas[partition].withdraw(lost)
         return self._end(effects)
 
+    def on_disk_changed(self, disk: DiskState, now_ms: int) -> Effects:
+        """Announce a new state of this node's disk, and hand partitions over if it is impaired."""
+        effects = self._begin(now_ms)
+        self._step.disk = disk
+        self._heartbeats.send(tuple(self.peers))
+        self._react_to_disks()
+        return self._end(effects)
+
     def share_leases(self, partition: int, leases: bytes) -> Effects:
         """Send the consumer leases to the followers.
 
@@ -445,6 +480,15 @@ class Replicator:
                     continue
             send.append((item.to, item.message))
 
+    def _react_to_disks(self) -> None:
+        step = self._step
+        had_impaired_disk = step.has_impaired_disk
+        disks = (step.disk, *[peer.disk for peer in self.peers.values()])
+        step.has_impaired_disk = max(disks).is_impaired
+        if had_impaired_disk or step.has_impaired_disk:
+            for replica in self.replicas.values():
+                replica.react_to_disks()
+
     def _persist_clock(self) -> None:
         """Write cluster time to the log once per second while any message is held."""
         if self._clock.ms - self._clock_stored_ms >= CLOCK_RECORD_INTERVAL_MS:
@@ -490,7 +534,10 @@ class Replicator:
 
     def _dispatch(self, sender: int, message: PeerMessage) -> None:
         if type(message) is Heartbeat:
+            old_disk = self.peers[sender].disk
             self._heartbeats.on_heartbeat(sender, message)
+            if message.disk is not old_disk:
+                self._react_to_disks()
             return
         if type(message) is HeartbeatReply:
             self._heartbeats.on_reply(sender, message)

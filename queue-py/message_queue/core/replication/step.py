@@ -34,6 +34,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.core.messages import (
+    DiskState,
     LogRecord,
     Member,
     Membership,
@@ -426,6 +427,8 @@ class Peer:
         """The last `Heartbeat.log_end` of the peer's current and previous incarnations."""
         self.stored_log_end = (0, 0)
         """The peer's (incarnation, `log_end`) that this node stored before it last started."""
+        self.disk = DiskState.HEALTHY
+        """The state of the peer's disk, according to its last heartbeat."""
         self.relays: tuple[int, ...] = ()
         """The partitions for which the peer offered to relay requests in its last heartbeat."""
         self.alive_since_ms = 0
@@ -527,6 +530,10 @@ class Step:
         """The followers that the last commit of any partition did not need."""
         self.spare_until_ms = -1
         """Until this time, the node counts as busy, so messages to `spare` may be delayed."""
+        self.disk = DiskState.HEALTHY
+        """The state of this node's disk."""
+        self.has_impaired_disk = False
+        """Whether this node or any peer has an impaired disk. It spares the checks otherwise."""
         self.shutting_down = False
         """Whether the node is handing over its partitions and must not run in elections."""
         self.deferred: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
@@ -574,6 +581,13 @@ class Step:
     def is_up(self, node: int) -> bool:
         """Return whether a peer sent a message within the last lease period."""
         return self.seen_within(node, self.config.lease_ms)
+
+    def disk_of(self, node: int) -> DiskState:
+        """Return the last known state of a node's disk."""
+        peer = self.peers.get(node)
+        if peer is not None:
+            return peer.disk
+        return self.disk if node == self.me else DiskState.HEALTHY
 
     def random_bits(self) -> int:
         """Return 64 random bits from the seeded splitmix64 generator (Steele, Lea, Flood 2014)."""

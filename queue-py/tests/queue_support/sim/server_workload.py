@@ -18,6 +18,7 @@ from message_queue.client import QueueError
 from message_queue.core.replication.replicator import CLOCK_RECORD_INTERVAL_MS
 from queue_support.sim.servers import INITIAL_NODES, WAIT_LIMIT_S, Server, ServerCluster
 from testkit.checkers import total_queue
+from testkit.damage import Damage, apply_damage
 from testkit.history import History
 from testkit.sim.coverage import Coverage
 
@@ -47,6 +48,9 @@ FAULTS: Final = (
     "reset",
     "clock_step",
     "wipe",
+    "damage",
+    "hung_disk",
+    "full_disk",
 )
 
 
@@ -120,7 +124,7 @@ class ServerWorkload:
         operation = self.history.invoke("http", kind, queue, argument)
         machine, method = self.rng.choice(self.members), "POST" if body else "GET"
         status, response = await self.cluster.request(machine, method, path, body)
-        assert status in (0, 200, 201, 204, 503), (path, status, response)
+        assert status in (0, 200, 201, 204, 503, 507), (path, status, response)
         if 200 <= status < 300:
             result = response.get("messages", []) if kind == "consume" else response.get("id")
             self.history.ok(operation, result)
@@ -269,16 +273,35 @@ class ServerWorkload:
                 return
             case "wipe" if not self.changes_ring:
                 self.wipeable_machine.erase()
+            case "damage" if not self.changes_ring:
+                self._damage_a_file(self.wipeable_machine)
+            case "hung_disk":
+                self._resumed_s[victim] = self.loop.time() + 2 * duration_s + 0.1
+                victim.hang_disk()
+                self.loop.call_later(2 * duration_s, victim.resume_disk)
+                await asyncio.sleep(duration_s)
+            case "full_disk" if victim.node is not None and victim.node.leaders:
+                victim.capacity_bytes = 32 << 20
+                victim.fill_disk()
+                await asyncio.sleep(duration_s)
+                victim.free_disk()
+                victim.capacity_bytes = None
             case _:
                 return
         await asyncio.sleep(duration_s)
         victim.before_next_sync = None
 
+    def _damage_a_file(self, machine: Server) -> None:
+        machine.kill()
+        paths = [path for path in sorted(machine.directory.glob("log/*")) if path.is_file()]
+        if paths:
+            apply_damage(self.rng.choice(paths), self.rng.choice(list(Damage)), self.rng)
+
     # Running and checking
 
     async def run(self, seconds: float) -> Coverage:
         cluster = self.cluster
-        cluster.expected_errors += ["Disk failing"]
+        cluster.expected_errors += ["Disk failing", "Disk stalled", "Disk full", "damaged records"]
         for queue in (*QUEUES, BACKLOG_QUEUE, RESTORED_QUEUE):
             settings = {"max_deliveries": None, "visibility_ms": VISIBILITY_MS}
             await cluster.call("PUT", f"/queues/{queue}", settings)

@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar, cast, get_args
@@ -46,7 +47,7 @@ INITIAL_NODES = 3
 ADMIN_TOKEN = "admin"
 WAIT_LIMIT_S = 60.0
 FREE_BYTES = 3 << 20
-"""The free space that every disk reports. It keeps the reserve file small, which crashes copy."""
+"""The free space of a disk without a capacity. It keeps the reserve small, which crashes copy."""
 
 
 class Server(Machine):
@@ -80,12 +81,15 @@ class Server(Machine):
         if self.before_next_sync is not None and status.st_size > len(segments.HEADER):
             fault, self.before_next_sync = self.before_next_sync, None
             fault()
-        self.blocked_s += self.sync_s
+        os.fsync(descriptor)  # The simulated one, which takes virtual time.
         self._synced_sizes[status.st_ino] = status.st_size
 
     def sync_directory(self, directory: Path) -> None:
         if directory == self.directory / "log":
             self._synced_names = {path.name for path in directory.iterdir()}
+
+    def reported_free_bytes(self) -> int:
+        return FREE_BYTES if self.capacity_bytes is None else max(0, self.free_bytes())
 
     def fail_next_sync(self) -> None:
         """Make one sync raise an I/O error."""
@@ -208,7 +212,7 @@ class ServerCluster:
             status, result = await self.request(machine, method, path, body)
             if 200 <= status < 300:
                 return result
-            assert status in (0, 503), (path, status, result)
+            assert status in (0, 503, 507), (path, status, result)
             assert self.loop.time() < deadline_s, (path, status, result)
             await asyncio.sleep(0.05)
 
@@ -227,6 +231,10 @@ class ServerCluster:
             assert self.loop.time() < started_s + WAIT_LIMIT_S, "the condition stayed false"
             await asyncio.sleep(0.02)
         return self.loop.time() - started_s
+
+    async def warnings(self, machine: Server) -> str:
+        """Return the warnings of a machine's `/readyz` as one text."""
+        return " ".join((await self.request(machine, "GET", "/readyz"))[1].get("warnings", ()))
 
     async def start(self, *machines: Server) -> None:
         """Start machines, by default the initial ones, and wait for the preferred leaders."""
@@ -273,12 +281,14 @@ class _WriterThread(Executor):
         future: Future[T] = Future()
 
         def run() -> None:
-            try:
-                result = function(*args, **kwargs)
-            except Exception as error:  # noqa: BLE001 - the caller receives every exception
+            call = self._loop.run_in_executor(None, partial(function, *args, **kwargs))
+            call.add_done_callback(finish)
+
+        def finish(call: asyncio.Future[T]) -> None:
+            if (error := call.exception()) is not None:
                 future.set_exception(error)
             else:
-                self._loop.call_later(self._rng.uniform(0.0001, 0.002), future.set_result, result)
+                future.set_result(call.result())
 
         delay_s = self._rng.uniform(0.0001, 0.008) + _current_server().write_delay_s
         self._loop.call_later(delay_s, run)
@@ -335,7 +345,7 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
             patch.setattr(server, "retain_freed_memory", lambda: None)
             patch.setattr(segments, "sync_data", lambda file: _current_server().sync_file(file))
             patch.setattr(segments, "sync_directory", lambda p: _current_server().sync_directory(p))
-            patch.setattr(segments, "free_bytes", lambda _: FREE_BYTES)
+            patch.setattr(segments, "free_bytes", lambda _: _current_server().reported_free_bytes())
             patch.setattr(
                 log_module, "ThreadPoolExecutor", lambda *_, **__: _WriterThread(loop, rng)
             )

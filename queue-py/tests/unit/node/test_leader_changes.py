@@ -87,6 +87,9 @@ class FakeReplicator:
     def leader(self, partition: int) -> int | None:
         return 0 if partition in self.epochs else None
 
+    def blocking_disk(self, partition: int) -> None:
+        return None
+
     def may_serve(self, partition: int, _: int) -> bool:
         return partition in self.epochs
 

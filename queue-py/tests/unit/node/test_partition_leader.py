@@ -18,6 +18,7 @@ import pytest_asyncio
 
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import parse_id
+from message_queue.core.messages import DiskState
 from message_queue.core.operations import (
     Configure,
     Consume,
@@ -32,7 +33,6 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.memory_budget import MemoryBudget
-from message_queue.storage.log import WriteBlockReason
 from queue_support.solo_partition import (
     SoloNode,
     consume,
@@ -322,18 +322,18 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
 
 
 @pytest.mark.parametrize(
-    ("block_reason", "status"),
-    [(WriteBlockReason.FULL, 507), (WriteBlockReason.FAILING, 503), (None, 429)],
+    ("disk", "status"),
+    [(DiskState.FULL, 507), (DiskState.FAILING, 503), (DiskState.HEALTHY, 429)],
 )
 async def test_full_node_rejects_produces_but_accepts_acks(
-    node: SoloNode, block_reason: WriteBlockReason | None, status: int
+    node: SoloNode, disk: DiskState, status: int
 ) -> None:
-    """`block_reason` is the state of the disk. None means that memory is full instead."""
+    """With a healthy disk, the memory is full instead."""
     await produce_numbered(node, "q", 3)
     idempotent = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
     assert (await node.execute(idempotent)).status == 201
-    node.store.log.block_reason = block_reason
-    node.memory.full = block_reason is None
+    node.disk = disk
+    node.memory.full = disk is DiskState.HEALTHY
     response = await node.execute(Produce("q", (NewMessage(b"1"),)))
     assert response.status == status
     assert response.retry_after_s

@@ -29,7 +29,10 @@ class FakeCore:
         self.ticks = 0
         self.reachability = SimpleNamespace(silent=frozenset())
 
-    def tick(self, _now_ms: int, _log_end: int) -> Effects:
+    def count_recovering(self) -> int:
+        return 0
+
+    def tick(self, _now_ms: int, _log_end: int, _busy: object) -> Effects:
         self.ticks += 1
         self.ticked.set()
         return Effects()
@@ -48,6 +51,7 @@ class LeaderWithTimer:
     """A leader with a timer that is due in a minute."""
 
     ended = False
+    machine = SimpleNamespace(partial_purges=())
 
     def tick(self, _loop_s: float, _now_ms: int) -> float:
         return 60.0

@@ -14,7 +14,8 @@ from zlib import crc32
 import pytest
 
 from message_queue.storage import segments
-from message_queue.storage.log import Fsync, SegmentLog, WriteBlockReason, WrittenRecord
+from message_queue.storage.disk_space import WriteBlockReason
+from message_queue.storage.log import Fsync, SegmentLog, WrittenRecord
 from message_queue.storage.segments import (
     HEADER,
     LogFrame,

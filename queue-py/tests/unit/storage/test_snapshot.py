@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.messages import EpochRecord, ReplicaStatus
-from message_queue.storage import compaction
+from message_queue.storage import compaction, segments
 from message_queue.storage.recovery import RecoveryResult, recover
 from message_queue.storage.segments import LogFrame, list_segments, scan, segment_path
 from message_queue.storage.snapshot import SnapshotUnreadableError, parse, read, snapshot_path
@@ -180,16 +180,15 @@ async def test_snapshot_never_depends_on_deleted_segment(tmp_path: Path) -> None
     await reopened.store.close()
 
 
-async def test_full_disk_deletes_snapshot_instead_of_writing_one(tmp_path: Path) -> None:
+async def test_full_disk_deletes_snapshot_instead_of_writing_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     harness = await StoreHarness(tmp_path).open()
     harness.persist(seal(1), puts(1, 1, 3))
     await harness.wait_durable()
     assert await harness.store.compactor.snapshot()
-
-    async def no_space(size: int) -> bool:
-        return size < 0
-
-    harness.store.log.has_space = no_space  # type: ignore[method-assign]
+    monkeypatch.setattr(segments, "free_bytes", lambda _: 0)
+    await harness.store.log.check_space()
     assert not await harness.store.compactor.snapshot()
     assert not snapshot_path(tmp_path).exists()
     await harness.store.close()

@@ -1,0 +1,160 @@
+"""The record of how far the log reaches, by which recovery tells lost data from a torn write.
+
+A segment that ends early, or that is missing, looks like a log to which less was written. Two small
+files therefore hold a lower bound for the size of each segment:
+
+    segments.json   The segments and their sizes. It is rewritten when one is closed or deleted.
+    end             The size of the open segment. It is overwritten after each batch is stored.
+
+`end` is synced in the background, so a batch needs no second sync. After a power failure, it can
+therefore be up to a second behind.
+
+Both files are only evidence. If one is missing or damaged, recovery does without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import struct
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from io import FileIO
+from pathlib import Path
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from message_queue.storage.segments import HEADER
+from message_queue.vendor.nodekit.formats import checked_json
+from message_queue.vendor.nodekit.system import files
+
+log = logging.getLogger(__name__)
+
+LIST_FILE: Final = "segments.json"
+END_FILE: Final = "end"
+SYNC_INTERVAL_S: Final = 1.0
+_END: Final = struct.Struct("<QQ")  # The segment and its size. Their CRC-32 follows.
+_OPEN_FLAGS: Final = os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0)
+
+
+class _SegmentList(msgspec.Struct, frozen=True):
+    sizes: dict[int, int]
+
+
+def read_minimum_sizes(directory: Path, present: Collection[int]) -> dict[int, int]:
+    """Return the size that each segment must have at least, given those that exist. This blocks."""
+    sizes: dict[int, int] = {}
+    try:
+        sizes = checked_json.decode((directory / LIST_FILE).read_bytes(), _SegmentList).sizes
+    except FileNotFoundError:
+        pass  # The log is new, or was written by an earlier release.
+    except (OSError, msgspec.DecodeError) as error:
+        log.warning("ignoring %s: %s", directory / LIST_FILE, error)
+    content = b""
+    with suppress(FileNotFoundError):
+        content = (directory / END_FILE).read_bytes()
+    if len(content) == _END.size + 4:
+        segment, size = _END.unpack_from(content)
+        # An outdated `end` can name a segment that compaction has deleted since.
+        is_current = segment in present or segment > max(present, default=0)
+        if is_current and content == _encode_end(segment, size):
+            sizes[segment] = max(size, sizes.get(segment, 0))
+    return sizes
+
+
+def _encode_end(segment: int, size: int) -> bytes:
+    fields = _END.pack(segment, size)
+    return fields + crc32(fields).to_bytes(4, "little")
+
+
+class ExtentRecorder:
+    """The writer of both files.
+
+    It does nothing until `start` is called, because the files of the previous run must stay until
+    the damage that they reveal has been recorded in the log.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._is_started = False
+        self._end_file: FileIO | None = None
+        """The open `end` file, or None if it is not in use."""
+        self._is_end_synced = True
+        self._listed_sizes: dict[int, int] | None = None
+        """The content of `segments.json`, or None if this process has not written it."""
+        self._list_lock = asyncio.Lock()
+        self._has_warned = False
+
+    async def start(self, sizes: Mapping[int, int]) -> None:
+        """Replace the records of the previous run."""
+        self._is_started = True
+        try:
+            self._end_file = FileIO(os.open(self._directory / END_FILE, _OPEN_FLAGS, 0o666), "w")
+        except OSError as error:
+            self._warn(END_FILE, error)
+        await self.record_segments(sizes)
+        # The old content may name a size that damage has made wrong.
+        self.record_end(0, 0)
+
+    def record_end(self, segment: int, size: int) -> None:
+        """Record the size of the open segment. Call this after a batch is stored, on any thread."""
+        if (file := self._end_file) is not None:
+            try:
+                file.seek(0)
+                file.write(_encode_end(segment, size))
+            except OSError as error:  # The previous content is still a lower bound.
+                self._warn(END_FILE, error)
+            self._is_end_synced = False
+
+    async def record_segments(self, sizes: Mapping[int, int]) -> None:
+        """Store the list of segments durably. Call this before an omitted segment is deleted.
+
+        Raises:
+            OSError: The old list could be neither replaced nor deleted.
+        """
+        async with self._list_lock:
+            listed_sizes = {number: size for number, size in sizes.items() if size > len(HEADER)}
+            if self._is_started and listed_sizes != self._listed_sizes:
+                is_written = await asyncio.to_thread(self._write_list, listed_sizes)
+                self._listed_sizes = listed_sizes if is_written else None
+
+    def _write_list(self, sizes: dict[int, int]) -> bool:
+        path = self._directory / LIST_FILE
+        try:
+            files.write_durably(path, checked_json.encode(_SegmentList(sizes)))
+        except OSError as error:
+            # A full disk must not prevent the deletion of segments, so do without the list.
+            self._warn(LIST_FILE, error)
+            files.unlink(path, missing_ok=True)
+            files.sync_directory(self._directory)
+            return False
+        return True
+
+    async def sync_periodically(self) -> None:
+        """Sync `end` whenever it has changed, until the task is canceled."""
+        while True:
+            await asyncio.sleep(SYNC_INTERVAL_S)
+            if not self._is_end_synced and self._end_file is not None:
+                self._is_end_synced = True
+                try:
+                    await asyncio.to_thread(self._sync_end)
+                except OSError as error:
+                    self._warn(END_FILE, error)
+
+    def _sync_end(self) -> None:
+        with (self._directory / END_FILE).open("r+b") as file:
+            files.sync(file.fileno())
+
+    def close(self) -> None:
+        """Close `end`."""
+        file, self._end_file = self._end_file, None
+        if file is not None:
+            file.close()
+
+    def _warn(self, name: str, error: OSError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("cannot write %s: %s", self._directory / name, error.strerror or error)

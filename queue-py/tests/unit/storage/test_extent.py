@@ -1,0 +1,55 @@
+"""Tests for the recorded extent of the log, and for the stored format that introduced it.
+
+`fixtures/format_log_extent.tar.xz` is the data directory of a fourth node that joined a cluster. It
+holds 40 messages in three segments.
+"""
+
+from __future__ import annotations
+
+import os
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from message_queue.node.bootstrap import read_ring
+from message_queue.storage.data_dir import Identity
+from message_queue.storage.recovery import recover
+from message_queue.storage.segments import segment_path
+from message_queue.vendor.nodekit.system.data_dir import stored_identity
+
+FIXTURE = Path(__file__).parents[2] / "fixtures" / "format_log_extent.tar.xz"
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    with tarfile.open(FIXTURE) as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path / "data0"
+
+
+def test_stored_directory_opens_whole(directory: Path) -> None:
+    recovered = recover(directory / "log")
+    assert (recovered.index.count(), recovered.damaged, recovered.withdrawn) == (40, {}, [])
+    assert read_ring(directory).version == 3
+    assert stored_identity(directory, Identity).position == 3
+
+
+@pytest.mark.parametrize("segment", [1, 2, 3])
+def test_missing_segment_is_damage(directory: Path, segment: int) -> None:
+    segment_path(directory / "log", segment).unlink()
+    recovered = recover(directory / "log")
+    assert list(recovered.damaged) == [segment]
+    assert recovered.withdrawn
+
+
+def test_only_bytes_beyond_the_extent_count_as_a_torn_write(directory: Path) -> None:
+    path = segment_path(directory / "log", 3)
+    content = path.read_bytes()
+    path.write_bytes(content + b"torn")
+    recovered = recover(directory / "log")
+    assert (recovered.cut_bytes, recovered.withdrawn) == (4, [])
+    os.truncate(path, len(content) - 1)
+    recovered = recover(directory / "log")
+    assert (recovered.cut_bytes, list(recovered.damaged)) == (0, [3])
+    assert path.read_bytes() == content[:-1], "recovery must not destroy the rest of the record"
