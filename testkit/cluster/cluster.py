@@ -171,7 +171,7 @@ class Cluster:
                     log=self.root / f"node{index}.log",
                     cwd=self._cwd,
                     env=env,
-                    fork=self._wall_clocks is None,  # A fork cannot preload a library.
+                    fork="LD_PRELOAD" not in (env or {}),  # A fork cannot preload a library.
                     namespace=self._network.namespace(index),
                 )
             )

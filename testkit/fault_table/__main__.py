@@ -1,7 +1,8 @@
 """Print for how long each service's operations fail or take more than 1 s under each fault.
 
 A cell shows the worst result over all choices of nodes, clients and operations. The exit code is 1
-if an operation did not recover while its fault lasted.
+if an operation did not recover while its fault lasted. After a disk fault, the node must also
+repair itself, and all data must then survive the loss of another node.
 """
 
 from __future__ import annotations
@@ -19,10 +20,14 @@ from pathlib import Path
 from typing import Final
 
 from testkit.cluster import namespaces_unavailable
+from testkit.cluster.disks import disk_faults_unavailable
 from testkit.cluster.namespace_network import stay_in_client_namespace
+from testkit.fault_table.disk_faults import DISK_FAULTS
+from testkit.fault_table.network_faults import NETWORK_FAULTS
 from testkit.fault_table.runs import FAULTS, Result, Run, execute
-from testkit.fault_table.workloads import WORKLOADS
+from testkit.fault_table.workloads import WITNESS, WORKLOADS
 
+TABLES: Final = {"network": NETWORK_FAULTS, "disk": DISK_FAULTS}
 GOAL_S: Final = 3.0
 MAX_ERRORS_SHOWN: Final = 3
 
@@ -31,7 +36,13 @@ def parse_arguments() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(prog="python -m testkit.fault_table", description=__doc__)
     parser.add_argument("--services", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
+    parser.add_argument("--table", choices=TABLES, default="network")
+    parser.add_argument(
+        "--faults", nargs="+", choices=FAULTS, help="rows to run instead of a table"
+    )
+    parser.add_argument(
+        "--sample", action="store_true", help="run each fault only once, for one of the services"
+    )
     parser.add_argument(
         "--jobs",
         type=int,
@@ -61,7 +72,8 @@ def format_table(results: Mapping[Run, Result]) -> str:
         rows.append([FAULTS[fault].title])
         for service in services:
             runs = [run for run in results if (run.service, run.fault) == (service, fault)]
-            rows[-1].append(format_outage(max(results[run].outage_s for run in runs)))
+            outages = [results[run].outage_s for run in runs]
+            rows[-1].append(format_outage(max(outages)) if outages else "not run")
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rows.insert(1, ["-" * width for width in widths])
     return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
@@ -85,18 +97,29 @@ def execute_all(runs: Sequence[Run], jobs: int, directory: Path) -> dict[Run, Re
     return results
 
 
+def plan_runs(faults: Sequence[str], services: Sequence[str], *, is_sample: bool) -> list[Run]:
+    """Return the runs for the given rows and columns."""
+    runs = []
+    for number, fault in enumerate(faults):
+        for service in [services[number % len(services)]] if is_sample else services:
+            pairs = WORKLOADS[service].node_pairs
+            # Unlike links, disks are all alike. Only the store has a third role, the witness.
+            has_witness_role = FAULTS[fault].disk == "other" and (0, WITNESS) in pairs
+            if is_sample or (FAULTS[fault].disk and not has_witness_role):
+                pairs = pairs[:1]
+            runs += [Run(service, fault, *pair) for pair in pairs]
+    return runs
+
+
 def main() -> int:
     """Measure and print the table, and return the exit code."""
     arguments = parse_arguments()
-    if reason := namespaces_unavailable():
+    faults = list(dict.fromkeys(arguments.faults or TABLES[arguments.table]))
+    uses_disks = any(FAULTS[fault].disk for fault in faults)
+    if reason := namespaces_unavailable() or (uses_disks and disk_faults_unavailable()):
         print(f"Skipped the fault table: {reason}.")
         return 0
-    runs = [
-        Run(service, fault, main_node, other_node)
-        for fault in dict.fromkeys(arguments.faults)
-        for service in dict.fromkeys(arguments.services)
-        for main_node, other_node in WORKLOADS[service].node_pairs
-    ]
+    runs = plan_runs(faults, list(dict.fromkeys(arguments.services)), is_sample=arguments.sample)
     directory = Path(tempfile.mkdtemp(prefix="fault-table-"))
     print(f"{len(runs)} runs. Their logs are kept in {directory} if one fails.", file=sys.stderr)
     results = execute_all(runs, arguments.jobs, directory)

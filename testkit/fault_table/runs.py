@@ -1,54 +1,33 @@
-"""The faults of the table, and one run of a workload under one fault."""
+"""One run of a workload under one fault."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Callable
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from testkit.cluster import CLIENTS, Cluster, until
+from testkit.cluster import Cluster, Reply, until
+from testkit.cluster.disks import SyncDelays, small_file_system
 from testkit.cluster.waiting import TIMEOUT_SCALE
+from testkit.fault_table.disk_faults import DISK_FAULTS
+from testkit.fault_table.faults import Target
+from testkit.fault_table.kept_data import Check
+from testkit.fault_table.network_faults import NETWORK_FAULTS
 from testkit.fault_table.outages import Probe
 from testkit.fault_table.workloads import WORKLOADS, Session
 
+FAULTS: Final = NETWORK_FAULTS | DISK_FAULTS
 MIN_FAULT_S: Final = 6.0
+MIN_DISK_FAULT_S: Final = 12.0  # Long enough for a node to take its role back too early.
 # The fault lasts until every operation works again, but no longer than this.
 MAX_FAULT_S: Final = 20.0 * TIMEOUT_SCALE
-
-
-@dataclass(frozen=True, slots=True)
-class Fault:
-    """One row of the table. `inject` takes the cluster, the main node and another node."""
-
-    title: str
-    inject: Callable[[Cluster, int, int], None]
-
-
-def _isolate_from_peers(cluster: Cluster, main: int, _: int) -> None:
-    cluster.partition({main}, set(range(cluster.size)) - {main}, silent=True)
-
-
-def _lose_packets(cluster: Cluster, *_: int) -> None:
-    for source in (CLIENTS, *range(cluster.size)):
-        cluster.lose_packets(source, percent=3, one_way=True)
-
-
-FAULTS: Final = {
-    "main": Fault("The main node vanishes", lambda cluster, main, _: cluster.blackhole(main)),
-    "other": Fault("Another node vanishes", lambda cluster, _, other: cluster.blackhole(other)),
-    "peers": Fault("The main node loses its peers, but not its clients", _isolate_from_peers),
-    "link": Fault("One link between two nodes is cut", Cluster.blackhole),
-    "clients": Fault(
-        "Clients cannot reach the main node, but its peers can",
-        lambda cluster, main, _: cluster.blackhole(CLIENTS, main),
-    ),
-    "loss": Fault("3% packet loss", _lose_packets),
-}
+REPAIR_TIMEOUT_S: Final = 60.0
+SMALL_DISK_BYTES: Final = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,25 +71,59 @@ def execute(run: Run, directory: Path) -> Result:
 
 
 async def _execute(run: Run, root: Path) -> Result:
-    workload = WORKLOADS[run.service]
-    async with workload.create_cluster(root) as cluster, AsyncExitStack() as cleanup:
+    workload, fault = WORKLOADS[run.service], FAULTS[run.fault]
+    victim = run.other if fault.disk == "other" else run.main
+    sync_delays = SyncDelays(root) if fault.disk else None
+    async with AsyncExitStack() as cleanup:
+        if fault.needs_small_disk:
+            cleanup.enter_context(small_file_system(root / f"data{victim}", SMALL_DISK_BYTES))
+        cluster = await cleanup.enter_async_context(workload.create_cluster(root, sync_delays))
         await workload.prepare(cluster, run.main)
-        probes = []
-        for number, client in enumerate(workload.create_clients(cluster)):
+        probes, clients = [], workload.create_clients(cluster)
+        for number, client in enumerate(clients):
             await cleanup.enter_async_context(client)
             session = Session(cluster, run.main, client, f"client{number}", cleanup)
             for name, operation in (await workload.operations(session)).items():
                 probes.append(Probe(f"{name} (client {number})", operation))
+        check = await workload.keep_data(clients[0]) if fault.disk else None
+        target = Target(cluster, run.main, run.other, victim, sync_delays, workload.data_files)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(probe.run()) for probe in probes]
-            result = await _measure(run, cluster, probes)
-            cluster.heal()
+            result = await _measure(run, target, probes)
             for task in tasks:
                 task.cancel()
+        if check is not None and math.isfinite(result.outage_s):
+            try:
+                await _require_repair(run, target, check)
+            except (AssertionError, TimeoutError) as error:
+                return Result(math.inf, "the repair", (repr(error), *result.errors))
     return result
 
 
-async def _measure(run: Run, cluster: Cluster, probes: list[Probe]) -> Result:
+async def _require_repair(run: Run, target: Target, check: Check) -> None:
+    """Wait until no node reports a problem. Then kill an intact node, and check the data."""
+    cluster = target.cluster
+
+    async def is_healthy() -> bool:
+        return all([await _is_ready_without_warnings(cluster, i) for i in range(cluster.size)])
+
+    await until(is_healthy, f"the repair in {run}", timeout_s=REPAIR_TIMEOUT_S)
+    await WORKLOADS[run.service].wait_for_redundancy(cluster)
+    cluster.kill(1 if target.victim == 0 else 0)
+    async with asyncio.timeout(REPAIR_TIMEOUT_S):
+        await check()
+
+
+async def _is_ready_without_warnings(cluster: Cluster, index: int) -> bool:
+    async with cluster.client(index) as client:
+        reply = await client.get("/readyz")
+    if not isinstance(reply, Reply) or reply.status != 200:
+        return False
+    # Nodes in namespaces have non-loopback addresses, and warn that they require no token.
+    return all("token" in warning for warning in reply.json.get("warnings", ()))
+
+
+async def _measure(run: Run, target: Target, probes: list[Probe]) -> Result:
     def find_failing() -> list[Probe]:
         return [probe for probe in probes if not probe.is_working(time.monotonic())]
 
@@ -118,11 +131,11 @@ async def _measure(run: Run, cluster: Cluster, probes: list[Probe]) -> Result:
         lambda: all(len(probe.attempts) >= 3 for probe in probes) and not find_failing(),
         f"all operations of {run} to work before the fault",
     )
-    FAULTS[run.fault].inject(cluster, run.main, run.other)
-    start_s = time.monotonic()
-    await asyncio.sleep(MIN_FAULT_S)
-    while (failing := find_failing()) and time.monotonic() < start_s + MAX_FAULT_S:  # noqa: ASYNC110 - polling
-        await asyncio.sleep(0.1)
+    fault, start_s = FAULTS[run.fault], time.monotonic()
+    async with fault.apply(target):
+        await asyncio.sleep(MIN_DISK_FAULT_S if fault.disk else MIN_FAULT_S)
+        while (failing := find_failing()) and time.monotonic() < start_s + MAX_FAULT_S:  # noqa: ASYNC110 - polling
+            await asyncio.sleep(0.1)
     errors = dict.fromkeys(
         f"{probe.name}: {attempt.error}"
         for probe in probes

@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from testkit.cluster import Cluster, NodeView, Reply, until
+from testkit.cluster.disks import SyncDelays
+from testkit.fault_table.kept_data import Check, keep_locks, keep_messages, keep_values
 from testkit.fault_table.outages import Operation
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
@@ -161,6 +163,14 @@ async def _cache_operations(session: Session) -> dict[str, Operation]:
     }
 
 
+async def _wait_for_backups(cluster: Cluster) -> None:
+    async def is_in_sync() -> bool:
+        statuses = [await _get(cluster, index, "/status") for index in range(cluster.size)]
+        return all(status and status["backups"]["state"] == "in_sync" for status in statuses)
+
+    await until(is_in_sync, "every key to have a backup")
+
+
 # The secure store
 
 
@@ -170,7 +180,7 @@ def _store_flags(view: NodeView) -> list[str]:
     return [*_default_flags("secure", view), f"--witness=https://{view.real(WITNESS)}"]
 
 
-async def _wait_for_witness(cluster: Cluster, main: int) -> None:
+async def _wait_for_witness(cluster: Cluster, main: int = 0) -> None:
     async def is_ready() -> bool:
         statuses = [await _get(cluster, index, "/status") for index in range(WITNESS)]
         return all(status and status["witness"]["failover_ready"] for status in statuses)
@@ -193,7 +203,7 @@ def _default_flags(service: str, view: NodeView) -> Sequence[str]:
     return LAYOUTS[service].flags(LAYOUTS[service].nodes[view.index], view)
 
 
-async def _no_preparation(cluster: Cluster, main: int) -> None:
+async def _no_preparation(cluster: Cluster, main: int = 0) -> None:
     """Do nothing, because the cluster is usable as soon as its nodes are ready."""
 
 
@@ -206,6 +216,9 @@ class Workload:
         title: The column's heading.
         main_file: The program that runs a node, relative to the repository.
         operations: Returns the operations that one client repeats, by name.
+        keep_data: Stores the data that must survive a disk fault (see `kept_data`).
+        data_files: Patterns for the files in a data directory that hold the users' data.
+        wait_for_redundancy: Waits until a cluster without warnings can lose a node.
         prepare: Waits until the given node is the main node and the cluster can fail over.
         node_pairs: The choices of the main node and of the other node that a fault involves.
     """
@@ -214,10 +227,13 @@ class Workload:
     title: str
     main_file: str
     operations: Callable[[Session], Awaitable[dict[str, Operation]]]
+    keep_data: Callable[[Any], Awaitable[Check]]
+    data_files: tuple[str, ...]
+    wait_for_redundancy: Callable[[Cluster], Awaitable[None]] = _no_preparation
     prepare: Callable[[Cluster, int], Awaitable[None]] = _no_preparation
     node_pairs: tuple[tuple[int, int], ...] = ((0, 1), (1, 2), (2, 0))
 
-    def create_cluster(self, root: Path) -> Cluster:
+    def create_cluster(self, root: Path, sync_delays: SyncDelays | None = None) -> Cluster:
         """Return a cluster with default settings that has not been started yet."""
         layout, is_store = LAYOUTS[self.service], self.service == "secure"
 
@@ -230,6 +246,7 @@ class Workload:
             CLUSTER_SIZE,
             root=root,
             cwd=root,
+            env=lambda view: sync_delays.environment(view.index) if sync_delays else {},
             channels=layout.channels,
             scheme=layout.scheme,
             headers={"Authorization": f"Bearer {TOKEN}"} if is_store else None,
@@ -251,14 +268,40 @@ class Workload:
 WORKLOADS: Final = {
     workload.service: workload
     for workload in (
-        Workload("lock", "Lock", "distributed-lock-py/src/main.py", _lock_operations, _make_leader),
-        Workload("queue", "Queue", "queue-py/main.py", _queue_operations),
-        Workload("cache", "Cache", "cache-py/main.py", _cache_operations),
+        Workload(
+            "lock",
+            "Lock",
+            "distributed-lock-py/src/main.py",
+            _lock_operations,
+            keep_locks,
+            ("raft.sqlite3", "raft.sqlite3-wal"),
+            prepare=_make_leader,
+        ),
+        Workload(
+            "queue",
+            "Queue",
+            "queue-py/main.py",
+            _queue_operations,
+            keep_messages,
+            ("log/segment-*",),
+        ),
+        Workload(
+            "cache",
+            "Cache",
+            "cache-py/main.py",
+            _cache_operations,
+            keep_values,
+            ("memory.db", "memory.db-wal", "log-*.bin"),
+            _wait_for_backups,
+        ),
         Workload(
             "secure",
             "Store",
             "secure-app-py/main.py",
             _store_operations,
+            keep_values,
+            ("store.db", "store.db-wal"),
+            _wait_for_witness,
             _wait_for_witness,
             node_pairs=((0, 1), (0, WITNESS)),
         ),
