@@ -375,7 +375,7 @@ class Router:
             pending.leader_seen_s = now_s
         if (
             type(pending.op) is Purge
-            and now_s < pending.leader_seen_s + RESPONSE_TIMEOUT_S
+            and now_s <= pending.leader_seen_s + RESPONSE_TIMEOUT_S
             and now_s < pending.started_s + PURGE_TIMEOUT_S
         ):
             pending.timer = self._loop.call_later(RETRY_S, self._expire, pending)

@@ -56,7 +56,7 @@ def test_delay_of_a_nack_survives_a_rolling_restart(tmp_path: Path) -> None:
     "step",
     [
         "node.node.QueueNode._check_leaders",
-        "storage.log.DiskReserve.check",
+        "storage.disk_space.DiskSpace.check",
         "storage.compaction.Compactor._is_compaction_due",
     ],
 )

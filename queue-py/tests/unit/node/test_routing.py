@@ -248,7 +248,7 @@ async def test_purge_does_not_time_out_while_leader_is_unchanged(
 ) -> None:
     monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
     cluster = FakeCluster()
-    owners = [REMOTE, REMOTE, REMOTE, None]
+    owners = [REMOTE, REMOTE, None, REMOTE, LOCAL]  # None is a route that has lapsed.
     cluster.leader = lambda _partition: owners.pop(0)
     response = await asyncio.wait_for(cluster.router.execute(Purge("q")), 20)
     assert (response.status, owners) == (503, [])

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.messages import EpochRecord, ReplicaStatus
-from message_queue.storage import compaction, segments
+from message_queue.storage import compaction, extent, segments
 from message_queue.storage.recovery import RecoveryResult, recover
 from message_queue.storage.segments import LogFrame, list_segments, scan, segment_path
 from message_queue.storage.snapshot import SnapshotUnreadableError, parse, read, snapshot_path
@@ -100,6 +100,9 @@ async def test_log_shorter_than_snapshot_withdraws_partition(tmp_path: Path) -> 
     assert snapshot is not None
     segment_end = max(snapshot.end.marks)
     original = segment_path(tmp_path, segment_end.segment).read_bytes()
+    # The snapshot is the only evidence, as in the log of an earlier release.
+    for name in (extent.LIST_FILE, extent.END_FILE):
+        (tmp_path / name).unlink()
     later_segments = [n for n in list_segments(tmp_path) if n > segment_end.segment]
     for number in later_segments:
         segment_path(tmp_path, number).unlink()
