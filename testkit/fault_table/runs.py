@@ -119,8 +119,12 @@ async def _is_ready_without_warnings(cluster: Cluster, index: int) -> bool:
         reply = await client.get("/readyz")
     if not isinstance(reply, Reply) or reply.status != 200:
         return False
-    # Nodes in namespaces have non-loopback addresses, and warn that they require no token.
-    return all("token" in warning for warning in reply.json.get("warnings", ()))
+    # Nodes in namespaces have non-loopback addresses, and warn that they require no token. A cache
+    # node also keeps reporting a finished repair, so its workload waits for the backups instead.
+    return all(
+        "token" in warning or "The files were moved to" in warning
+        for warning in reply.json.get("warnings", ())
+    )
 
 
 async def _measure(run: Run, target: Target, probes: list[Probe]) -> Result:
