@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,11 @@ async def test_new_commands_wait_for_upgrade_and_then_exclude_old_node(tmp_path:
         await restart(cluster, 2, new_main_file)
         cluster.kill(2)
         await send(cluster, 0, "/acquire", CAMPAIGN)
+        # The old release rejects the checksum, and would exit before it reaches its peers.
+        identity_file = cluster.views[2].data_dir / "identity.json"
+        identity = json.loads(identity_file.read_bytes())
+        del identity["crc32"]
+        identity_file.write_text(json.dumps(identity), "utf-8")
         await restart(cluster, 2, old_main_file, is_admitted=False)
         await until(lambda: "upgrade the node" in cluster.nodes[2].output(), "the rejection")
         assert cluster.nodes[2].running
