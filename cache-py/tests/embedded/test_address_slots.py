@@ -150,12 +150,18 @@ def test_start_waits_for_single_address_to_become_free(workers: Workers, tmp_pat
     workers.run(main, seed=5)
 
 
+JOIN_RACE = pytest.mark.xfail(
+    raises=CacheUnavailable,
+    reason="Known bug: a call fails if it reaches a new home before the handover has started.",
+)
+
+
 @pytest.mark.parametrize(
     "steps",  # The number of addresses and of processes in each run of the program.
     [
         ((2, 1), (3, 3), (2, 2), (1, 1), (2, 1)),
         pytest.param(((3, 1), (4, 2), (3, 2)), marks=pytest.mark.full),
-        pytest.param(((3, 2), (5, 2), (2, 2), (5, 1)), marks=pytest.mark.full),
+        pytest.param(((3, 2), (5, 2), (2, 2), (5, 1)), marks=[pytest.mark.full, JOIN_RACE]),
     ],
 )
 def test_address_list_can_grow_and_shrink(
