@@ -367,9 +367,7 @@ class Machine:
 
     def fetch_from_old_home(self, step: Step, key: str) -> None:
         """Request `key` from its former home, because local main memory has no record of it."""
-        reason = self.membership.fetch(step, key)
-        if reason:
-            self.directory.load_failed(step, key, reason)
+        self.membership.fetch(step, key)
 
     def page_stored(self, step: Step, source: str, page: PageResponse) -> None:
         """Report that a page from `Step.take_over` has been stored durably."""
@@ -589,7 +587,10 @@ class Machine:
             self.sync_with_replication(step)
         self.cache.tick(step)
         self.directory.tick(step)
-        for key in self.membership.tick(step, self.settings.store_timeout_ms):
+        # An old home may have to wait for a lease before it hands over. Give up shortly before the
+        # call's own deadline, so that the error names the old home.
+        timeout_ms = self.settings.call_timeout_ms - self.settings.store_timeout_ms
+        for key in self.membership.tick(step, timeout_ms):
             source = self.membership.old_home_of(key)
             self.directory.load_failed(step, key, f"{source} has not handed over the key")
 

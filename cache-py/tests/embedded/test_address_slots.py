@@ -150,10 +150,6 @@ def test_start_waits_for_single_address_to_become_free(workers: Workers, tmp_pat
     workers.run(main, seed=5)
 
 
-JOIN_RACE = pytest.mark.xfail(
-    raises=CacheUnavailable,
-    reason="Known bug: a call fails if it reaches a new home before the handover has started.",
-)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +157,7 @@ JOIN_RACE = pytest.mark.xfail(
     [
         ((2, 1), (3, 3), (2, 2), (1, 1), (2, 1)),
         pytest.param(((3, 1), (4, 2), (3, 2)), marks=pytest.mark.full),
-        pytest.param(((3, 2), (5, 2), (2, 2), (5, 1)), marks=[pytest.mark.full, JOIN_RACE]),
+        pytest.param(((3, 2), (5, 2), (2, 2), (5, 1)), marks=pytest.mark.full),
     ],
 )
 def test_address_list_can_grow_and_shrink(
@@ -201,7 +197,7 @@ def test_address_can_return_if_the_program_stopped_right_after_it_left(
             await run_program(2, 2)
         await run_program(3, 3)
 
-    workers.run(main, seed=12)
+    workers.run(main, seed=8)
 
 
 @pytest.mark.parametrize("error", [OSError("too many open files"), RuntimeError("a bug")])

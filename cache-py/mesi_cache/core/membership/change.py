@@ -77,7 +77,7 @@ class Membership:
         }
         self.outcomes = OutcomeTransfers()
         self._storing: set[str] = set()  # Old homes whose page is being stored.
-        self._fetching: dict[str, float] = {}  # Keys requested on demand -> time of the request.
+        self._fetching: dict[str, float] = {}  # Keys needed on demand -> start of the wait.
         # Members that are known to have received all of their keys.
         self._complete = {self.me} if not self._cursors else set[str]()
 
@@ -127,14 +127,19 @@ class Membership:
         """The old homes that have not finished their handover to this node."""
         return tuple(self._cursors)
 
-    def fetch(self, step: Step, key: str) -> str:
-        """Request one key from its old home. Return an error message, or "" if it was requested."""
-        source = self.old_home_of(key)
-        if source is None or not self.has_outcomes_from(source):
-            return f"{source} has not started to hand over its keys"
+    def fetch(self, step: Step, key: str) -> None:
+        """Request one key from its old home, as soon as that home has sent its outcomes."""
+        if self.old_home_of(key) is None:
+            step.load.append(key)  # The handover ended while main memory looked for the key.
+            return
         self._fetching[key] = step.now_ms
-        step.send.append((source, RecordRequest(self.members.version, key)))
-        return ""
+        self._request_records(step, [key])
+
+    def _request_records(self, step: Step, keys: Iterable[str]) -> None:
+        for key in keys:
+            source = self.old_home_of(key)
+            if source is not None and self.has_outcomes_from(source):
+                step.send.append((source, RecordRequest(self.members.version, key)))
 
     def complete_fetch(self, response: RecordResponse) -> bool:
         """Mark a key as fetched. Return False if the response was not expected."""
@@ -165,6 +170,7 @@ class Membership:
             return False
         if response.next_cursor is None:
             self._cursors[source] = ""
+            self._request_records(step, self._fetching)
         self._request_next(step, source)
         return True
 
@@ -220,10 +226,7 @@ class Membership:
         ]
         for key in timed_out:
             del self._fetching[key]
-        for key in self._fetching:
-            source = self.old_home_of(key)
-            if source is not None:
-                step.send.append((source, RecordRequest(members.version, key)))
+        self._request_records(step, self._fetching)
         for source in self._cursors:
             if source not in self._storing:
                 self._request_next(step, source)

@@ -9,7 +9,7 @@ from cache_support.replicated_cluster import Event, ReplicatedCluster
 from mesi_cache.core import outcome_pages
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.messages import OutcomesRequest, OutcomesResponse
+from mesi_cache.core.messages import OutcomesRequest, OutcomesResponse, RecordRequest
 from mesi_cache.core.records import Incr, Outcome
 from mesi_cache.core.replication.messages import CopyOutcomes
 from mesi_cache.core.settings import Settings
@@ -55,6 +55,18 @@ def test_handover_tolerates_duplicates_and_a_restart(restart_after: int | None) 
     assert max(len(msgspec.msgpack.encode(item)) for item in responses) < 2 * PAGE_BYTES
     assert {*new_home.directory.idempotency.rows()} == {*ROWS}
     assert {*new_home.directory.applied.rows()} >= {*APPLIED}
+
+
+def test_key_is_fetched_once_the_outcomes_have_arrived() -> None:
+    home, new_home = old_home(1), Machine(Settings("b", 4, 1_000), MEMBERS, 1)
+    step = Step(0, 0)
+    new_home.fetch_from_old_home(step, "k")
+    new_home.tick(step)
+    while not new_home.membership.has_outcomes_from("a"):
+        ((_, request),) = step.send
+        step = Step(2_000, 0)  # The old home had to wait for a lease.
+        new_home.receive(step, "a", home.epoch, respond(home, request))
+    assert ("a", RecordRequest(MEMBERS.version, "k")) in step.send
 
 
 def test_earlier_release_gets_all_outcomes_in_one_response() -> None:
