@@ -12,6 +12,28 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} is running but not ready. Its /readyz gives the reason."
+      - alert: DiskSlowOrFull
+        expr: >-
+          lock_disk_slow > 0 or lock_disk_full > 0 or queue_disk_impaired > 0
+          or mesi_cache_disk_slow > 0 or mesi_cache_disk_full > 0
+          or secure_store_disk_slow > 0 or secure_store_disk_full > 0
+        for: 1m
+        annotations:
+          summary: "The disk of {{ $labels.instance }} of {{ $labels.job }} is slow or full. Its /readyz gives the details."
+      - alert: DiskDamageFound
+        expr: >-
+          lock_disk_damage_found_total > 0 or queue_damaged_segments_total > 0
+          or mesi_cache_disk_repairs > 0 or secure_store_damaged_copies > 0
+        for: 0s
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has found damaged files, which its log names. Check its disk."
+      - alert: RepairUnfinished
+        expr: >-
+          lock_repairing > 0 or queue_partitions_repairing > 0
+          or mesi_cache_disk_damaged > 0 or secure_store_disk_damaged > 0
+        for: 10m
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has not finished its repair. Start the nodes that are down, and read its /readyz."
   - name: lock-manager
     rules:
       - alert: LockManagerQuorumLost

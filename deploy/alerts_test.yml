@@ -154,3 +154,16 @@ tests:
         eval_time: 2m
         exp_samples:
           - {labels: '{alertname="SecureStoreWithoutPrimary"}', value: 1}
+  - name: one disk is full, and another is being repaired
+    interval: 15s
+    input_series:
+      - {series: 'lock_disk_slow{job="lock-manager", instance="a"}', values: 0x8}
+      - {series: 'lock_disk_full{job="lock-manager", instance="a"}', values: 1x8}
+      - {series: 'queue_damaged_segments_total{job="message-queue", instance="b"}', values: 1x8}
+      - {series: 'queue_partitions_repairing{job="message-queue", instance="b"}', values: 9x8}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="NodeDown"}) > bool 0
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="DiskDamageFound"}', value: 1}
+          - {labels: '{alertname="DiskSlowOrFull"}', value: 1}
