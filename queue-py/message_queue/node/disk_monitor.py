@@ -30,6 +30,21 @@ _TROUBLES: Final = {
 }
 
 
+class _OperationTimer:
+    """The duration of the oldest unfinished operation in a numbered series."""
+
+    def __init__(self) -> None:
+        self._operation: int | None = None
+        self._duration_ms = 0
+
+    def advance(self, operation: int | None, elapsed_ms: int) -> int:
+        """Return how long `operation` has been unfinished. None means that there is none."""
+        is_same = operation is not None and operation == self._operation
+        self._operation = operation
+        self._duration_ms = self._duration_ms + elapsed_ms if is_same else 0
+        return self._duration_ms
+
+
 class DiskMonitor:
     """The source of the node's `DiskState`, which also reports the progress of a repair."""
 
@@ -40,10 +55,7 @@ class DiskMonitor:
         self._events = events
         self._speed = DiskState.HEALTHY
         """HEALTHY, SLOW or STALLED: the worst result since writes were last fast for a while."""
-        self._pending_batch: int | None = None
-        """The number of the log's batch that was unfinished at the last tick, or None."""
-        self._pending_ms = 0
-        """How long that batch has been unfinished."""
+        self._write_timer, self._read_timer = _OperationTimer(), _OperationTimer()
         self._last_tick_ms = self._last_slow_ms = self._probe_due_ms = self._repair_log_due_ms = 0
 
     @property
@@ -52,16 +64,16 @@ class DiskMonitor:
         return _TROUBLES.get(self.state)
 
     def tick(self, now_ms: int) -> None:
-        """Measure how long the current write has taken. Call this at least every `MAX_TICK_MS`."""
+        """Time the current write and read. Call this at least every `MAX_TICK_MS`."""
         segment_log = self._store.log
         batch = segment_log.batches + 1 if segment_log.queued_bytes else None
-        if batch is not None and batch == self._pending_batch:
-            self._pending_ms += min(now_ms - self._last_tick_ms, MAX_TICK_MS)
-        else:
-            self._pending_batch, self._pending_ms = batch, 0
-        self._last_tick_ms = now_ms
-        if self._pending_ms >= SLOW_MS:
-            speed = DiskState.STALLED if self._pending_ms >= STALLED_MS else DiskState.SLOW
+        read = segment_log.finished_reads + 1 if segment_log.pending_reads else None
+        elapsed_ms, self._last_tick_ms = min(now_ms - self._last_tick_ms, MAX_TICK_MS), now_ms
+        pending_ms = max(
+            self._write_timer.advance(batch, elapsed_ms), self._read_timer.advance(read, elapsed_ms)
+        )
+        if pending_ms >= SLOW_MS:
+            speed = DiskState.STALLED if pending_ms >= STALLED_MS else DiskState.SLOW
             self._speed, self._last_slow_ms = max(self._speed, speed), now_ms
             segment_log.prefer_thread()
         elif now_ms - self._last_slow_ms >= RECOVERY_MS:
@@ -122,7 +134,7 @@ class DiskMonitor:
     def _describe_trouble(self) -> str:
         directory = self._store.directory
         if self.state is DiskState.STALLED:
-            problem = f"writes to {directory} take more than {STALLED_MS / 1000:g} s"
+            problem = f"writes or reads in {directory} take more than {STALLED_MS / 1000:g} s"
         elif self.state is DiskState.FAILING:
             problem = f"writes to {directory} fail"
         else:

@@ -713,6 +713,8 @@ class QueueNode:
         receives the leases, so that it does not deliver a leased message again.
         """
         leader = self.leaders.get(partition)
+        if leader is not None:
+            leader.end_reads()
         leases = leader.machine.leases() if leader is not None else None
         self.apply(self.replicator.on_paused(partition, leases, monotonic_ms()))
 

@@ -222,6 +222,8 @@ class PartitionLeader:
         """The callback and start time of each operation that waits for a commit, oldest first."""
         self._polls: dict[int, PendingConsume] = {}
         """Long polls that are waiting for a message, by token."""
+        self._reading: dict[int, PendingConsume] = {}
+        """Consumes that are waiting for the disk, by token."""
 
     def resume(self, settings: Mapping[str, bytes]) -> None:
         """Restore the topics, and resume the moves and transfers that are unfinished."""
@@ -424,6 +426,7 @@ class PartitionLeader:
 
     def _consume(self, poll: PendingConsume) -> Cancel:
         if poll.op.limit > 1 and not self.machine.queues.is_next_body_cached(poll.op.queue):
+            self._reading[poll.token] = poll
             self.node.spawn(self._lease_after_read_ahead(poll))
         else:
             self._lease_or_wait(poll)
@@ -432,6 +435,7 @@ class PartitionLeader:
     async def _lease_after_read_ahead(self, poll: PendingConsume) -> None:
         """Wait until the next bodies have been loaded from disk, then lease messages."""
         await self._read_ahead.wait(poll.op.queue)
+        self._reading.pop(poll.token, None)
         if self.ended or not self.node.may_serve(self.partition):
             self._reply(poll, None)
         elif poll.done is not None:
@@ -478,6 +482,7 @@ class PartitionLeader:
         if slices is not None:
             self._reply(poll, self._render_delivery(poll.op, slices))
         else:
+            self._reading[poll.token] = poll
             read = partial(self._read_and_render, poll.op, leased)
             self.node.spawn(reply_when_done(read, partial(self._reply, poll)))
 
@@ -488,6 +493,7 @@ class PartitionLeader:
     def _reply(self, poll: PendingConsume, response: Response | None) -> None:
         """Complete a consume. None means that this node is no longer the leader and did nothing."""
         done, poll.done = poll.done, None
+        self._reading.pop(poll.token, None)
         if response is None or response.status != 200:
             self._cancel(poll)
         if done is not None:
@@ -518,6 +524,11 @@ class PartitionLeader:
     def end_polls(self) -> None:
         """Return all waiting consumers to the router, because this node cannot serve them now."""
         for poll in list(self._polls.values()):
+            self._reply(poll, None)
+
+    def end_reads(self) -> None:
+        """Return the consumes that wait for the disk to the router, because the read may hang."""
+        for poll in list(self._reading.values()):
             self._reply(poll, None)
 
     def consume_now(self, op: Consume) -> Delivered | None:
@@ -720,6 +731,7 @@ class PartitionLeader:
         self.machine.on_leadership_lost(clean)
         self.process_output()
         self.end_polls()
+        self.end_reads()
         self.fanout.end()
         self._drop_reporter.flush()
 

@@ -373,12 +373,14 @@ class Compactor:
             try:
                 puts = RecordPuts(decode(payloads.get(locator, b"")))
             except UnreadableRecordError:
-                lost += live_lsns
-                continue
-            copies += [Copy(*unpack_lsn(lsn), *puts.find(lsn)) for lsn in live_lsns]
+                puts = None
+            for lsn in live_lsns:
+                if puts is not None and (put := puts.find(partition, lsn)) is not None:
+                    copies.append(Copy(*unpack_lsn(lsn), *put))
+                else:
+                    lost.append(lsn)
+                    self.quarantine(segment_of(locator))
         if lost:
-            for locator in page.keys() - payloads.keys():
-                self.quarantine(segment_of(locator))
             spans = tuple((epoch, seq, seq) for epoch, seq in map(unpack_lsn, sorted(lost)))
             self._on_damage(partition, spans)
         if copies:

@@ -3,7 +3,8 @@
 A copy may be older than the original. A node that trusted it would vote as if it still had all the
 records that it once confirmed, and could win an election that discards them. The node cannot
 determine a copy's age, but it can recognize a copy: every start creates an empty *anchor* file and
-records the identity that the file system gave it, which no copying tool can reproduce.
+records the identity that the file system gave it, which no copying tool can reproduce. The log's
+subdirectory has its own anchor, because it can be restored without the rest.
 
 A snapshot of a whole file system or virtual machine keeps that identity. Only the peers can detect
 such a rollback (see `Heartbeat.peer_log_end`).
@@ -20,6 +21,7 @@ from typing import Final
 
 from message_queue.vendor.nodekit.system.files import unlink, write_durably
 
+LOG_DIRECTORY: Final = "log"
 ANCHOR_FILE: Final = "anchor"
 IDENTITY_FILE: Final = "anchor.id"
 _FS_IOC_GETVERSION: Final = 0x80007601 | struct.calcsize("l") << 16  # From linux/fs.h.
@@ -27,6 +29,10 @@ _FS_IOC_GETVERSION: Final = 0x80007601 | struct.calcsize("l") << 16  # From linu
 
 def is_copy(directory: Path) -> bool:
     """Return whether `directory` is a copy of one that `mark_original` was called on."""
+    return _has_other_anchor(directory) or _has_other_anchor(directory / LOG_DIRECTORY)
+
+
+def _has_other_anchor(directory: Path) -> bool:
     try:
         recorded = (directory / IDENTITY_FILE).read_bytes()
     except FileNotFoundError:
@@ -38,11 +44,16 @@ def is_copy(directory: Path) -> bool:
 
 
 def mark_original(directory: Path) -> None:
-    """Create a new anchor, so that all existing copies of `directory` differ from it.
+    """Create new anchors, so that all existing copies of `directory` differ from it.
 
     Raises:
         OSError: The files cannot be written.
     """
+    _create_anchor(directory)
+    _create_anchor(directory / LOG_DIRECTORY)
+
+
+def _create_anchor(directory: Path) -> None:
     # Delete the record first, so that a crash in between does not look like a copy.
     unlink(directory / IDENTITY_FILE, missing_ok=True)
     write_durably(directory / ANCHOR_FILE, b"")

@@ -1,9 +1,9 @@
-"""The record of how far the log reaches, by which recovery tells lost data from a torn write.
+"""The record of how far the log reaches, which distinguishes lost data from a torn write.
 
 A segment that ends early, or that is missing, looks like a log to which less was written. Two small
 files therefore hold a lower bound for the size of each segment:
 
-    segments.json   The segments and their sizes. It is rewritten when one is closed or deleted.
+    segments.json   The size and CRC of each segment. It is rewritten when one is closed or deleted.
     end             The size of the open segment. It is overwritten after each batch is stored.
 
 `end` is synced in the background, so a batch needs no second sync. After a power failure, it can
@@ -18,16 +18,16 @@ import asyncio
 import logging
 import os
 import struct
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 import msgspec
 
-from message_queue.storage.segments import HEADER
+from message_queue.storage.segments import HEADER, SegmentEnd
 from message_queue.vendor.nodekit.formats import checked_json
 from message_queue.vendor.nodekit.system import files
 
@@ -41,18 +41,30 @@ _OPEN_FLAGS: Final = os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0)
 
 
 class _SegmentList(msgspec.Struct, frozen=True):
-    sizes: dict[int, int]
-
-
-def read_minimum_sizes(directory: Path, present: Collection[int]) -> dict[int, int]:
-    """Return the size that each segment must have at least, given those that exist. This blocks."""
     sizes: dict[int, int] = {}
+    crcs: dict[int, int] = {}
+    """The CRC-32 of the listed part of each segment."""
+
+
+class Extent(NamedTuple):
+    """What the segments are known to contain."""
+
+    minimum_sizes: dict[int, int]
+    prefixes: dict[int, SegmentEnd]
+    """The start of each listed segment, by which misplaced content is detected."""
+
+
+def read_extent(directory: Path, present: Collection[int]) -> Extent:
+    """Read both files, given the segments that exist. This blocks."""
+    listed = _SegmentList()
     try:
-        sizes = checked_json.decode((directory / LIST_FILE).read_bytes(), _SegmentList).sizes
+        listed = checked_json.decode((directory / LIST_FILE).read_bytes(), _SegmentList)
     except FileNotFoundError:
         pass  # The log is new, or was written by an earlier release.
     except (OSError, msgspec.DecodeError) as error:
         log.warning("ignoring %s: %s", directory / LIST_FILE, error)
+    sizes = listed.sizes
+    prefixes = {n: SegmentEnd(n, sizes[n], crc) for n, crc in listed.crcs.items() if n in sizes}
     content = b""
     with suppress(FileNotFoundError):
         content = (directory / END_FILE).read_bytes()
@@ -62,7 +74,7 @@ def read_minimum_sizes(directory: Path, present: Collection[int]) -> dict[int, i
         is_current = segment in present or segment > max(present, default=0)
         if is_current and content == _encode_end(segment, size):
             sizes[segment] = max(size, sizes.get(segment, 0))
-    return sizes
+    return Extent(sizes, prefixes)
 
 
 def _encode_end(segment: int, size: int) -> bytes:
@@ -77,25 +89,26 @@ class ExtentRecorder:
     the damage that they reveal has been recorded in the log.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, segment_ends: Callable[[], list[SegmentEnd]]) -> None:
         self._directory = directory
+        self._segment_ends = segment_ends
         self._is_started = False
         self._end_file: FileIO | None = None
         """The open `end` file, or None if it is not in use."""
         self._is_end_synced = True
-        self._listed_sizes: dict[int, int] | None = None
+        self._listed: _SegmentList | None = None
         """The content of `segments.json`, or None if this process has not written it."""
         self._list_lock = asyncio.Lock()
         self._has_warned = False
 
-    async def start(self, sizes: Mapping[int, int]) -> None:
+    async def start(self) -> None:
         """Replace the records of the previous run."""
         self._is_started = True
         try:
             self._end_file = FileIO(os.open(self._directory / END_FILE, _OPEN_FLAGS, 0o666), "w")
         except OSError as error:
             self._warn(END_FILE, error)
-        await self.record_segments(sizes)
+        await self.record_segments()
         # The old content may name a size that damage has made wrong.
         self.record_end(0, 0)
 
@@ -109,22 +122,25 @@ class ExtentRecorder:
                 self._warn(END_FILE, error)
             self._is_end_synced = False
 
-    async def record_segments(self, sizes: Mapping[int, int]) -> None:
+    async def record_segments(self) -> None:
         """Store the list of segments durably. Call this before an omitted segment is deleted.
 
         Raises:
             OSError: The old list could be neither replaced nor deleted.
         """
         async with self._list_lock:
-            listed_sizes = {number: size for number, size in sizes.items() if size > len(HEADER)}
-            if self._is_started and listed_sizes != self._listed_sizes:
-                is_written = await asyncio.to_thread(self._write_list, listed_sizes)
-                self._listed_sizes = listed_sizes if is_written else None
+            ends = [end for end in self._segment_ends() if end.size > len(HEADER)]
+            listed = _SegmentList(
+                {end.segment: end.size for end in ends}, {end.segment: end.crc for end in ends}
+            )
+            if self._is_started and listed != self._listed:
+                is_written = await asyncio.to_thread(self._write_list, listed)
+                self._listed = listed if is_written else None
 
-    def _write_list(self, sizes: dict[int, int]) -> bool:
+    def _write_list(self, listed: _SegmentList) -> bool:
         path = self._directory / LIST_FILE
         try:
-            files.write_durably(path, checked_json.encode(_SegmentList(sizes)))
+            files.write_durably(path, checked_json.encode(listed))
         except OSError as error:
             # A full disk must not prevent the deletion of segments, so do without the list.
             self._warn(LIST_FILE, error)

@@ -149,6 +149,8 @@ class SegmentLog(Generic[T]):
         self.syncs = 0
         self.batches = 0
         """The number of batches that have been reported."""
+        self.pending_reads = 0
+        self.finished_reads = 0
         self._fsync = fsync
         self._on_durable = on_durable
         self._on_halt = on_halt
@@ -183,7 +185,7 @@ class SegmentLog(Generic[T]):
         # Reads have their own thread, so that a slow read never delays a commit.
         self._write_thread = ThreadPoolExecutor(1, thread_name_prefix="log-writer")
         self._read_thread = ThreadPoolExecutor(1, thread_name_prefix="log-reader")
-        self._extent = ExtentRecorder(directory)
+        self._extent = ExtentRecorder(directory, self.segment_ends)
         self.space = DiskSpace(
             directory, reserve_bytes, segment_bytes, self._read_thread, self._on_space_changed
         )
@@ -200,7 +202,7 @@ class SegmentLog(Generic[T]):
 
     async def record_extent(self) -> None:
         """Start recording how far the log reaches. Call this while no batch is being written."""
-        await self._extent.start(self.sizes)
+        await self._extent.start()
         self._periodic_tasks.append(self.start_task(self._extent.sync_periodically(), "extent"))
 
     def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -235,7 +237,12 @@ class SegmentLog(Generic[T]):
         for segment, segment_locators in by_segment.items():
             path = segment_path(self.directory, segment)
             spans = [span_of(locator) for locator in segment_locators]
-            parts = await read_at(path, spans, executor=self._read_thread)
+            self.pending_reads += 1
+            try:
+                parts = await read_at(path, spans, executor=self._read_thread)
+            finally:
+                self.pending_reads -= 1
+            self.finished_reads += 1
             for locator, part in zip(segment_locators, parts, strict=True):
                 frame = frame_at(part, 0)
                 if frame is not None and frame.end == span_of(locator)[1]:
@@ -260,7 +267,7 @@ class SegmentLog(Generic[T]):
             return
         del self.sizes[segment]
         self.crcs.pop(segment, None)
-        await self._extent.record_segments(self.sizes)
+        await self._extent.record_segments()
         remove = remove or partial(unlink, missing_ok=True)
         await wrap(remove)(segment_path(self.directory, segment), executor=self._read_thread)
 
@@ -521,7 +528,7 @@ class SegmentLog(Generic[T]):
                 await self._sync_now()
             await self._file.close()
             self._file = None
-        await self._extent.record_segments(self.sizes)
+        await self._extent.record_segments()
         number = self._segment + 1
         path = segment_path(self.directory, number)
         file = await aiofiles.open(path, "wb", buffering=0, executor=self._write_thread)

@@ -26,15 +26,13 @@ _DECODERS: Final[dict[str, Callable[[bytes], object]]] = {
     "identity.json": lambda content: checked_json.decode(content, Identity),
     ring_file.FILE_NAME: ring_file.decode,
 }
+_ANCHOR_FILES: Final = (copy_check.ANCHOR_FILE, copy_check.IDENTITY_FILE)
+_LOG_FILES: Final = (extent.LIST_FILE, extent.END_FILE, snapshot.FILE_NAME, RESERVE_FILE)
 _OTHER_FILES: Final = (
     "incarnation",
     "peer_log_ends.json",
-    copy_check.ANCHOR_FILE,
-    copy_check.IDENTITY_FILE,
-    *(
-        f"log/{name}"
-        for name in (extent.LIST_FILE, extent.END_FILE, snapshot.FILE_NAME, RESERVE_FILE)
-    ),
+    *_ANCHOR_FILES,
+    *(f"log/{name}" for name in (*_ANCHOR_FILES, *_LOG_FILES)),
 )
 """The files whose readers tolerate any content, but not a read error."""
 _PROBE_BYTES: Final = 4096

@@ -149,15 +149,18 @@ class RecordPuts:
         self._ends: list[list[int] | None] = [None] * len(self._runs)
         """For each run, the end offset of every body, computed on first use."""
 
-    def find(self, lsn: int) -> tuple[bytes, bytes]:
-        """Return the (meta, body) of a put. Raise KeyError if the record does not contain it."""
+    def find(self, partition: int, lsn: int) -> tuple[bytes, bytes] | None:
+        """Return the (meta, body) of a put, or None if the record does not contain it.
+
+        A valid record lacks a put that the index locates there if a write went to the wrong place.
+        """
         index = bisect_right(self._firsts, lsn) - 1
         if index < 0:
-            raise KeyError(lsn)
+            return None
         run = self._runs[index]
         offset = lsn - run.first
-        if offset >= len(run.sizes):
-            raise KeyError(lsn)
+        if offset >= len(run.sizes) or run.partition != partition:
+            return None
         if len(run.sizes) == 1:
             return run.meta, run.bodies
         ends = self._ends[index]

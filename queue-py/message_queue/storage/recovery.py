@@ -143,7 +143,7 @@ def recover(directory: Path) -> RecoveryResult:
             }
             replay_from = stored_snapshot.end.replay_from
     checkpointed: set[int] = set()
-    minimum_sizes = extent.read_minimum_sizes(directory, numbers)
+    minimum_sizes, prefixes = extent.read_extent(directory, numbers)
     for number in numbers:
         if number < replay_from[0] and number not in recovered.snapshot_segments:
             # Compaction had finished with this segment but was interrupted before deleting it.
@@ -154,10 +154,20 @@ def recover(directory: Path) -> RecoveryResult:
         recovered.crcs[number] = crc
         segment = _Segment(number, data, minimum_sizes.get(number, 0), number == numbers[-1])
         _read_segment(recovered, directory, segment, offset, checkpointed)
+        prefix = prefixes.get(number)
+        if prefix and number not in recovered.damaged and not _starts_with(data, crc, prefix):
+            # All frames are valid, but they are not the ones that were written here.
+            recovered.damaged[number] = [(0, prefix.size)]
+            checkpointed.clear()
     _prune(recovered)
     _withdraw(recovered, checkpointed)
     _withdraw_ahead(recovered, snapshot_states)
     return recovered
+
+
+def _starts_with(data: bytes, crc: int, prefix: SegmentEnd) -> bool:
+    """Return whether `data`, whose CRC-32 is `crc`, starts with the described bytes."""
+    return prefix.crc == (crc if len(data) == prefix.size else crc32(data[: prefix.size]))
 
 
 def _mismatched_segments(directory: Path, stored_snapshot: Snapshot) -> list[int]:

@@ -352,12 +352,10 @@ class Store:
         moved: list[tuple[int, int]] = []
         for locator, frame_lsns in lsns_by_locator.items():
             puts = frames[locator]
-            if puts is not None:
-                for epoch, seq in frame_lsns:
-                    meta, body = puts.find(pack_lsn(epoch, seq))
-                    stored_puts.append((epoch, seq, meta, body))
-                continue
             for lsn in frame_lsns:
+                if puts is not None and (put := puts.find(partition, pack_lsn(*lsn))) is not None:
+                    stored_puts.append((*lsn, *put))
+                    continue
                 current_locator = self._index.locator(partition, pack_lsn(*lsn))
                 if current_locator is not None:
                     # Compaction may have moved the put between the lookup and the read.

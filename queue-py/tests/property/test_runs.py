@@ -74,10 +74,8 @@ def test_every_body_is_found_by_lsn(history: list[LogEntry]) -> None:
         if isinstance(entry, Put)
     }
     for lsn in range((EPOCH << 40) + history[0].seq - 1, (EPOCH << 40) + last_seq(history[-1]) + 2):
-        try:
-            assert puts.find(lsn) == expected.pop(lsn)
-        except KeyError:
-            assert lsn not in expected
+        assert puts.find(3, lsn) == expected.pop(lsn, None)
+        assert puts.find(4, lsn) is None
     assert not expected
 
 

@@ -30,6 +30,8 @@ OTHER_FILES = (
     "anchor",
     "anchor.id",
     "peer_log_ends.json",
+    "log/anchor",
+    "log/anchor.id",
     "log/end",
     "log/segments.json",
     "log/index.snapshot",
@@ -99,7 +101,9 @@ async def run_case(cluster: ServerCluster, case: Case, *, stops_cleanly: bool) -
     if case.file == "log/index.snapshot" or cluster.rng.random() < 0.3:
         assert await damaged.process.spawn(damaged.node.store.compactor.snapshot())
     older = {
-        path.name: path.read_bytes() for path in damaged.directory.rglob("*") if path.is_file()
+        path.relative_to(damaged.directory): path.read_bytes()
+        for path in damaged.directory.rglob("*")
+        if path.is_file()
     }
     messages |= await produce(cluster, 18)
     acked_id = next(iter(messages))
@@ -113,7 +117,7 @@ async def run_case(cluster: ServerCluster, case: Case, *, stops_cleanly: bool) -
     await cluster.until(lambda: case.order == "others keep running" or intact.process is None)
     path = find_file(damaged, case.file)
     offset = path.stat().st_size - 20 if case.file == "last record" else None
-    older_content = older.get(path.name, HEADER)
+    older_content = older.get(path.relative_to(damaged.directory), HEADER)
     apply_damage(path, case.damage, cluster.rng, older_content=older_content, offset=offset)
 
     cluster.expected_errors.append("has damaged records")
@@ -166,6 +170,29 @@ def test_scan_finds_and_repairs_damage_on_a_running_follower(
         await require_repair(cluster, follower, len(messages))
         assert not path.exists()
         assert (path.parent / "quarantine" / path.name).exists() != (damage is Damage.MISSING)
+
+    simulate(1, tmp_path, script)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_segment_with_the_content_of_another_is_repaired(tmp_path: Path, restarts: bool) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        messages = await produce(cluster, 52)
+        owner = cluster.roles(QUEUE)[0]
+        paths = sorted(owner.directory.glob("log/segment-*.log"))
+        source, target = paths[1].name, paths[2].name
+        owner.kill()
+        if not restarts:
+            await cluster.start(owner)  # After a restart, the bodies are no longer in memory.
+        cluster.expected_errors.append(f"{target} has damaged records")
+        log_directory = owner.directory / "log"
+        assert (log_directory / source).stat().st_size >= (log_directory / target).stat().st_size
+        (log_directory / target).write_bytes((log_directory / source).read_bytes())
+        if restarts:
+            await cluster.start(owner)
+            assert cluster.errors
+        assert {m["id"]: m["body"] for m in await cluster.consume_all(QUEUE)} == messages
+        await require_repair(cluster, owner, len(messages))
 
     simulate(1, tmp_path, script)
 

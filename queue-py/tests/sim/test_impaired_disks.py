@@ -102,6 +102,27 @@ def test_other_nodes_take_over_until_the_disk_recovers(
     simulate(role, tmp_path, script)
 
 
+@pytest.mark.parametrize("limit", [1, 10])
+def test_owner_with_hung_reads_hands_over_its_consumers(tmp_path: Path, limit: int) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        cluster.expected_errors.append("Disk stalled")
+        await cluster.call("POST", "/produce", {"queue": "jobs", "body": "on disk"})
+        owner = cluster.roles("jobs")[0]
+        owner.kill()  # After a restart, the body is no longer in memory.
+        await cluster.start(owner)
+        owner.are_reads_hung = True
+        path = f"/consume?queue=jobs&max={limit}&wait_ms=5000"
+        status, reply = await cluster.request(owner, "GET", path, timeout_s=MAX_PAUSE_S)
+        assert status == 200
+        assert [(m["body"], m["attempt"]) for m in reply["messages"]] == [("on disk", 1)]
+        await asyncio.sleep(7)
+        assert "Disk stalled" in await cluster.warnings(owner)
+        owner.are_reads_hung = False
+        await cluster.until(cluster.is_balanced)
+
+    simulate(1, tmp_path, script)
+
+
 @pytest.mark.parametrize("sync_s", [1.2, *sample_matrix([0.05, 0.3, 0.6, 1.0, 3.0], 0)])
 def test_uniformly_slow_disks_cause_no_failover(tmp_path: Path, sync_s: float) -> None:
     async def script(cluster: ServerCluster) -> None:

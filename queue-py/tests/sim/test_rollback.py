@@ -24,7 +24,16 @@ def roll_back(machine: Machine) -> None:
     shutil.copytree(f"{machine.directory}.copy", machine.directory)
 
 
-def test_copied_directory_does_not_vote(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def roll_back_log(machine: Machine) -> None:
+    machine.kill()
+    shutil.rmtree(machine.directory / "log")
+    shutil.copytree(f"{machine.directory}.copy/log", machine.directory / "log")
+
+
+@pytest.mark.parametrize("restore", [roll_back, roll_back_log])
+def test_copied_directory_does_not_vote(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, restore
+) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         a, b, c = cluster.machines
         await cluster.produce("jobs", "before")
@@ -32,7 +41,7 @@ def test_copied_directory_does_not_vote(tmp_path: Path, caplog: pytest.LogCaptur
         save_copy(b)
         await cluster.produce("jobs", "after")
         a.kill()
-        roll_back(b)
+        restore(b)
         for _ in range(2):  # The node must stay suspicious after another restart.
             b.kill()
             b.start()

@@ -57,6 +57,7 @@ class Server(Machine):
         joins: Whether the node starts with `--join` instead of `--peers`.
         node: The node that the machine runs, or ran last.
         write_delay_s: An additional time for which each write on the writer thread waits.
+        are_reads_hung: Whether reads of messages from the log wait.
         before_next_sync: A fault that happens between the next write to the log and its sync.
     """
 
@@ -68,6 +69,7 @@ class Server(Machine):
         self.node: QueueNode | None = None
         self.before_next_sync: Callable[[], None] | None = None
         self.write_delay_s = 0.0
+        self.are_reads_hung = False
         self._cluster = cluster
         self._synced_sizes: dict[int, int] = {}  # By inode.
         self._synced_names: set[str] = set()
@@ -328,6 +330,13 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
             cluster.coverage.hit("torn_writes")
         return await serve(node, *arguments)
 
+    def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
+        machine = _current_server()
+        assert loop.executor_waits is not None, "the event loop must not read from the disk"
+        loop.executor_waits.append(lambda: not machine.are_reads_hung)
+        return real_read_at(path, spans)
+
+    real_read_at = segments.read_at
     hashes: dict[int, tuple[int, object]] = {}
 
     def repeatable_hash(instance: object) -> int:
@@ -343,6 +352,7 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
         ):
             patch.setattr(server, "serve", record_node)
             patch.setattr(server, "retain_freed_memory", lambda: None)
+            patch.setattr(segments, "read_at", read_at)
             patch.setattr(segments, "sync_data", lambda file: _current_server().sync_file(file))
             patch.setattr(segments, "sync_directory", lambda p: _current_server().sync_directory(p))
             patch.setattr(segments, "free_bytes", lambda _: _current_server().reported_free_bytes())
