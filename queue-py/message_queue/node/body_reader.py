@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from itertools import accumulate, groupby, islice
 from typing import Any
 
@@ -305,6 +305,15 @@ def _decode_message_meta(raw: bytes) -> MessageMeta:
 
 
 PAGE_READ_BATCH_SIZE = 64
+PAGE_READ_BATCHES_PER_STEP = 16
+
+
+def _split_into_batches(spans: Spans) -> Iterator[list[tuple[int, int]]]:
+    for epoch, first, last in spans:
+        for start in range(first, last + 1, PAGE_READ_BATCH_SIZE):
+            yield [
+                (epoch, seq) for seq in range(start, min(start + PAGE_READ_BATCH_SIZE, last + 1))
+            ]
 
 
 async def read_page(store: Store, request: ReadRequest) -> tuple[tuple[Copy, ...], Spans]:
@@ -320,18 +329,14 @@ async def read_page(store: Store, request: ReadRequest) -> tuple[tuple[Copy, ...
     copies: list[Copy] = []
     unreadable: list[tuple[int, int, int]] = []
     size = 0
-    for epoch, first, last in request.wanted:
-        for start in range(first, last + 1, PAGE_READ_BATCH_SIZE):
-            lsns = [
-                (epoch, seq) for seq in range(start, min(start + PAGE_READ_BATCH_SIZE, last + 1))
-            ]
-            bodies, damaged = await store.read(request.partition, lsns)
-            copies += [Copy(*body) for body in bodies]
-            unreadable += [(epoch, seq, seq) for epoch, seq in damaged]
-            size += sum(len(meta) + len(body) for _, _, meta, body in bodies)
-            if size >= request.max_bytes:
-                break
+    for number, lsns in enumerate(_split_into_batches(request.wanted), 1):
+        bodies, damaged = await store.read(request.partition, lsns)
+        copies += [Copy(*body) for body in bodies]
+        unreadable += [(epoch, seq, seq) for epoch, seq in damaged]
+        size += sum(len(meta) + len(body) for _, _, meta, body in bodies)
         if size >= request.max_bytes:
             break
+        if number % PAGE_READ_BATCHES_PER_STEP == 0:
+            await asyncio.sleep(0)  # Reading cached or removed puts does not yield by itself.
     copies.sort(key=lambda copy: (copy.epoch, copy.seq))
     return tuple(copies), tuple(sorted(unreadable))

@@ -655,7 +655,7 @@ class QueueNode:
                 purging = [
                     leader.partition
                     for leader in self._leaders_with_timers
-                    if leader.machine.partial_purges
+                    if leader.machine.is_purging
                 ]
                 self.apply(self.replicator.tick(now_ms, self.store.log_end, purging))
                 self._handle_silence()

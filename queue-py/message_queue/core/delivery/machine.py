@@ -396,6 +396,14 @@ class PartitionMachine:
         progress = PurgeProgress(token, op, self.committed_lsn, self.dedupe_window.keys())
         self._purge_slice(progress, now_ms)
 
+    @property
+    def is_purging(self) -> bool:
+        """Whether a purge of several slices is unfinished. O(proposals)."""
+        items = chain(self._batched, (item for _, item in self._proposed))
+        return bool(self.partial_purges) or any(
+            type(item) is RemovalBatch and item.purging is not None for item in items
+        )
+
     def _purge_slice(self, progress: PurgeProgress, now_ms: int) -> None:
         """Batch the next slice of a purge. The last slice also carries the response."""
         token, queue, keys = progress.token, progress.op.queue, progress.keys

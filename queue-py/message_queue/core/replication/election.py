@@ -513,7 +513,9 @@ class Fetch:
         if new_copies:
             record = CopyRecord(self._state.partition, self.epoch, new_copies)
             self._step.persist(record, self._state)
+        held_before = len(held)
         for span in message.missing:
             held.remove_range(*span)
-        if not self.done and (new_copies or message.missing):
+        # A duplicate reply causes no request, so that repeated requests do not accumulate.
+        if not self.done and (new_copies or len(held) < held_before):
             self.request_page()

@@ -367,20 +367,23 @@ class Replica:
                 self.install_seal()
 
     def on_pull(self, sender: int, message: Pull) -> None:
-        """Read the requested bodies for a peer, and immediately report those that are missing."""
+        """Read the requested bodies for a peer, and report those that are missing.
+
+        Each reply causes the next request, so two replies would double the reads with every page.
+        """
         step, partition = self.step, self.partition
         if self.leadership is not None and sender in self.leadership.relieved:
             return
         bodies = self.state.bodies()
         available = join_spans(part for span in message.wanted for part in bodies.within(span))
         missing = bodies.outside(message.wanted)
-        if missing:
-            step.send(sender, Copies(partition, message.for_epoch, (), missing))
         if available:
             max_bytes = step.config.copy_bytes
             step.effects.reads.append(
-                ReadRequest(sender, partition, message.for_epoch, available, max_bytes)
+                ReadRequest(sender, partition, message.for_epoch, available, max_bytes, missing)
             )
+        elif missing:
+            step.send(sender, Copies(partition, message.for_epoch, (), missing))
 
     # Running for election
 

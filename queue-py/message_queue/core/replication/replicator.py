@@ -70,7 +70,7 @@ from message_queue.core.replication.step import (
     ReplicationConfig,
     Step,
 )
-from message_queue.core.sequence_sets import Spans
+from message_queue.core.sequence_sets import Spans, join_spans
 from message_queue.vendor.nodekit.invariants import InvariantViolation
 
 CLOCK_RECORD_INTERVAL_MS = 1_000
@@ -351,9 +351,9 @@ class Replicator:
         `unreadable` holds those that failed their checksum, which are withdrawn.
         """
         effects = self._begin(now_ms)
-        if found or unreadable:
-            copies = Copies(read.partition, read.for_epoch, found, unreadable)
-            self._step.send(read.to, copies)
+        missing = join_spans(sorted((*read.missing, *unreadable)))
+        if found or missing:
+            self._step.send(read.to, Copies(read.partition, read.for_epoch, found, missing))
         if unreadable:
             self.replicas[read.partition].withdraw(unreadable)
         return self._end(effects)

@@ -164,6 +164,8 @@ class ReadRequest(Struct, frozen=True):
     for_epoch: int
     wanted: Spans
     max_bytes: int
+    missing: Spans = ()
+    """The other puts that the peer has requested, which this node does not hold."""
 
 
 class Committed(Struct, frozen=True):

@@ -427,6 +427,18 @@ def filled_harness(kind: str) -> Harness:
     return harness
 
 
+def test_large_purge_counts_as_running_before_its_first_commit() -> None:
+    harness = filled_harness("delayed")
+    harness.machine.purge(77, Purge("q", False), harness.now)
+    while harness.machine.batched:
+        assert harness.machine.is_purging
+        harness.propose()
+        assert harness.machine.is_purging
+        harness.commit()
+    assert not harness.machine.is_purging
+    assert harness.body(77)["messages"] == LARGE_COUNT
+
+
 @pytest.mark.parametrize("kind", MESSAGE_KINDS)
 def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
     harness = filled_harness(kind)

@@ -487,6 +487,26 @@ def test_wiped_node_needs_confirmers() -> None:
     assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 1, False)]
 
 
+def test_pull_gets_one_reply_although_some_puts_are_gone() -> None:
+    harness = Harness(voter_state(AppendRecord(PARTITION, EPOCH_A, (Put(1, b"", b"x"),))))
+    (read,) = harness.receive(2, Pull(PARTITION, EPOCH_A, ((EPOCH_A, 1, 5),))).reads
+    assert not harness.sent(Copies)
+    found = (Copy(EPOCH_A, 1, b"", b"x"),)
+    harness.record(harness.core.on_bodies_read(read, found, (), harness.now_ms))
+    assert harness.sent(Copies, 2) == [Copies(PARTITION, EPOCH_A, found, ((EPOCH_A, 2, 5),))]
+
+
+def test_duplicate_page_causes_no_further_pull() -> None:
+    harness = Harness(fresh=True)
+    spans = ((EPOCH_A, 1, 3),)
+    harness.receive(0, Seal(PARTITION, EPOCH_A, 1, summary(EPOCH_A, spans, spans)))
+    page = Copies(PARTITION, EPOCH_A, (Copy(EPOCH_A, 2, b"", b"x"),), ((EPOCH_A, 1, 1),))
+    harness.receive(0, page)
+    assert harness.sent(Pull, 0) == [Pull(PARTITION, EPOCH_A, ((EPOCH_A, 3, 3),))]
+    harness.receive(0, page)
+    assert not harness.sent(Pull)
+
+
 def test_confirmer_with_higher_epoch_aborts_catch_up() -> None:
     harness = Harness(fresh=True)
     harness.receive(0, Seal(PARTITION, EPOCH_A, 1, summary()))

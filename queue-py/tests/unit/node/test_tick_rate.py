@@ -51,7 +51,7 @@ class LeaderWithTimer:
     """A leader with a timer that is due in a minute."""
 
     ended = False
-    machine = SimpleNamespace(partial_purges=())
+    machine = SimpleNamespace(is_purging=False)
 
     def tick(self, _loop_s: float, _now_ms: int) -> float:
         return 60.0
