@@ -11,6 +11,7 @@ from itertools import product
 import pytest
 
 from lock_manager.core.locks import dedup
+from lock_manager.node import early_snapshots
 from lock_manager.storage import disk_reserve, store
 from lock_support.disk_faults import (
     Ledger,
@@ -124,9 +125,12 @@ async def test_full_leader_hands_over_to_the_only_node_with_space(service):
     assert (service.leader, service.term) == (spacious, term + 1)
 
 
+@pytest.mark.parametrize("releases_most", [False, True])
 @simulated()
-async def test_releases_free_disks_that_the_service_has_filled(service, monkeypatch):
+async def test_releases_free_disks_that_the_service_has_filled(service, monkeypatch, releases_most):
     cluster = service.cluster
+    if releases_most:  # The snapshots then count as so large that the usual pause is too long.
+        monkeypatch.setattr(early_snapshots, "SECONDS_PER_BYTE", 1.0)
     monkeypatch.setattr(disk_reserve, "LOW_SPACE_BYTES", 32 << 20)
     monkeypatch.setattr(dedup, "RETAIN_MS", 6_000)  # The cached responses take as much space.
     for machine in service.machines:
@@ -145,7 +149,7 @@ async def test_releases_free_disks_that_the_service_has_filled(service, monkeypa
     assert client_count > 50
     await asyncio.sleep(3)
     term = service.term
-    for number in range(client_count // 2):
+    for number in range(client_count if releases_most else client_count // 2):
         await cluster.call("/release_all", {"client_id": f"client {number}"})
     nodes = cluster.nodes.values()
     await time_until(service, lambda: not any(node.warnings() for node in nodes), 15)

@@ -70,6 +70,7 @@ from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
 from lock_manager.node.admin import AdminOperations
 from lock_manager.node.disk_monitor import DiskMonitor
+from lock_manager.node.early_snapshots import EarlySnapshotPacer
 from lock_manager.node.handshake import build_hello, may_bootstrap, member_from_hello
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import PendingRequest, Proposals, ProposedBatch
@@ -105,8 +106,6 @@ CATCH_UP_BUDGET_S = 0.005
 # client waits for the result, whereas the leader waits for the acknowledgment.
 FOLLOWER_APPLY_DELAY_S = 0.02
 HEALTH_CHECK_INTERVAL_S = 0.1
-# On a full disk, a snapshot is taken after this time, plus a second for each megabyte of the last.
-FULL_DISK_SNAPSHOT_INTERVAL_S = 2.0
 # How long a node that was repaired in this run waits to be added again after its removal.
 REMOVAL_GRACE_S = 60.0
 REMOVED_REASON = "this node was removed from the cluster"
@@ -169,7 +168,7 @@ class LockNode:
         self._repair = RepairProgress(
             self._core, self.hello, replaces_damaged_store=store.replaces_damaged_store
         )
-        self._next_early_snapshot_s = 0.0
+        self._early_snapshots = EarlySnapshotPacer()
         self._transfer_task: asyncio.Task[None] | None = None
         self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
@@ -575,18 +574,18 @@ class LockNode:
         is_early = (
             self._disk.is_full
             and self._applied_index == self._core.commit_index
-            and self._loop.time() >= self._next_early_snapshot_s
+            and self._early_snapshots.is_due(self._loop.time(), self._machine)
         )
         min_entries = 1 if is_early else self._config.snapshot_entries
         entries_since_snapshot = self._applied_index - self._core.snapshot_index
         if entries_since_snapshot >= min_entries and not self._snapshots.is_writing:
+            self._early_snapshots.record_start(self._machine)
             self._snapshots.start_writing(self._machine)
 
     def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
         keep_entries = self._config.snapshot_entries // RETAINED_ENTRIES_DIVISOR
         self._core.snapshot_taken(index, data, 0 if self._disk.is_full else keep_entries)
-        interval_s = FULL_DISK_SNAPSHOT_INTERVAL_S + len(data) / 1e6
-        self._next_early_snapshot_s = self._loop.time() + interval_s
+        self._early_snapshots.record_end(self._loop.time(), len(data))
         self._metrics.snapshots += 1
         log.info("snapshot at index %d, %d bytes", index, len(data))
         self._wake()
