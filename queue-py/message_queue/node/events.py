@@ -26,6 +26,7 @@ _WARNING_KINDS = frozenset(
 
 Repeats appear only in the debug log, on `/events` and in the metrics.
 """
+MAX_LOGGED_DETAIL_CHARS = 500
 
 
 class EventReporter:
@@ -39,7 +40,9 @@ class EventReporter:
 
     def report(self, event: CoreEvent) -> None:
         """Log an event, count it, and publish it on `/events`."""
-        key = (event.name, event.partition)
+        key, detail = (event.name, event.partition), event.detail[:MAX_LOGGED_DETAIL_CHARS]
+        if event.name == "disk_lost":  # The loss affects all partitions, so one warning is enough.
+            key, detail = (event.name, 0), "(this node has lost its data, and copies it from peers)"
         level = (
             logging.WARNING
             if event.name in _WARNING_KINDS and key not in self._reported
@@ -52,7 +55,7 @@ class EventReporter:
             event.partition,
             event.epoch,
             event.name,
-            event.detail,
+            detail,
         )
         self._metrics.core_events[event.name] = self._metrics.core_events.get(event.name, 0) + 1
         self._events.publish(
