@@ -4,7 +4,7 @@ A segment that ends early, or that is missing, looks like a log to which less wa
 files therefore hold a lower bound for the size of each segment:
 
     segments.json   The size and CRC of each segment. It is rewritten when one is closed or deleted.
-    end             The size of the open segment. It is overwritten after each batch is stored.
+    end             The same for the open segment. It is overwritten after each batch is stored.
 
 `end` is synced in the background, so a batch needs no second sync. After a power failure, it can
 therefore be up to a second behind.
@@ -36,7 +36,8 @@ log = logging.getLogger(__name__)
 LIST_FILE: Final = "segments.json"
 END_FILE: Final = "end"
 SYNC_INTERVAL_S: Final = 1.0
-_END: Final = struct.Struct("<QQ")  # The segment and its size. Their CRC-32 follows.
+_END: Final = struct.Struct("<QQI")  # A `SegmentEnd`. The CRC-32 of these fields follows.
+_END_WITHOUT_CRC: Final = struct.Struct("<QQ")  # The earlier format.
 _OPEN_FLAGS: Final = os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0)
 
 
@@ -68,18 +69,27 @@ def read_extent(directory: Path, present: Collection[int]) -> Extent:
     content = b""
     with suppress(FileNotFoundError):
         content = (directory / END_FILE).read_bytes()
-    if len(content) == _END.size + 4:
-        segment, size = _END.unpack_from(content)
+    if end := _decode_end(content):
+        segment, size = end[:2]
         # An outdated `end` can name a segment that compaction has deleted since.
         is_current = segment in present or segment > max(present, default=0)
-        if is_current and content == _encode_end(segment, size):
-            sizes[segment] = max(size, sizes.get(segment, 0))
+        if is_current and size >= sizes.get(segment, 0):
+            sizes[segment] = size
+            if len(end) == len(SegmentEnd._fields):
+                prefixes[segment] = SegmentEnd(*end)
     return Extent(sizes, prefixes)
 
 
-def _encode_end(segment: int, size: int) -> bytes:
-    fields = _END.pack(segment, size)
+def _add_checksum(fields: bytes) -> bytes:
     return fields + crc32(fields).to_bytes(4, "little")
+
+
+def _decode_end(content: bytes) -> tuple[int, ...]:
+    """Return the fields of an `end` file, or none if it is invalid."""
+    for layout in (_END, _END_WITHOUT_CRC):
+        if len(content) > layout.size and content == _add_checksum(content[: layout.size]):
+            return layout.unpack_from(content)
+    return ()
 
 
 class ExtentRecorder:
@@ -110,14 +120,14 @@ class ExtentRecorder:
             self._warn(END_FILE, error)
         await self.record_segments()
         # The old content may name a size that damage has made wrong.
-        self.record_end(0, 0)
+        self.record_end(0, 0, 0)
 
-    def record_end(self, segment: int, size: int) -> None:
-        """Record the size of the open segment. Call this after a batch is stored, on any thread."""
+    def record_end(self, segment: int, size: int, crc: int) -> None:
+        """Record the end of the open segment. Call this after a batch is stored, on any thread."""
         if (file := self._end_file) is not None:
             try:
                 file.seek(0)
-                file.write(_encode_end(segment, size))
+                file.write(_add_checksum(_END.pack(segment, size, crc)))
             except OSError as error:  # The previous content is still a lower bound.
                 self._warn(END_FILE, error)
             self._is_end_synced = False

@@ -507,7 +507,7 @@ class SegmentLog(Generic[T]):
     def _store_batch(self, data: bytes, descriptor: int, segment: int, size: int, crc: int) -> int:
         """Append a batch to the open segment, and return the new CRC. This blocks."""
         crc = self._write_and_sync(descriptor, data, crc)
-        self._extent.record_end(segment, size + len(data))
+        self._extent.record_end(segment, size + len(data), crc)
         return crc
 
     def _write_and_sync(self, descriptor: int, data: bytes, crc: int) -> int:

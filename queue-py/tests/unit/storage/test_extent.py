@@ -1,7 +1,8 @@
-"""Tests for the recorded extent of the log, and for the stored format that introduced it.
+"""Tests for the recorded extent of the log, and for its stored formats.
 
 `fixtures/format_log_extent.tar.xz` is the data directory of a fourth node that joined a cluster. It
-holds 40 messages in three segments.
+holds 40 messages in three segments. `format_segment_crcs.tar.xz` holds as many messages of a single
+node, and also records the CRC of each segment.
 """
 
 from __future__ import annotations
@@ -53,3 +54,18 @@ def test_only_bytes_beyond_the_extent_count_as_a_torn_write(directory: Path) -> 
     recovered = recover(directory / "log")
     assert (recovered.cut_bytes, list(recovered.damaged)) == (0, [3])
     assert path.read_bytes() == content[:-1], "recovery must not destroy the rest of the record"
+
+
+@pytest.mark.parametrize(("source", "target"), [(2, 1), (2, 3), (2, 2)])
+def test_content_of_another_segment_is_damage(tmp_path: Path, source: int, target: int) -> None:
+    with tarfile.open(FIXTURE.with_name("format_segment_crcs.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    log_directory = tmp_path / "data0" / "log"
+    content = segment_path(log_directory, source).read_bytes()
+    segment_path(log_directory, target).write_bytes(content)
+    recovered = recover(log_directory)
+    if source == target:
+        assert (recovered.index.count(), recovered.damaged, recovered.withdrawn) == (40, {}, [])
+    else:
+        assert list(recovered.damaged) == [target]
+        assert recovered.withdrawn
