@@ -22,7 +22,7 @@ MAX_TICK_MS: Final = 250
 """The most that one tick adds to a write's duration, so that a paused process blames no disk."""
 REPAIR_LOG_INTERVAL_MS: Final = 5_000
 
-_TROUBLES: Final = {
+_PROBLEMS: Final = {
     DiskState.STALLED: "Disk stalled",
     DiskState.FAILING: WriteBlockReason.FAILING.value,
     DiskState.FULL: WriteBlockReason.FULL.value,
@@ -59,9 +59,9 @@ class DiskMonitor:
         self._last_tick_ms = self._last_slow_ms = self._probe_due_ms = self._repair_log_due_ms = 0
 
     @property
-    def trouble(self) -> str | None:
+    def problem(self) -> str | None:
         """The name of the disk's problem, or None if the disk is not impaired."""
-        return _TROUBLES.get(self.state)
+        return _PROBLEMS.get(self.state)
 
     def tick(self, now_ms: int) -> None:
         """Time the current write and read. Call this at least every `MAX_TICK_MS`."""
@@ -85,18 +85,18 @@ class DiskMonitor:
 
     def update_state(self) -> bool:
         """Derive `state` from the disk's space and speed, and return whether it has changed."""
-        space, old_state, old_trouble = self._store.log.space, self.state, self.trouble
+        space, old_state, old_problem = self._store.log.space, self.state, self.problem
         if space.block_reason is WriteBlockReason.FULL:
             self.state = DiskState.EXHAUSTED if space.is_exhausted else DiskState.FULL
         else:
             self.state = self._speed if space.block_reason is None else DiskState.FAILING
-        if self.trouble != old_trouble:
+        if self.problem != old_problem:
             self._metrics.disk_impaired = int(self.state.is_impaired)
-            self._events.publish("disk", trouble=self.trouble)
-            if self.trouble is None:
+            self._events.publish("disk", problem=self.problem)
+            if self.problem is None:
                 log.warning("the disk accepts new messages again")
             else:
-                log.error("%s", self._describe_trouble())
+                log.error("%s", self._describe_problem())
         return self.state is not old_state
 
     def drop_unstorable(self, messages: list[PeerMessage]) -> list[PeerMessage]:
@@ -123,7 +123,7 @@ class DiskMonitor:
 
     def warnings(self) -> list[str]:
         """Return the warnings for `/readyz` and the dashboard."""
-        warnings = [self._describe_trouble()] if self.trouble is not None else []
+        warnings = [self._describe_problem()] if self.problem is not None else []
         if remaining := self._metrics.partitions_repairing:
             warnings.append(
                 f"This node is repairing its data. Partitions left to copy: {remaining}. The "
@@ -131,15 +131,15 @@ class DiskMonitor:
             )
         return warnings
 
-    def _describe_trouble(self) -> str:
+    def _describe_problem(self) -> str:
         directory = self._store.directory
         if self.state is DiskState.STALLED:
-            problem = f"writes or reads in {directory} take more than {STALLED_MS / 1000:g} s"
+            detail = f"writes or reads in {directory} take more than {STALLED_MS / 1000:g} s"
         elif self.state is DiskState.FAILING:
-            problem = f"writes to {directory} fail"
+            detail = f"writes to {directory} fail"
         else:
-            problem = f"{directory} has no space for new messages"
-        return f"{self.trouble}: {problem}. The other replicas take over if their disks work."
+            detail = f"{directory} has no space for new messages"
+        return f"{self.problem}: {detail}. The other replicas take over if their disks work."
 
 
 def _count_body_bytes(message: PeerMessage) -> int:

@@ -511,7 +511,7 @@ class QueueNode:
         segment_log = self.store.log
         if segment_log.queued_bytes + partition_bytes > MAX_QUEUED_BYTES:
             return True
-        if segment_log.space.has_space(AMPLE_SPACE_BYTES) or self.disk.trouble:
+        if segment_log.space.has_space(AMPLE_SPACE_BYTES) or self.disk.problem:
             return False
         # A burst must not use up the margins before the disk has been reported as full.
         storing_bytes = sum(leader.machine.storing_bytes for leader in self.leaders.values())

@@ -243,7 +243,7 @@ class NodeService:
             "messages": sum(leader.machine.queues.held for leader in node.leaders.values()),
             "changes": node.metrics.changes,
             "message_memory_bytes": node.memory.used,
-            "disk": node.disk.trouble or "ok",
+            "disk": node.disk.problem or "ok",
             "storage": node.store.stats(),
         }
 

@@ -79,8 +79,8 @@ def test_other_nodes_take_over_until_the_disk_recovers(
 ) -> None:
     async def script(cluster: ServerCluster) -> None:
         victim = cluster.roles("jobs")[role]
-        trouble = "Disk full" if fault == "full" else "Disk stalled"
-        cluster.expected_errors.append(trouble)
+        problem = "Disk full" if fault == "full" else "Disk stalled"
+        cluster.expected_errors.append(problem)
         async with traffic(cluster, MAX_PAUSE_S):
             set_fault(victim, fault, is_active=True)
             await asyncio.sleep(MAX_PAUSE_S)
@@ -90,7 +90,7 @@ def test_other_nodes_take_over_until_the_disk_recovers(
             if fault != "hung":  # A sync that hangs on the event loop freezes the whole node.
                 assert victim.node is not None
                 assert not victim.node.leaders
-                assert trouble in await cluster.warnings(victim)
+                assert problem in await cluster.warnings(victim)
                 assert (await cluster.call("GET", "/metrics", via=victim))["disk_impaired"] == 1
                 assert len(cluster.errors) == 1
             set_fault(victim, fault, is_active=False)
@@ -168,7 +168,7 @@ def test_purge_frees_disks_that_the_queue_has_filled(
         await asyncio.sleep(3)
         await cluster.call("DELETE", "/queues/large/messages")
         seconds = await cluster.until(
-            lambda: not any(m.node and m.node.disk.trouble for m in machines)
+            lambda: not any(m.node and m.node.disk.problem for m in machines)
         )
         assert seconds < 6
         await cluster.call("POST", "/produce", {"queue": "large", "body": LARGE_BODY})
@@ -191,7 +191,7 @@ def test_full_follower_frees_the_acked_messages_that_it_has_missed(tmp_path: Pat
         ids = [(await cluster.call("POST", "/produce", message))["id"] for _ in range(120)]
         assert "Disk full" in await cluster.warnings(follower)
         await cluster.call("POST", "/ack", {"message_ids": ids[:80]})
-        await cluster.until(lambda: follower.node and not follower.node.disk.trouble)
+        await cluster.until(lambda: follower.node and not follower.node.disk.problem)
         await cluster.until(cluster.is_balanced)
         assert (await cluster.call("GET", "/status", via=follower))["storage"][
             "stored_records"

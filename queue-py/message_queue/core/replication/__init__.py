@@ -55,6 +55,7 @@ step.py             the interface to the node: proposals and effects
 election.py         voting, and building the new leader's state
 leader.py           appending and committing
 replica.py          the follower, and the transitions between roles
+catch_up.py         copying a partition and installing its seal
 heartbeats.py       leader leases for all partitions
 disks.py            taking over from a node with a full or stalled disk
 clock.py            cluster time
