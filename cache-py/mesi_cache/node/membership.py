@@ -45,6 +45,7 @@ log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 4.0
 AGREEMENT_TIMEOUT_S = 3.0  # Long enough for a failover, and shorter than the request.
+AGREED_SWITCH_TIMEOUT_S = 0.5  # How long a response waits for the switch to an agreed list.
 JOIN_RETRY_S = 0.5
 POLL_INTERVAL_S = 0.05  # While waiting for a connection.
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
@@ -497,7 +498,10 @@ class MembershipChanges:
         else:
             result = membership.leave(step, *names, lost=lost)
         version = step.adopt.version if step.adopt else membership.members.version
+        switch_timeout_s = None  # Respond only once the change is durable.
         if step.adopt is not None and self._machine.replication.must_agree_on(step.adopt):
+            # An agreed change is durable on a majority, and deleting the backups can take seconds.
+            switch_timeout_s = AGREED_SWITCH_TIMEOUT_S
             if not await self._agree_on(step.adopt):
                 return HTTP_CONFLICT, {
                     "error": "Another change is in progress",
@@ -508,7 +512,7 @@ class MembershipChanges:
         else:
             self._driver.execute(step)
         if result == "begun" and self._adoption is not None:
-            await asyncio.wait((self._adoption,))  # Respond only once the change is durable.
+            await asyncio.wait((self._adoption,), timeout=switch_timeout_s)
         match result:
             case "begun" | "done":
                 status = {"join": "joining", "leave": "leaving"}[kind]

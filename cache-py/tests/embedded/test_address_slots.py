@@ -150,8 +150,6 @@ def test_start_waits_for_single_address_to_become_free(workers: Workers, tmp_pat
     workers.run(main, seed=5)
 
 
-
-
 @pytest.mark.parametrize(
     "steps",  # The number of addresses and of processes in each run of the program.
     [
