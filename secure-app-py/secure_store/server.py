@@ -169,6 +169,7 @@ def load_state(
     """
     try:
         database.force_sync()
+        database.row_index = database.build_row_index()
         applied = database.applied()
         agreed_ms = database.agreed_ms(wall_ms())
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62) or ()  # No limits.
@@ -334,7 +335,7 @@ async def run_node(
         start_critical("tokens and policies files", partial(poll_access_files, node), on_fatal),
         start_restarting("certificates", partial(reload_certificates, tls)),
         start_restarting("clock", partial(run_clock, clock, config.data_dir)),
-        start_restarting("disk scan", partial(node.disk.scan_forever, keyring)),
+        start_restarting("disk scan", partial(node.disk.scan_forever, keyring, database.row_index)),
     ]
     if witness_tls is not None and engine.witness_link is not None:
         reload = partial(reload_certificates, witness_tls, engine.witness_link.reconnect)

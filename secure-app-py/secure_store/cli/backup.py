@@ -143,8 +143,9 @@ def _verify_backup(node: NodeOptions, path: str) -> None:
     master_key = _read_backup_master_key(node)
     with tempfile.TemporaryDirectory(prefix="secure-store-") as directory:
         manifest, _ = verify(expand_path(path), master_key, Path(directory))
+    owner = f" of {manifest.node}" if manifest.node else ""  # `damaged-N/` names no node.
     echo(
-        f"ok: {manifest.keys} keys of {manifest.node}, created {manifest.made_at}, "
+        f"ok: {manifest.keys} keys{owner}, created {manifest.made_at}, "
         f"cluster {manifest.cluster_id}, epoch {manifest.epoch}, record {manifest.seq}"
     )
 

@@ -189,6 +189,9 @@ def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
     """Return the key's state after `change`, or None if the key no longer exists.
 
     A new version evicts the oldest ones beyond the key's version limit.
+
+    A primary of an earlier release repeats a version number if damage has hidden the key from it.
+    That write was acknowledged, so it replaces the versions from its number on.
     """
     match change:
         case PutValue(_, number, _, created_ms, expires_ms):
@@ -197,6 +200,8 @@ def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
                 return KeyState((version,))
             max_versions = (state.settings or DEFAULT_SETTINGS).max_versions or DEFAULT_MAX_VERSIONS
             previous = state.versions if state.versions[0].number else ()
+            if number <= state.newest.number:
+                previous = tuple(v for v in previous if v.number < number)
             retained = previous[max(0, len(previous) + 1 - max_versions) :]
             return KeyState((*retained, version), state.settings)
         case MarkDeleted(_, _, at_ms, KeySettings() as settings):  # Only the settings change.

@@ -21,6 +21,7 @@ from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.damage import is_damage_error
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.row_index import RowIndex
 from secure_store.storage.scan import Scan
 from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 
@@ -87,8 +88,9 @@ class DiskMonitor:
             writer.sync_marker(even_if_unchanged=self._sync_delay_ms > 0)
         has_spare_space = self._writes.has_spare_space()
         writer.release_space(is_space_low=not has_spare_space)
-        # Until the primary is known to be there, the damaged copy is better than none.
-        if self.damage and state.session is not None and state.session.phase is Phase.FOLLOWING:
+        # Until a primary has shown that it has all of this node's records, the damaged copy is
+        # better than none.
+        if self.damage and state.session is not None and state.session.primary_durable_seq:
             self._request_repair(self.damage)
         return DiskCondition(self._fault(), self._sync_delay_ms, has_spare_space, bool(self.damage))
 
@@ -159,12 +161,12 @@ class DiskMonitor:
             return f"This node repairs itself as soon as {peer_id} is connected and has every write"
         return f"Run {command_line('doctor')}, and see 'Damaged files' in docs/operating.md"
 
-    async def scan_forever(self, keyring: Keyring) -> None:
+    async def scan_forever(self, keyring: Keyring, row_index: RowIndex | None) -> None:
         """Verify the keyring and all stored rows slowly and repeatedly, until canceled."""
         while True:
             await asyncio.sleep(SCAN_INTERVAL_S)
             await asyncio.to_thread(keyring.restore_file)
-            scan, previous_damage = Scan(self._path, keyring), self.damage
+            scan, previous_damage = Scan(self._path, keyring, row_index), self.damage
             await asyncio.to_thread(scan.run_batch)
             while not scan.is_finished:
                 await asyncio.sleep(SCAN_PAUSE_S)

@@ -46,6 +46,7 @@ from secure_store.core.effects import (
     WritesArrived,
     WritesPlanned,
 )
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.messages import (
     DISK_FULL,
     Message,
@@ -523,9 +524,12 @@ class Engine:
 
     async def _stream_snapshot(self, request: SendSnapshot) -> None:
         """Stream a consistent snapshot of the tables. Later records follow from the log."""
+        applied_seq = self.writer.applied_seq
         database = await self._loop.run_in_executor(None, self._open_reader)
         try:
             position = await self._loop.run_in_executor(None, _begin_snapshot, database)
+            if position.seq < applied_seq:  # An older file matches its own integrity summary.
+                raise CorruptDataError(f"the tables have reverted to record {position.seq}")
             self.links.send(request.link, SnapshotBegin(position, request.set_aside))
             rows = database.snapshot_rows()
             count = 0

@@ -98,7 +98,7 @@ class StoreNode:
         # Explanations contain key names, so they are only logged. They are not published on
         # /events, which any token may read.
         self.explainer = Explainer(log, lambda *_, **__: None)
-        self._view_database = open_reader()
+        self._view_database = open_reader(row_index=database.row_index)
         self.view = view = StoreView(self._view_database, access_files.policies.value)
         static_roles = StaticRoles(config, view, access_files.tokens.value)
         self._access_files = access_files

@@ -156,8 +156,8 @@ def _copy_database(
                 f"{data_dir} is corrupt (run {command_line('doctor')}): {problems[0]}"
             )
         last, durable = database.last(), database.load_state()
-        count_sql = "SELECT count(*) FROM keys WHERE key >= ?"  # Leave out the internal keys.
-        key_count = database.db.execute(count_sql, (FIRST_VALID_KEY,)).fetchone()[0]
+        database.end_read()
+        key_count = _count_restored_keys(database)
     if durable.repair is not None:
         raise BackupError(f"{data_dir} is being repaired, so its data is incomplete")
     if durable.role is Role.UNJOINED:
@@ -184,6 +184,29 @@ def _copy_database(
         parts,
     )
     return manifest, keyring_file
+
+
+def _apply_log(database: Database, now_ms: int) -> None:
+    """Apply the records that the tables lack, in the caller's transaction."""
+    tail = database.read_log(database.applied().seq, 1 << 62, 1 << 62)  # No limits.
+    if tail is None:
+        raise CorruptDataError("the log has a gap")
+    database.apply_records(tail, database.load_tokens(), now_ms)
+
+
+def _count_restored_keys(database: Database) -> int:
+    """Return the number of keys after a restore, or raise the error with which it would fail.
+
+    The database must be a private copy. Its content stays unchanged.
+    """
+    database.db.execute("PRAGMA query_only = OFF")
+    database.begin()
+    try:
+        _apply_log(database, 0)
+        count_sql = "SELECT count(*) FROM keys WHERE key >= ?"  # Leave out the internal keys.
+        return int(database.db.execute(count_sql, (FIRST_VALID_KEY,)).fetchone()[0])
+    finally:
+        database.rollback()
 
 
 def _sha256(path: Path) -> str:
@@ -265,6 +288,9 @@ def _check_database(database_path: Path, keyring: Keyring, manifest: Manifest, p
         database.begin_read()
         problems = list(database.inspect())
         last, durable = database.last(), database.load_state()
+        database.end_read()
+        if not problems:
+            _count_restored_keys(database)
     except (sqlite3.Error, CorruptDataError) as e:
         raise BackupError(f"{path} is corrupt: {e}") from None
     finally:
@@ -354,10 +380,7 @@ def _start_new_cluster(
     with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
         old_state, position = database.load_state(), database.last()
         database.begin()
-        tail = database.read_log(database.applied().seq, 1 << 62, 1 << 62)  # No limits.
-        if tail is None:
-            raise CorruptDataError("the log has a gap")
-        database.apply_records(tail, database.load_tokens(), now_ms)
+        _apply_log(database, now_ms)
         if not keep_tokens:
             database.drop_tokens()
         database.drop_log(position)

@@ -11,7 +11,7 @@ an attacker cannot search for collisions. Hashing the nonce is enough, because o
 passes authentication with a given nonce.
 
 A change costs two row hashes, and a commit writes one extra row. The check at startup costs one
-hash per row and reads no values.
+hash per row and reads no values. While the node runs, `row_index.py` detects the same damage.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 import hashlib
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import quote
@@ -30,6 +30,7 @@ from secure_store.config import ConfigError
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import EMPTY_LOG, Position
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
+from secure_store.storage.row_index import RowIndex
 
 SCHEMA_VERSION = 3
 PAGE_BYTES = 4096
@@ -124,10 +125,23 @@ class Connection:
 
     Unless it is `writable`, it leaves an existing write-ahead log unchanged. By default, SQLite
     would checkpoint and delete that log at the end, including the commits after a damaged frame.
+
+    Attributes:
+        row_index: The index against which lookups are checked, and which the writable connection
+            maintains, or None. A connection that has one must not open a read transaction, because
+            the index does not describe older states.
     """
 
-    def __init__(self, path: Path, keyring: Keyring, *, writable: bool = False) -> None:
+    def __init__(
+        self,
+        path: Path,
+        keyring: Keyring,
+        *,
+        writable: bool = False,
+        row_index: RowIndex | None = None,
+    ) -> None:
         self.path = path
+        self.row_index = row_index
         self.keyring = keyring
         # Copying a keyed hash object is cheaper than keying a new one.
         self._row_hasher = hashlib.blake2b(key=keyring.derive(b"rows"), digest_size=ROW_HASH_BYTES)
@@ -220,10 +234,14 @@ class Connection:
             self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (SUMMARY_ROW, ciphertext))
             self._changed = False
         self.db.execute("COMMIT")
+        if self.row_index is not None:
+            self.row_index.commit()
 
     def rollback(self) -> None:
         """Roll back the transaction and discard the in-memory summary."""
         self._is_summary_loaded = self._changed = False
+        if self.row_index is not None:
+            self.row_index.rollback()
         if self.db.in_transaction:
             self.db.execute("ROLLBACK")
 
@@ -288,12 +306,16 @@ class Connection:
         self._set_hash ^= self.row_hash(row_id, ciphertext)
         self._rows += 1
         self._changed = True
+        if self.row_index is not None:
+            self.row_index.add_row(ciphertext)
 
     def track_delete(self, row_id: bytes, ciphertext: bytes) -> None:
         """Remove a deleted or replaced row from the summary. The ciphertext's header is enough."""
         self._set_hash ^= self.row_hash(row_id, ciphertext)
         self._rows -= 1
         self._changed = True
+        if self.row_index is not None:
+            self.row_index.remove_row(ciphertext)
 
     def track_log_change(self, position: Position, rows: int) -> None:
         """Record the log's new end and the change in its number of rows, which may be negative."""
@@ -309,6 +331,8 @@ class Connection:
         """Reset the set hash so that it covers only the rows of `meta`."""
         self._set_hash = self._rows = 0
         self._changed = True
+        if self.row_index is not None:
+            self.row_index.remove_all()
         for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM meta"):  # noqa: S608 - constant
             if name != SUMMARY_ROW:
                 self.track_insert(meta_aad(name), header)
@@ -340,6 +364,40 @@ class Connection:
             )
         self._is_summary_loaded = True
 
+    # Checked lookups
+
+    def read_current(
+        self,
+        sql: str,
+        parameters: tuple[str] | tuple[str, int],
+        must_exist: Callable[[RowIndex, str], bool] | None = None,
+    ) -> bytes | None:
+        """Return the ciphertext that a query selects, or None if it selects no row.
+
+        Args:
+            sql: A query for the `sealed` column of at most one row.
+            parameters: The parameters of the query. The first is the row's name.
+            must_exist: Returns whether the index lists that name.
+
+        Raises:
+            CorruptDataError: The row is outdated, or is missing although it must exist.
+        """
+        index, name = self.row_index, parameters[0]
+        while True:
+            generation = 0 if index is None else index.generation
+            row = self.db.execute(sql, parameters).fetchone()
+            ciphertext: bytes | None = None if row is None else row[0]
+            if index is None or index.is_replacing:
+                return ciphertext
+            if ciphertext is None:
+                if must_exist is None or not must_exist(index, name):
+                    return None
+            elif index.has_row(ciphertext):
+                return ciphertext
+            if generation == index.generation:
+                problem = "missing" if ciphertext is None else "outdated or corrupt"
+                raise CorruptDataError(f"the row of {name!r} is {problem}")
+
     # The meta table
 
     def put_meta(self, name: str, plaintext: bytes) -> None:
@@ -356,5 +414,5 @@ class Connection:
 
     def get_meta(self, name: str) -> bytes | None:
         """Return a decrypted metadata value, or None."""
-        row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (name,)).fetchone()
-        return None if row is None else self.keyring.decrypt(meta_aad(name), row[0])
+        row = self.read_current("SELECT sealed FROM meta WHERE name = ?", (name,))
+        return None if row is None else self.keyring.decrypt(meta_aad(name), row)

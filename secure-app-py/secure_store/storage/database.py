@@ -29,11 +29,13 @@ from secure_store.storage.connection import (
     response_row_id,
     value_aad,
 )
+from secure_store.storage.row_index import RowIndex
 from secure_store.storage.state_tables import STATE_TABLES, SnapshotRow, StateTables
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 
 _WATERMARK_ROW = "told"  # The name of the audit watermark in the `meta` table.
+_INDEX_PAGE_ROWS = 4096
 _decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_watermark = msgspec.msgpack.Decoder(AuditWatermark).decode
 _decode_durable = msgspec.msgpack.Decoder(DurableState).decode
@@ -169,6 +171,26 @@ class Database(StateTables):
             )
         if self.last() != summary.log_end:
             raise CorruptDataError(f"expected the log to end at record {summary.log_end.seq}")
+
+    def build_row_index(self) -> RowIndex:
+        """Return the index of the stored rows, which `check_rows` must have verified."""
+        index = RowIndex()
+        for table in ("meta", "keys", "vals", "tokens", "policies", "remembered"):
+            rows = self.db.execute(f"SELECT {HEADER_SQL} FROM {table}")  # noqa: S608 - constants
+            while page := rows.fetchmany(_INDEX_PAGE_ROWS):
+                for (header,) in page:
+                    index.add_row(header)
+                index.commit()
+        for table, column, add in (
+            ("keys", "key", index.add_key),
+            ("remembered", "name", index.add_response),
+        ):
+            rows = self.db.execute(f"SELECT {column} FROM {table}")  # noqa: S608 - constants
+            while page := rows.fetchmany(_INDEX_PAGE_ROWS):
+                for (name,) in page:
+                    add(name)
+                index.commit()
+        return index
 
     def _iter_row_headers(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the identity and ciphertext header of every row that the set hash covers."""

@@ -11,6 +11,7 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.row_index import RowIndex
 from secure_store.storage.row_tables import TABLES, Table
 
 BATCH_ROWS = 256
@@ -18,7 +19,7 @@ BATCH_BYTES = 1 << 20
 
 
 class Scan:
-    """One pass over all tables.
+    """One pass over all tables, followed by a lookup of each key and value if there is an index.
 
     Each batch opens its own connection. It therefore reads the files instead of SQLite's cache, and
     holds no transaction that would keep the write-ahead log from being reused.
@@ -28,8 +29,10 @@ class Scan:
         damage: A description of the damage, or "" if none was found.
     """
 
-    def __init__(self, path: Path, keyring: Keyring) -> None:
+    def __init__(self, path: Path, keyring: Keyring, row_index: RowIndex | None = None) -> None:
         self._path = path
+        self._row_index = row_index
+        self._next_key = ""
         self._keyring = keyring
         self._table_index = 0
         self._last_sort_value: Any = TABLES[0].before_first
@@ -42,8 +45,12 @@ class Scan:
             if not self._path.is_file():
                 raise CorruptDataError("the file is missing")
             with closing(Database(self._path, self._keyring)) as database:
-                database.begin_read()
-                self._verify_rows(database, max_rows, max_bytes)
+                if self._table_index < len(TABLES):
+                    database.begin_read()
+                    self._verify_rows(database, max_rows, max_bytes)
+                else:
+                    database.row_index = self._row_index
+                    self._look_up_keys(database, max_rows, max_bytes)
         except (ConfigError, *DATABASE_ERRORS) as e:
             cause = e.__cause__ if isinstance(e, ConfigError) else e
             if not (is_damage_error(cause) or isinstance(cause, UnicodeDecodeError)):
@@ -63,7 +70,24 @@ class Scan:
                         return
             self._table_index += 1
             self._last_sort_value = None  # The next table has not been started.
-        self.is_finished = True
+        self.is_finished = self._row_index is None
+
+    def _look_up_keys(self, database: Database, rows_left: int, bytes_left: int) -> None:
+        """Read the next keys as a request would, which reveals missing and outdated rows."""
+        page = database.keys_from(self._next_key, BATCH_ROWS)
+        for key, state in page:
+            for version in state.versions:
+                text = b"" if version.destroyed else database.value(key, version.number)
+                # The writer may have removed the version since the page was read.
+                if text is None and database.key_state(key) == state:
+                    raise CorruptDataError(
+                        f"version {version.number} of the key {key!r} is missing"
+                    )
+                rows_left, bytes_left = rows_left - 1, bytes_left - len(text or b"")
+            self._next_key = key + "\0"
+            if rows_left <= 0 or bytes_left <= 0:
+                return
+        self.is_finished = len(page) < BATCH_ROWS
 
 
 def _verify_row(database: Database, table: Table, identity: list[Any], ciphertext: bytes) -> None:

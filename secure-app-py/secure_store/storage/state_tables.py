@@ -39,6 +39,7 @@ from secure_store.storage.connection import (
     response_row_id,
     value_aad,
 )
+from secure_store.storage.row_index import RowIndex
 
 OtherChange = PutToken | RevokeToken | UseToken | PutPolicy | CacheResponse | AuditInfo | Genesis
 STATE_TABLES = ("keys", "vals", "tokens", "policies", "remembered", "due")
@@ -98,9 +99,13 @@ class _KeyUpdate:
         self.was_destroyed = False
 
     def add(self, change: kv.KeyChange) -> None:
-        self.state = kv.apply(self.state, change)
+        previous, self.state = self.state, kv.apply(self.state, change)
         match change:
             case PutValue(_, version, value):
+                if previous is not None and version <= previous.newest.number:  # See `kv.apply`.
+                    for number in range(version, previous.newest.number + 1):
+                        self.values.pop(number, None)
+                        self.destroyed.append(number)
                 self.values[version] = value
             case Destroy(_, 0):  # Version 0 stands for the whole key.
                 self.values.clear()
@@ -137,16 +142,14 @@ class StateTables(Connection):
 
     def key_state(self, key: str) -> KeyState | None:
         """Return the state of a key, or None if it does not exist."""
-        row = self.db.execute("SELECT sealed FROM keys WHERE key = ?", (key,)).fetchone()
-        return None if row is None else _decode_state(self.keyring.decrypt(key_aad(key), row[0]))
+        return self._key_row(key)[0]
 
     def value(self, key: str, version: int) -> bytes | None:
         """Return the JSON text of one version, or None if it is not stored."""
-        row = self.db.execute(
-            "SELECT sealed FROM vals WHERE key = ? AND version = ?", (key, version)
-        ).fetchone()
+        sql = "SELECT sealed FROM vals WHERE key = ? AND version = ?"
         try:
-            return None if row is None else self.keyring.decrypt(value_aad(key, version), row[0])
+            row = self.read_current(sql, (key, version))
+            return None if row is None else self.keyring.decrypt(value_aad(key, version), row)
         except CorruptDataError as e:
             raise CorruptDataError(f"version {version} of the key {key!r}: {e}") from None
 
@@ -158,9 +161,16 @@ class StateTables(Connection):
 
     def keys_from(self, start: str, limit: int) -> list[tuple[str, KeyState]]:
         """Return up to `limit` keys from `start` on, in order, with their decrypted states."""
-        rows = self.db.execute(
-            "SELECT key, sealed FROM keys WHERE key >= ? ORDER BY key LIMIT ?", (start, limit)
-        ).fetchall()
+        index = self.row_index
+        while True:
+            generation = 0 if index is None else index.generation
+            rows = self.db.execute(
+                "SELECT key, sealed FROM keys WHERE key >= ? ORDER BY key LIMIT ?", (start, limit)
+            ).fetchall()
+            if index is None or index.is_replacing or index.is_current_page(rows, start, limit):
+                break
+            if generation == index.generation:
+                raise CorruptDataError(f"a key from {start!r} on is missing, outdated or corrupt")
         return [
             (key, _decode_state(self.keyring.decrypt(key_aad(key), ciphertext)))
             for key, ciphertext in rows
@@ -175,12 +185,14 @@ class StateTables(Connection):
 
     def cached_response(self, scope_hash: bytes) -> StoredResponse | None:
         """Return the cached response for an idempotency scope, or None."""
-        row = self.db.execute(
-            "SELECT sealed FROM remembered WHERE name = ?", (scope_hash.hex(),)
-        ).fetchone()
+        row = self.read_current(
+            "SELECT sealed FROM remembered WHERE name = ?",
+            (scope_hash.hex(),),
+            RowIndex.has_response,
+        )
         if row is None:
             return None
-        plaintext = self.keyring.decrypt(named_row_aad("remembered", scope_hash.hex()), row[0])
+        plaintext = self.keyring.decrypt(named_row_aad("remembered", scope_hash.hex()), row)
         return msgspec.msgpack.decode(plaintext, type=StoredResponse)
 
     def load_tokens(self) -> TokenSet:
@@ -257,15 +269,17 @@ class StateTables(Connection):
 
     def _key_row(self, key: str) -> tuple[KeyState | None, bytes]:
         """Return a key's state and ciphertext, or `(None, b"")` if the key does not exist."""
-        row = self.db.execute("SELECT sealed FROM keys WHERE key = ?", (key,)).fetchone()
+        row = self.read_current("SELECT sealed FROM keys WHERE key = ?", (key,), RowIndex.has_key)
         if row is None:
             return None, b""
-        return _decode_state(self.keyring.decrypt(key_aad(key), row[0])), row[0]
+        return _decode_state(self.keyring.decrypt(key_aad(key), row)), row
 
     def _write_key_update(self, key: str, update: _KeyUpdate) -> None:
         before, after = update.before, update.state
         if update.row:
             self.track_delete(key_aad(key), update.row)
+        if self.row_index is not None and (before is None) != (after is None):
+            (self.row_index.add_key if before is None else self.row_index.remove_key)(key)
         self._put_due(key, before, after)
         if before is not None and (update.was_destroyed or after is None):
             self._drop_values(key, "version >= ?", 0)
@@ -303,7 +317,7 @@ class StateTables(Connection):
         self.track_insert(key_aad(key), ciphertext)
 
     def _put_value(self, key: str, version: int, value: bytes) -> None:
-        """Insert a value. Version numbers are never reused, so the row cannot exist yet."""
+        """Insert a value. The row must not exist yet."""
         ciphertext = self.keyring.encrypt(value_aad(key, version), value)
         self.db.execute(
             "INSERT INTO vals (key, version, sealed) VALUES (?, ?, ?)", (key, version, ciphertext)
@@ -343,6 +357,8 @@ class StateTables(Connection):
         ).fetchone()
         if old is not None:
             self.track_delete(response_row_id(name, old[0]), old[1])
+        elif self.row_index is not None:
+            self.row_index.add_response(name)
         ciphertext = self.keyring.encrypt(named_row_aad("remembered", name), plaintext)
         self.db.execute(
             "INSERT OR REPLACE INTO remembered VALUES (?, ?, ?)", (name, expires_ms, ciphertext)
@@ -356,6 +372,8 @@ class StateTables(Connection):
         ).fetchall()
         for name, expires_ms, header in rows:
             self.track_delete(response_row_id(name, expires_ms), header)
+            if self.row_index is not None:
+                self.row_index.remove_response(name)
         if rows:
             self.db.execute("DELETE FROM remembered WHERE expires_ms < ?", (now_ms,))
 
@@ -367,6 +385,8 @@ class StateTables(Connection):
             case "keys":
                 state = _decode_state(row.payload)
                 self._put_key(row.name, state)
+                if self.row_index is not None:
+                    self.row_index.add_key(row.name)
                 self._put_due(row.name, None, state)
             case "vals":
                 self._put_value(row.name, row.number, row.payload)

@@ -76,6 +76,8 @@ class StoreView:
 
     def reset(self) -> None:
         """Rebuild the view from the tables, at startup or after a snapshot."""
+        index = self._database.row_index
+        self._replacements = 0 if index is None else index.replacements
         self._head = _Overlay()
         self._visible = _Overlay()
         # Decided values that are not in the tables yet: (key, version) -> (JSON text, record seq).
@@ -217,9 +219,27 @@ class StoreView:
         return cached[0] if cached is not None else self._database.key_state(key)
 
     def value(self, key: str, version: int) -> bytes | None:
-        """Return the JSON text of a decided version, or None."""
+        """Return the JSON text of a decided version, or None if it does not exist.
+
+        Raises:
+            CorruptDataError: The value's row is corrupt, outdated or missing.
+        """
         entry = self._values.get((key, version))
-        return entry[0] if entry is not None else self._database.value(key, version)
+        if entry is not None:
+            return entry[0]
+        text = self._database.value(key, version)
+        if text is None and (state := self.state(key)) is not None:
+            metadata = state.find(version)
+            if metadata is not None and not metadata.destroyed and not self._awaits_reset():
+                raise kv.CorruptDataError(f"version {version} of the key {key!r} is missing")
+        return text
+
+    def _awaits_reset(self) -> bool:
+        """Return whether a snapshot may have replaced the tables under the overlays."""
+        index = self._database.row_index
+        return index is not None and (
+            index.is_replacing or index.replacements != self._replacements
+        )
 
     def current(self, key: str, now_ms: int) -> tuple[int, bytes] | None:
         """Return a key's current version and JSON text, or None. This is the hot path of reads."""

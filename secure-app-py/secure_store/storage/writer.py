@@ -240,6 +240,11 @@ class Writer:
             self._submit_upkeep(self._release_space)
 
     @property
+    def applied_seq(self) -> int:
+        """The last record that the state tables contain."""
+        return self._backlog.applied_seq
+
+    @property
     def reusable_bytes(self) -> int:
         """The unused space in a database file that cannot shrink."""
         return 0 if self._can_shrink else self._unused_bytes

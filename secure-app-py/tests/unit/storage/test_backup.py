@@ -45,7 +45,7 @@ def restore_backup(path: Path, data_dir: Path, *, keep_tokens: bool = True, mast
 
 def test_backup_of_open_store_is_complete_and_encrypted(tmp_path) -> None:
     _, path, manifest = make_backup(tmp_path)
-    assert (manifest.cluster_id, manifest.epoch, manifest.seq, manifest.keys) == ("c", 1, 10, 2)
+    assert (manifest.cluster_id, manifest.epoch, manifest.seq, manifest.keys) == ("c", 1, 10, 3)
     assert sys.platform == "win32" or path.stat().st_mode & 0o077 == 0
     raw = path.read_bytes()
     assert b"a secret value" not in raw

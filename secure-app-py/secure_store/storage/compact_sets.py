@@ -1,0 +1,96 @@
+"""Two sets that store their members in byte arrays, without a Python object for each member.
+
+One thread may change a set while other threads read it.
+"""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_right
+
+MEMBER_BYTES = 10
+MAX_BLOCK_BYTES = 4096
+_BUCKETS = 1 << 14
+_SEPARATOR = b"\xff"  # UTF-8 never contains this byte.
+
+
+class RandomSet:
+    """A multiset of random strings of `MEMBER_BYTES` bytes. Each member takes 8 bytes.
+
+    The first two bytes select a bucket, which stores the others.
+    """
+
+    def __init__(self) -> None:
+        self._buckets = [bytearray() for _ in range(_BUCKETS)]
+
+    def __contains__(self, member: bytes) -> bool:
+        return member[2:] in self._buckets[member[0] << 6 | member[1] >> 2]
+
+    def add(self, member: bytes) -> None:
+        """Add a member."""
+        self._buckets[member[0] << 6 | member[1] >> 2] += member[2:]
+
+    def discard(self, member: bytes) -> None:
+        """Remove a member, if it is present."""
+        bucket = self._buckets[member[0] << 6 | member[1] >> 2]
+        if (offset := bucket.find(member[2:])) >= 0:
+            del bucket[offset : offset + MEMBER_BYTES - 2]
+
+
+class NameSet:
+    """A set of names with range queries. Each name takes its length in UTF-8, plus one byte."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # Block `i` contains the names from `_starts[i]` up to `_starts[i + 1]`, in any order. Each
+        # name is between two separators.
+        self._starts = [b""]
+        self._blocks = [bytearray(_SEPARATOR)]
+
+    def __contains__(self, name: str) -> bool:
+        encoded = name.encode()
+        with self._lock:
+            block = self._blocks[bisect_right(self._starts, encoded) - 1]
+            return _SEPARATOR + encoded + _SEPARATOR in block
+
+    def add(self, name: str) -> None:
+        """Add a name that is not in the set."""
+        encoded = name.encode()
+        with self._lock:
+            index = bisect_right(self._starts, encoded) - 1
+            block = self._blocks[index]
+            block += encoded + _SEPARATOR
+            if len(block) > MAX_BLOCK_BYTES and len(names := sorted(_split(block))) > 1:
+                lower, upper = names[: len(names) // 2], names[len(names) // 2 :]
+                self._blocks[index : index + 1] = _join(lower), _join(upper)
+                self._starts.insert(index + 1, upper[0])
+
+    def discard(self, name: str) -> None:
+        """Remove a name, if it is present."""
+        encoded = name.encode()
+        with self._lock:
+            index = bisect_right(self._starts, encoded) - 1
+            block = self._blocks[index]
+            if (offset := block.find(_SEPARATOR + encoded + _SEPARATOR)) >= 0:
+                del block[offset : offset + len(encoded) + 1]
+            if index and block == _SEPARATOR:
+                del self._blocks[index], self._starts[index]
+
+    def first(self, start: str, limit: int) -> list[str]:
+        """Return up to `limit` names from `start` on, in the order of their UTF-8 encodings."""
+        encoded = start.encode()
+        names: list[bytes] = []
+        with self._lock:
+            index = bisect_right(self._starts, encoded) - 1
+            while index < len(self._blocks) and len(names) < limit:
+                names += [name for name in _split(self._blocks[index]) if name >= encoded]
+                index += 1
+        return [name.decode() for name in sorted(names)[:limit]]
+
+
+def _split(block: bytearray) -> list[bytes]:
+    return bytes(block).split(_SEPARATOR)[1:-1]
+
+
+def _join(names: list[bytes]) -> bytearray:
+    return bytearray(_SEPARATOR.join([b"", *names, b""]))
