@@ -1,7 +1,7 @@
 """Startup and shutdown of a node.
 
 The node serves until it receives SIGTERM or Ctrl-C, and then stops within five seconds. To repair a
-damaged database, it stops and starts again within the same process.
+damaged database or to save a deleted one, it stops and starts again within the same process.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import socket
 import sqlite3
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -31,12 +31,12 @@ from secure_store.core.effects import Effects
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.pair import PairState
 from secure_store.core.records import Record
-from secure_store.node import status
+from secure_store.node import lost_files, status
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
-from secure_store.storage import commit_marker, repair
+from secure_store.storage import commit_marker, copy_check, repair
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
@@ -159,7 +159,7 @@ def load_keyring(config: Config) -> Keyring:
 
 
 def load_state(
-    config: Config, database: Database, keyring: Keyring
+    config: Config, database: Database, keyring: Keyring, *, is_copy: bool = False
 ) -> tuple[PairState, Effects, tuple[Record, ...], int]:
     """Restore the state machine from a database that `repair.check_or_repair` has verified.
 
@@ -190,6 +190,7 @@ def load_state(
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
             now_ms=monotonic_ms(),
             has_witness=config.witness is not None,
+            is_copy=is_copy,
         )
     # UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
     except (CorruptDataError, sqlite3.Error, UnicodeDecodeError) as e:
@@ -209,25 +210,28 @@ async def serve(
     stop = process.create_stop_event()
     with reporting_file_errors(config):
         repair.check_or_repair(config.data_dir, keyring)
-    while True:
-        outcome = Outcome()
-        await run_node(
-            config,
-            listening_socket,
-            keyring,
-            access_files,
-            stop=stop,
-            outcome=outcome,
-            generated_cert=generated_cert,
-        )
-        marker = outcome.marker
-        if not outcome.damage or outcome.faults or marker is None or not marker.peer_has_all_writes:
-            break
-        with reporting_file_errors(config):
-            repair.start_repair(config.data_dir, keyring, marker, outcome.damage)
-        outcome.damage, generated_cert = "", False
-        if stop.is_set():
-            break
+    with ExitStack() as locks:
+        while True:
+            outcome = Outcome()
+            await run_node(
+                config,
+                listening_socket,
+                keyring,
+                access_files,
+                stop=stop,
+                outcome=outcome,
+                locks=locks,
+                generated_cert=generated_cert,
+            )
+            marker, generated_cert = outcome.marker, False
+            if outcome.faults or marker is None:
+                break
+            if outcome.damage and marker.peer_has_all_writes:
+                with reporting_file_errors(config):
+                    repair.start_repair(config.data_dir, keyring, marker, outcome.damage)
+                outcome.damage = ""
+            if outcome.damage or stop.is_set():
+                break
     faults = [*outcome.faults, *filter(None, [outcome.damage])]
     for fault in faults:
         log.critical("halted: %s", fault)
@@ -254,6 +258,7 @@ async def run_node(
     *,
     stop: asyncio.Event,
     outcome: Outcome,
+    locks: ExitStack,
     generated_cert: bool,
 ) -> None:
     """Assemble the node, and serve until `stop` is set or `outcome` reports a failure."""
@@ -261,7 +266,9 @@ async def run_node(
     tls, witness_tls = Tls(config), load_witness_tls(config)
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
-    state, effects, recovered, agreed_ms = load_state(config, database, keyring)
+    state, effects, recovered, agreed_ms = load_state(
+        config, database, keyring, is_copy=copy_check.is_copy(config.data_dir)
+    )
     conservative_clock = ConservativeClock(agreed_ms, monotonic_ms())
     clock = ClusterClock(
         load_clock_record(config.data_dir),
@@ -279,6 +286,7 @@ async def run_node(
         access_files=access_files,
         on_fatal=on_fatal,
         request_repair=outcome.request_repair,
+        request_rescue=outcome.request_rescue,
     )
     audit, engine = node.audit, node.engine
     with reporting_file_errors(config):
@@ -334,6 +342,7 @@ async def run_node(
         # A node that cannot reload these files would keep accepting a removed token.
         start_critical("tokens and policies files", partial(poll_access_files, node), on_fatal),
         start_restarting("certificates", partial(reload_certificates, tls)),
+        start_restarting("origin", node.disk.mark_original_when_verified),
         start_restarting("clock", partial(run_clock, clock, config.data_dir)),
         start_restarting("disk scan", partial(node.disk.scan_forever, keyring, database.row_index)),
     ]
@@ -362,8 +371,18 @@ async def run_node(
             await http_server.stop(DRAIN_TIMEOUT_S)  # Let requests in flight finish and be audited.
             await node.stop()
         node.close()
+        marker = writer.marker_file.marker
+        # The files may have been lost since the last tick.
+        if not outcome.faults and (outcome.has_lost_files or node.disk.files.find_lost()):
+            for task in tasks:
+                task.cancel()
+            outcome.damage = await lost_files.restore_directory(
+                config, database, marker, stop, locks
+            )
+            if not state.is_unverified_copy:
+                copy_check.mark_original(config.data_dir)
         database.close()
-        outcome.marker = writer.marker_file.marker
+        outcome.marker = marker
     except TimeoutError:
         log.warning("shutdown timed out; abandoning the requests in flight")
     finally:
@@ -407,6 +426,14 @@ def report_startup(
             "this node has no data, and its first write will start a new cluster: if it is meant "
             "to be a replica, restart it with --primary"
         )
+    if node.engine.state.is_unverified_copy:
+        log.warning(
+            "%s is a copy, which may be outdated, so this node serves no data until it has reached "
+            "%s. If that node is lost, run %s",
+            config.data_dir,
+            node.routing.peer_id,
+            command_line("promote --force"),
+        )
     if status.lacks_replica_flag(node.engine.state, config):
         log.warning("%s", status.MISSING_REPLICA_FLAG)
     if config.demo_tokens:
@@ -433,4 +460,5 @@ def report_startup(
         details += f"; torn audit tail {audit.torn_bytes}"
     node.report_event("started", details)
     if (unfinished := node.engine.state.desired.repair) is not None:
-        node.report_event("repairing", f"the damaged database is in {unfinished.directory}")
+        details = f"the damaged database is in {unfinished.directory}"
+        node.report_event("repairing", details if unfinished.directory else "store.db was missing")

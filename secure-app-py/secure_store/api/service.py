@@ -75,6 +75,9 @@ class Availability(Enum):
     WAITING = "waiting for the primary to connect"
     CATCHING_UP = "catching up with the primary"
     NO_LEASE = NO_LEASE  # The replica may have taken over.
+    UNVERIFIED = (
+        "the data directory is a copy, and the replica has not confirmed that it is current"
+    )
 
 
 class PromotionRejectedError(Exception):

@@ -63,7 +63,7 @@ def _reject_overdue(state: PairState, effects: Effects, reason: str, as_of_ms: i
 
 def can_admit(state: PairState, now_ms: int) -> bool:
     """Return whether a write may start now."""
-    if not (state.is_primary and holds_lease(state, now_ms)):
+    if state.is_unverified_copy or not (state.is_primary and holds_lease(state, now_ms)):
         return False
     if not state.wants_replica:
         return True

@@ -27,7 +27,7 @@ from secure_store.core.witness import Verdict, WitnessRequest
 class Repair(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A repair in progress: the node has set its database aside, and copies the other node's."""
 
-    directory: str  # The name of the directory that contains the damaged database.
+    directory: str  # The directory that contains the damaged database, or "" if it was missing.
     resigned_epoch: int  # The epoch of which this node was the primary, or 0 if it was the replica.
 
 

@@ -67,6 +67,7 @@ def _build_request(state: PairState, now_ms: int) -> WitnessRequest:
             durable.witness_revision,
             is_primary=state.is_primary,
             handed_over=_has_been_handed_over(state),
+            last_seq=state.last.seq,
         )
     # A restarted primary may have handed over in its previous run, so it must not take a lease
     # from the witness until the replica has confirmed that it still follows.
@@ -79,6 +80,7 @@ def _build_request(state: PairState, now_ms: int) -> WitnessRequest:
             state.node_id,
             durable.witness_revision,
             durable.witness_replica,
+            state.visible_seq,
         )
     return Inquire(now_ms)
 
@@ -94,7 +96,9 @@ def _update_report(state: PairState, effects: Effects, now_ms: int) -> None:
         return
     witness_id = _usable_witness_id(state, now_ms)
     if witness_id == desired.witness_id:
-        if witness_id and desired.witness_replica != desired.peer_id:
+        if witness_id and (revision := _forgotten_revision(state)):
+            save_state(state, effects, witness_revision=revision + 1)
+        elif witness_id and desired.witness_replica != desired.peer_id:
             lease.report_replica(state, effects, desired.peer_id, failover_armed=True)
         return
     # A primary without --witness proposes to use none. A witness that is merely unreachable stays.
@@ -104,6 +108,17 @@ def _update_report(state: PairState, effects: Effects, now_ms: int) -> None:
         lease.report_replica(
             state, effects, "", witness_id=witness_id, witness_pending=True, failover_armed=True
         )
+
+
+def _forgotten_revision(state: PairState) -> int:
+    """Return the revision of a report that this primary has lost in a rollback, or 0.
+
+    The witness rejects every report until the primary's revision exceeds it.
+    """
+    verdict, desired = state.failover.verdict, state.desired
+    if verdict is None or verdict.record.epoch != desired.epoch:
+        return 0
+    return verdict.record.revision if verdict.record.revision > desired.witness_revision else 0
 
 
 def _usable_witness_id(state: PairState, now_ms: int) -> str:
@@ -228,6 +243,7 @@ def _primary_may_claim(state: PairState, now_ms: int) -> bool:
         and (state.handing_over or not state.confirmed)
         and now_ms >= state.failover.claim_after_ms
         and _has_stored_witness(state)
+        and not state.is_unverified_copy
         and not (state.durable.witness_pending or state.conflict_reason or state.disk.is_damaged)
     )
 

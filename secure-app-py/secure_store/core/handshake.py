@@ -80,7 +80,7 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
         if replica_last.epoch < state.desired.epoch:
             # The replica's extra records are from an older epoch, so it must quarantine them.
             start_snapshot(state, effects, set_aside=True)
-        elif state.in_step and not state.confirmed:
+        elif (state.in_step or state.is_unverified_copy) and not state.confirmed:
             # This primary has restarted, and may have lost records that it had already sent.
             session.phase = Phase.TAIL
             send(state, effects, TailRequest(state.last), now_ms)

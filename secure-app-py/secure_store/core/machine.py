@@ -18,6 +18,7 @@ from secure_store.core import (
     primary,
     replica,
     step_down,
+    unverified_copy,
 )
 from secure_store.core.effects import (
     DiskChanged,
@@ -104,10 +105,12 @@ def start(
     genesis: bytes,
     now_ms: int,
     has_witness: bool = False,
+    is_copy: bool = False,
 ) -> tuple[PairState, Effects]:
     """Build a node's initial state from its stored data, and return it with the startup effects.
 
-    `visible_seq` is the last record that the database knows to be decided.
+    `visible_seq` is the last record that the database knows to be decided. `is_copy` is true if the
+    data directory is a copy.
     """
     state = PairState(
         node_id=node_id,
@@ -131,6 +134,8 @@ def start(
     effects = Effects()
     if durable.role is not Role.UNJOINED:
         _restore_visibility(state)
+        if is_copy:
+            unverified_copy.start(state, effects)
     elif has_replica_flag and not has_witness:
         # With a witness, the node bootstraps only after the witness has reported no cluster.
         primary.bootstrap(state, effects)
@@ -199,6 +204,8 @@ def step(state: PairState, event: Event) -> Effects:
             handover.on_shutdown(state, effects, request, now_ms)
         case _:
             assert_never(event)
+    if state.is_unverified_copy:
+        unverified_copy.update(state)
     return effects
 
 

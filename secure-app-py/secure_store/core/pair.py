@@ -297,6 +297,9 @@ class PairState:
     # The end of the log at the start, if the node cannot know whether that record was decided, and
     # 0 otherwise. It has no effect once `visible_seq` has reached it. See `has_unconfirmed_tail`.
     restart_seq: int = 0
+    # Whether the data directory is a copy that the other node has not confirmed yet. A primary
+    # then starts with `confirmed` false, whatever its flag is. See `unverified_copy.py`.
+    is_unverified_copy: bool = False
 
     # On the primary
 
@@ -423,10 +426,12 @@ class PairState:
         return self.visible_seq < self.restart_seq
 
     def is_catching_up(self) -> bool:
-        """Return whether this is a replica that knows that it lacks acknowledged writes."""
+        """Return whether this is a replica that lacks acknowledged writes, or may be a rollback."""
         desired, session = self.desired, self.session
         if desired.role is not Role.REPLICA:
             return False
+        if self.is_unverified_copy:
+            return True
         catch_up_seq = session.catch_up_seq if session is not None else 0
         return self.visible_seq < max(1, desired.first_copy_seq, catch_up_seq)
 

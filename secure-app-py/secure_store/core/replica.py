@@ -177,8 +177,9 @@ def advance_visible(state: PairState, effects: Effects) -> None:
         trim_recent(state, replicated_seq)
     if 0 < state.desired.first_copy_seq <= state.visible_seq:
         if state.desired.repair is not None:
-            details = f"the damaged database remains in {state.desired.repair.directory}"
-            effects.notes.append(("repaired", details))
+            directory = state.desired.repair.directory
+            details = f"the damaged database remains in {directory}"
+            effects.notes.append(("repaired", details if directory else "all data has been copied"))
         save_state(state, effects, first_copy_seq=0, repair=None)
 
 
@@ -254,6 +255,10 @@ def send_tail(
 ) -> None:
     """Send the records that a restarted primary lacks, or close the link if they were trimmed."""
     if not records:
+        # Only a rollback loses that many records. The rejection keeps the primary from claiming an
+        # epoch.
+        reason = "Primary holds less than its replica"
+        send(state, effects, Reject(reason, state.desired.epoch), now_ms)
         end_session(state, effects, "The tail that was asked for is not kept")
         return
     size, count = 0, 0
@@ -273,10 +278,11 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
 
     Without `force`, the promotion succeeds only if this node has every write that the old primary
     may have acknowledged. With `force`, a primary that has lost both its replica and its witness
-    stops waiting for them.
+    stops waiting for them, and so does a primary whose data directory is an unverified copy.
     """
     reason = None
-    is_stranded = force and state.desired.failover_armed and state.degraded
+    is_waiting = state.desired.failover_armed or state.is_unverified_copy
+    is_stranded = force and is_waiting and state.degraded
     if state.promoting is not None or state.persisting_promotion is not None:
         reason = "A promotion is already under way"
     elif state.desired.role is Role.PRIMARY and not is_stranded:
@@ -390,6 +396,7 @@ def on_promotion_durable(state: PairState, effects: Effects, now_ms: int) -> Non
     state.wants_replica = bool(state.desired.peer_url)
     state.requested_mode = None
     state.confirmed = True
+    state.is_unverified_copy = False
     state.handing_over = state.failover.handed_over = False
     # After a failover, the other node is known to be unavailable, so writes do not wait for it.
     state.connect_deadline_ms = now_ms + (0 if request is None else REPLICA_WAIT_MS)

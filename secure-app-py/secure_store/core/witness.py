@@ -2,7 +2,8 @@
 
 The witness is an optional third process that lets a pair fail over automatically. It stores one
 small record: the newest epoch, that epoch's primary, and the replica that has every acknowledged
-write, if there is one. It also remembers, in memory only, when the primary's lease expires.
+write, if there is one. It also remembers, in memory only, when the primary's lease expires and
+how many records the primary has decided.
 
 The witness starts each new epoch for at most one node. `failover.py` describes the nodes' side of
 the protocol. The code in this module is deterministic, and it receives the monotonic time as
@@ -64,6 +65,7 @@ class Renew(msgspec.Struct, frozen=True, tag="renew"):
     node_id: Name
     revision: Seq  # The witness stores the report only if it is newer than its record.
     replica_id: Name  # The replica that is in step, or "" to withdraw it.
+    decided_seq: Seq = 0  # The last decided record. Earlier releases omit it.
 
 
 class Claim(msgspec.Struct, frozen=True, tag="claim"):
@@ -77,6 +79,7 @@ class Claim(msgspec.Struct, frozen=True, tag="claim"):
     revision: Seq  # From a primary: its latest report, which reveals a delayed claim.
     is_primary: bool  # The sender is the primary of `epoch`, and cannot reach its replica.
     handed_over: bool  # The primary of `epoch` has stopped serving in favor of the sender.
+    last_seq: Seq | None = None  # The end of the sender's log. Earlier releases omit it.
 
 
 WitnessRequest = Inquire | Renew | Claim
@@ -110,6 +113,9 @@ class WitnessState:
     # claim is rejected unless the primary has handed over. It is not stored, so a witness starts
     # with a full lease.
     lease_until_ms: int
+    # The highest (epoch, decided record) of any `Renew` in this run. A node of that epoch whose log
+    # is shorter has been rolled back.
+    decided: tuple[int, int] = (0, 0)
 
 
 def start(record: WitnessRecord, now_ms: int) -> WitnessState:
@@ -160,6 +166,7 @@ def _renew(state: WitnessState, request: Renew, now_ms: int) -> str:
             request.replica_id if request.witness_id == record.witness_id else "",
         )
     state.lease_until_ms = now_ms + LEASE_MS
+    state.decided = max(state.decided, (request.epoch, request.decided_seq))
     return ""
 
 
@@ -172,6 +179,8 @@ def _claim(state: WitnessState, request: Claim, now_ms: int) -> str:
     is_repeated = (record.epoch, record.primary_id) == (request.epoch + 1, request.node_id)
     if not is_repeated and (reason := _ineligibility_reason(record, request)):
         return reason
+    if request.last_seq is not None and (request.epoch, request.last_seq) < state.decided:
+        return "This node lacks records that the primary has decided"
     if now_ms < state.lease_until_ms and not (request.is_primary or request.handed_over):
         return "The primary still holds a lease from the witness"
     if not is_repeated:

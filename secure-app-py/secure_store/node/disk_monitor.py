@@ -1,8 +1,8 @@
 """The node's view of its own disk: slow syncs, free space and damaged data.
 
 On each tick, the monitor passes a `DiskCondition` to the state machine, which decides whether the
-roles change (see `core/step_down.py`). The monitor also starts the repair of a running node, and
-the release of unused space.
+roles change (see `core/step_down.py`). The monitor also starts the repair or the rescue of a
+running node, and the release of unused space.
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ from secure_store.core.messages import DISK_FULL, DISK_SLOW, Mode, Role
 from secure_store.core.pair import Phase
 from secure_store.node.engine import TICK_INTERVAL_S, Engine
 from secure_store.node.write_gate import WriteGate
+from secure_store.storage import copy_check
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.damage import is_damage_error
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.rescue import OpenFiles
 from secure_store.storage.row_index import RowIndex
 from secure_store.storage.scan import Scan
 from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
@@ -33,6 +35,7 @@ STALL_MS = 1_000  # A commit that takes this long is a fault.
 AUDIT_FAULT_MS = 300  # How long the audit log must stay unavailable to count as a fault.
 RECOVERY_MS = 3_000  # A slow disk counts as healthy again after this long without a slow sync.
 MARKER_SYNC_INTERVAL_MS = 1_000
+RESCUE_DELAY_MS = 1_000  # How long a primary that has lost its files waits for a takeover.
 SCAN_INTERVAL_S = 60.0  # The pause before each pass of the scan.
 SCAN_PAUSE_S = 0.25  # The pause between two batches, each of which takes about 2 ms.
 
@@ -45,6 +48,7 @@ class DiskMonitor:
     Attributes:
         damage: A description of the damaged data, or "" if none is known. It may contain a key's
             name, so only the log shows it.
+        files: The identities of the database's open files.
         scans: The number of passes that the background scan has completed.
     """
 
@@ -55,12 +59,17 @@ class DiskMonitor:
         writes: WriteGate,
         audit: AuditLog,
         request_repair: Callable[[str], None],
+        request_rescue: Callable[[], None],
     ) -> None:
         self._path = config.data_dir / "store.db"
         self._engine = engine
         self._writes = writes
         self._audit = audit
         self._request_repair = request_repair
+        self._request_rescue = request_rescue
+        self.files = OpenFiles(config.data_dir)
+        self._lost_at_ms: int | None = None  # When one of those files was found to be lost.
+        self._is_data_verified = asyncio.Event()  # Clear while the node may be an outdated copy.
         self.damage = ""
         self.scans = 0
         # The writer's count of finished operations at the previous tick, and for how long the
@@ -80,6 +89,9 @@ class DiskMonitor:
         """Measure the disk, start the work that is due, and return the disk's condition."""
         writer, state = self._engine.writer, self._engine.state
         self._measure_syncs(now_ms)
+        self._check_files(now_ms)
+        if not state.is_unverified_copy:
+            self._is_data_verified.set()
         is_audit_failing = self._audit.unavailable_reason() is not None
         self._audit_failure_ms = self._audit_failure_ms + TICK_MS if is_audit_failing else 0
         if now_ms >= self._next_marker_sync_ms:
@@ -93,6 +105,18 @@ class DiskMonitor:
         if self.damage and state.session is not None and state.session.primary_durable_seq:
             self._request_repair(self.damage)
         return DiskCondition(self._fault(), self._sync_delay_ms, has_spare_space, bool(self.damage))
+
+    def _check_files(self, now_ms: int) -> None:
+        """Stop the node if a file of its database is lost, after a handover if one is possible."""
+        if self._lost_at_ms is None:
+            if (path := self.files.find_lost()) is None:
+                return
+            self._lost_at_ms = now_ms
+            log.error("%s was deleted or replaced. This node saves its open database", path)
+        session = self._engine.state.session
+        is_live = session is not None and session.phase is Phase.LIVE
+        if not is_live or now_ms >= self._lost_at_ms + RESCUE_DELAY_MS:
+            self._request_rescue()
 
     def _measure_syncs(self, now_ms: int) -> None:
         timer = self._engine.writer.timer
@@ -117,7 +141,7 @@ class DiskMonitor:
             return DISK_FULL
         if self._audit_failure_ms >= AUDIT_FAULT_MS:
             return "Audit log unavailable"
-        return "Stored data is damaged" if self.damage else ""
+        return "Stored data is damaged" if self.damage or self._lost_at_ms is not None else ""
 
     @property
     def is_slow(self) -> bool:
@@ -154,6 +178,11 @@ class DiskMonitor:
         """Return whether the other node is connected and has every write."""
         session = self._engine.state.session
         return session is not None and session.phase in (Phase.LIVE, Phase.FOLLOWING)
+
+    async def mark_original_when_verified(self) -> None:
+        """Mark the data directory as the original, as soon as its data is known to be current."""
+        await self._is_data_verified.wait()
+        await asyncio.to_thread(copy_check.mark_original, self._path.parent)
 
     def _describe_remedy(self) -> str:
         peer_id = self._engine.state.desired.peer_id

@@ -83,6 +83,7 @@ class StoreNode:
         access_files: AccessFiles,
         on_fatal: Callable[[str], None],
         request_repair: Callable[[str], None],
+        request_rescue: Callable[[], None],
     ) -> None:
         keyring = database.keyring
         open_reader = partial(Database, database.path, keyring)
@@ -140,7 +141,7 @@ class StoreNode:
         )
         self.reader = KeyReader(state, view, clock, self.authorizer)
         self.writes = WriteGate(config.data_dir, engine, self.routing, audit, self.metrics)
-        self.disk = DiskMonitor(config, engine, self.writes, audit, request_repair)
+        self.disk = DiskMonitor(config, engine, self.writes, audit, request_repair, request_rescue)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
         self.health = Health(
             config,

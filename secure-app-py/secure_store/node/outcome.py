@@ -16,9 +16,11 @@ class Outcome:
     faults: list[str] = field(default_factory=list)
     # The damage for which the database must be replaced, or "".
     damage: str = ""
+    # Whether the node has stopped because its database's files were deleted or replaced.
+    has_lost_files: bool = False
     # The final commit marker, or None until all files are closed.
     marker: CommitMarker | None = None
-    # Set as soon as there is a fault or damage.
+    # Set as soon as there is a fault, damage or a lost file.
     has_failed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def on_fatal(self, reason: str) -> None:
@@ -29,6 +31,11 @@ class Outcome:
     def request_repair(self, damage: str) -> None:
         """Stop the node, and repair its database if the other node has every write."""
         self.damage = self.damage or damage
+        self.has_failed.set()
+
+    def request_rescue(self) -> None:
+        """Stop the node, save its open database, and start it again."""
+        self.has_lost_files = True
         self.has_failed.set()
 
     async def wait(self, stop: asyncio.Event) -> None:

@@ -21,6 +21,8 @@ def availability(state: PairState, now_ms: int) -> Availability:
     """Return whether the node's data can be served."""
     role = state.desired.role
     if role is Role.PRIMARY:
+        if state.is_unverified_copy:
+            return Availability.UNVERIFIED
         if state.durable.role is Role.REPLICA and state.visible_seq < state.last.seq:
             return Availability.CATCHING_UP  # The promotion will make the whole log visible.
         return Availability.SERVING if holds_lease(state, now_ms) else Availability.NO_LEASE
@@ -38,6 +40,8 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
         case Role.PRIMARY:
             if not state.is_primary:
                 return "starting"
+            if state.is_unverified_copy:
+                return state.conflict_reason or Availability.UNVERIFIED.value
             if reason := rejection_reason(state, now_ms):
                 return reason
             if state.degraded and now_ms < state.connect_deadline_ms:

@@ -193,9 +193,11 @@ class Keyring:
                 stored = None
             if stored != self._file:
                 # A crash between the two steps leaves no keyring, but the old one was unusable.
-                directory = set_aside(self._path.parent, [self._path])
-                write_durably(self._path, msgspec.json.encode(self._file))
-                log.error("%s was damaged, and is restored. See %s", self._path, directory)
+                remains = ""
+                if os.path.lexists(self._path):
+                    remains = f". See {set_aside(self._path.parent, [self._path])}"
+                write_durably(self._path, msgspec.json.encode(self._file), is_secret=True)
+                log.error("%s was damaged or deleted, and is restored%s", self._path, remains)
 
     def _write(self, data_keys: dict[int, bytes], master: bytes | None = None) -> None:
         """Write the keyring file, then adopt the given keys in memory."""

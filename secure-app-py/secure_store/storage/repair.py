@@ -121,9 +121,7 @@ def start_repair(data_dir: Path, keyring: Keyring, marker: CommitMarker, problem
     """
     progress = Progress(_UNREACHABLE_SAVES, marker.progress.last_seq)
     commit_marker.replace_marker(data_dir, msgspec.structs.replace(marker, progress=progress))
-    directory = set_aside(data_dir, [data_dir / name for name in DATABASE_FILES])
-    # With its own keyring, the directory stays readable after this node has retired a data key.
-    write_private(directory / "keyring.json", (data_dir / "keyring.json").read_bytes())
+    directory = set_database_aside(data_dir)
     old = marker.state
     was_primary = old.role is Role.PRIMARY or old.is_resigning
     state = DurableState(
@@ -134,16 +132,23 @@ def start_repair(data_dir: Path, keyring: Keyring, marker: CommitMarker, problem
         peer_url=old.peer_url,
         peer_id=old.peer_id,
         first_copy_seq=1,
-        repair=Repair(directory.name, old.epoch if was_primary else 0),
+        repair=Repair(directory.name if directory else "", old.epoch if was_primary else 0),
     )
     with closing(Database(data_dir / "store.db", keyring, writable=True)) as database:
         with database.transaction():
             database.save_state(state)
             database.save_watermark(marker.watermark)
         commit_marker.MarkerFile(database).close()
-    log.error(
-        "%s. The database was moved to %s, and this node will copy all data from %s",
-        problem,
-        directory,
-        old.peer_id,
-    )
+    action = f"The database was moved to {directory}, and this" if directory else "This"
+    log.error("%s. %s node will copy all data from %s", problem, action, old.peer_id)
+
+
+def set_database_aside(data_dir: Path) -> Path | None:
+    """Move the database's files into a new `damaged-N/` and return that, or None if none exists."""
+    paths = [data_dir / name for name in DATABASE_FILES]
+    if not any(map(os.path.lexists, paths)):
+        return None
+    directory = set_aside(data_dir, paths)
+    # With its own keyring, the directory stays readable after this node has retired a data key.
+    write_private(directory / "keyring.json", (data_dir / "keyring.json").read_bytes())
+    return directory

@@ -62,7 +62,8 @@ class RowIndex:
 
     def is_current_page(self, rows: list[tuple[str, bytes]], start: str, limit: int) -> bool:
         """Return whether `rows` are the first `limit` rows of `keys` from `start` on."""
-        if not all(isinstance(key, str) and self.has_row(row) for key, row in rows):
+        # Corruption can change the SQLite type of a column.
+        if any(not _is_text(key) or not self.has_row(row) for key, row in rows):
             return False
         keys = [key for key, _ in rows]
         if any(left >= right for left, right in pairwise(keys)) or (keys and keys[0] < start):
@@ -151,6 +152,10 @@ class RowIndex:
 def _has_nonce(ciphertext: object) -> bool:
     """Return False for a row of `due`, and for a column whose type or length is corrupt."""
     return isinstance(ciphertext, bytes) and len(ciphertext) >= _NONCE_END
+
+
+def _is_text(column: object) -> bool:
+    return isinstance(column, str)
 
 
 def _response_member(name: str) -> bytes:

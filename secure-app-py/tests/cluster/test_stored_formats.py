@@ -15,6 +15,7 @@ import pytest
 from secure_store.core.changes import KeySettings
 from secure_store.core.effects import Repair
 from secure_store.storage.commit_marker import read_marker
+from secure_store.storage.copy_check import is_copy
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.last_roles import LastRoles
@@ -183,3 +184,7 @@ async def test_commit_markers_and_an_unfinished_repair_are_readable(tmp_path: Pa
     assert replica.state.repair == Repair("damaged-1", resigned_epoch=0)
     async with make_pair(tmp_path) as cluster, cluster.client(1) as client:
         assert (await http_get(client, "/get?key=k")).json["value"] == "kept"
+
+
+def test_origin_files_from_another_file_system_count_as_a_copy() -> None:
+    assert is_copy(FIXTURES / "origin")

@@ -338,9 +338,9 @@ async def test_writes_do_not_wait_for_a_repair_by_snapshot(
         await asyncio.sleep(0.6)
     b.kill()
     (b.directory / "store.db").unlink()
+    monkeypatch.setattr(ReplicationLinks, "drained", lambda *_: asyncio.sleep(2, True))
     b.start()
     await pair.until(lambda: b.has_logged("repairing: "))
-    monkeypatch.setattr(ReplicationLinks, "drained", lambda *_: asyncio.sleep(2, True))
     await pair.until(lambda: a.node.engine.state.replica_wait_ms == 0)
     async with asyncio.timeout(0.1):
         assert (await pair.set(a, "during", 1)).is_degraded

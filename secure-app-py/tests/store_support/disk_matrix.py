@@ -27,6 +27,7 @@ DATABASE_FILES = ("store.db", "store.db-wal", "store.db-shm")
 NODE_FILES = (
     *DATABASE_FILES,
     "commits",
+    "origin.id",
     "keyring.json",
     "identity.json",
     "clock.json",

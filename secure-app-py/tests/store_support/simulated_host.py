@@ -23,7 +23,7 @@ from unittest import mock
 
 from secure_store import cli, server
 from secure_store.node.node import StoreNode
-from secure_store.storage import audit_log, connection
+from secure_store.storage import audit_log, connection, copy_check
 from secure_store.storage.audit_files import Sink
 from secure_store.transport import link
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
@@ -76,6 +76,14 @@ class Host(Machine):
     def has_logged(self, text: str) -> bool:
         """Return whether any log message contains `text`."""
         return any(text in message for _, message in self.log)
+
+    def kill(self, *, loses_power: bool = False) -> None:
+        """End the process. The copy on which the next one starts counts as the same directory."""
+        was_copy = copy_check.is_copy(self.directory)
+        super().kill(loses_power=loses_power)
+        if not was_copy and copy_check.is_copy(self.directory):
+            identity = copy_check.file_identity(self.directory / copy_check.ORIGIN_FILE)
+            (self.directory / copy_check.IDENTITY_FILE).write_bytes(identity)
 
     def pause(self) -> None:
         """Send SIGSTOP."""

@@ -1,0 +1,69 @@
+"""The rescue of a database whose files were deleted or replaced while the node was running.
+
+The open connection keeps using the unlinked files, so it still has every commit. Closing it would
+discard them. The node therefore stops, saves the database from that connection, and starts again.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import closing
+from pathlib import Path
+
+from secure_store.core.kv import CorruptDataError
+from secure_store.storage import commit_marker
+from secure_store.storage.commit_marker import CommitMarker
+from secure_store.storage.database import Database
+from secure_store.storage.repair import DATABASE_FILES, set_database_aside
+from secure_store.vendor.nodekit.system.files import replace, sync_directory
+
+log = logging.getLogger(__name__)
+
+COPY_NAME = "rescued.db"
+
+
+class OpenFiles:
+    """The identities of a database's files. Create it while the writable connection is open."""
+
+    def __init__(self, data_dir: Path) -> None:
+        paths = [data_dir / name for name in DATABASE_FILES]
+        self._stats = {path: path.stat() for path in paths}
+
+    def find_lost(self) -> Path | None:
+        """Return a path that no longer leads to the open file, or None."""
+        for path, stat in self._stats.items():
+            try:
+                if not os.path.samestat(path.stat(), stat):
+                    return path
+            except (FileNotFoundError, NotADirectoryError):
+                return path
+            except OSError as e:  # A failed disk is detected by the next commit.
+                log.debug("cannot check %s: %s", path, e)
+        return None
+
+
+def save_database(database: Database, marker: CommitMarker) -> None:
+    """Copy an open database to its path and close it. Any files that are there are set aside.
+
+    Raises:
+        CorruptDataError: The copy is incomplete.
+        OSError: A file cannot be written.
+        sqlite3.Error: The database cannot be read, or the disk is full.
+    """
+    data_dir = database.path.parent
+    copy_path = data_dir / COPY_NAME
+    database.copy_to(copy_path)
+    with closing(Database(copy_path, database.keyring)) as copy:
+        copy.begin_read()
+        copy.check_rows()
+        if problem := commit_marker.describe_lost_commits(marker, copy):
+            raise CorruptDataError(problem)
+    # If a crash follows, the marker keeps the node from starting on older files.
+    commit_marker.replace_marker(data_dir, marker)
+    database.close()
+    directory = set_database_aside(data_dir)
+    replace(copy_path, database.path)
+    sync_directory(data_dir)
+    remains = f". The files that were in its place are in {directory}" if directory else ""
+    log.warning("%s was saved from the open files, and has every write%s", database.path, remains)
