@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from mesi_cache.config import ConfigError
-from mesi_cache.storage import row_checksums
+from mesi_cache.storage import current_rows, row_checksums
 from mesi_cache.storage.damage import DamageError, database_files
 
 _WRITE_VERSION_OFFSET = 18  # In the file's header. SQLite writes to no file with a version above 2.
@@ -102,6 +102,13 @@ def read_metadata(path: Path) -> dict[str, str]:
         if metadata.get("schema") != schema_checksum(connection):
             raise DamageError("its schema does not match its checksum")
         return metadata
+
+
+def verify_current(path: Path) -> None:
+    """Detect pages that are intact but outdated. See `open_read_only` for the errors."""
+    with open_read_only(path) as connection:
+        if row_checksums.has_checksums(connection):
+            current_rows.verify_total(connection)
 
 
 def verify_contents(path: Path) -> None:

@@ -57,7 +57,8 @@ class FileStore:
         return self._file
 
     async def _read(self, function: Callable[..., T], *args: object) -> T:
-        return await self._run(self._reader, partial(function, *args))
+        read = partial(self._file.rows.run_read, partial(function, *args))
+        return await self._run(self._reader, read)
 
     async def _write(self, function: Callable[..., T], *args: object) -> T:
         return await self._run(self._writer, partial(function, *args))
@@ -79,6 +80,10 @@ class FileStore:
     async def verify_files(self) -> None:
         """Call `SqliteFile.verify_files`."""
         await self._read(self._file.verify_files)
+
+    async def verify_complete(self) -> None:
+        """Call `SqliteFile.verify_complete`."""
+        await self._read(self._file.verify_complete)
 
     async def verify_page(self, table: str, after: object, limit: int) -> object:
         """Call `SqliteFile.verify_page`."""

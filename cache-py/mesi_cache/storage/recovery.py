@@ -108,10 +108,15 @@ class Recovery:
             with self._naming_database():
                 database_check.verify_contents(self._database)
         except DamageError as e:
-            # The database is current and the log is complete, so each intact row is still valid.
+            # The database has its latest transaction and the log is complete, so keep intact rows.
             if self._accepts_loss and not has_other_holders and (report := self._rescue_rows(e)):
                 self._handle_log_end(contents, has_other_holders)
                 return Recovered(contents, report, has_accepted_loss=True)
+            return self._discard_files(str(e), has_other_holders)
+        try:
+            with self._naming_database():
+                database_check.verify_current(self._database)
+        except DamageError as e:  # It is not known which rows are outdated.
             return self._discard_files(str(e), has_other_holders)
         return self._handle_log_end(contents, has_other_holders)
 

@@ -63,9 +63,10 @@ class CheckedTable:
 
     @cached_property
     def selection(self) -> str:
-        """The columns of the row `t`, and whether they match the checksum `c`, in SQL."""
+        """The columns of the row `t`, and the checksum `c` if they match it, in SQL."""
         columns = ", ".join(f"t.{column}" for column in self.columns)
-        return f"{columns}, t.{self.key} IS NOT NULL AND c.checksum IS {self.checksum_of('t')}"
+        is_intact = f"t.{self.key} IS NOT NULL AND c.checksum IS {self.checksum_of('t')}"
+        return f"{columns}, CASE WHEN {is_intact} THEN c.checksum END"
 
 
 # `last_uses` has no checksums, because it only determines the order of eviction.
@@ -142,8 +143,10 @@ def maintain_checksums(connection: sqlite3.Connection) -> None:
             )
 
 
-def write_records(connection: sqlite3.Connection, rows: Sequence[RecordRow]) -> None:
-    """Insert or replace rows of `main_memory`, together with their checksums."""
+def write_records(
+    connection: sqlite3.Connection, rows: Sequence[RecordRow]
+) -> list[tuple[str, int]]:
+    """Insert or replace rows of `main_memory` and their checksums. Return each key's checksum."""
     encode = msgspec.msgpack.Encoder().encode
     # These are the arguments that `CheckedTable.checksum_of` passes to `row_checksum`.
     checksums = [
@@ -152,6 +155,7 @@ def write_records(connection: sqlite3.Connection, rows: Sequence[RecordRow]) -> 
     ]
     execute_for_rows(connection, "REPLACE INTO main_memory VALUES {}", rows)
     execute_for_rows(connection, "REPLACE INTO main_memory_checksums VALUES {}", checksums)
+    return checksums
 
 
 def execute_for_rows(connection: sqlite3.Connection, statement: str, rows: Sequence[Row]) -> None:
@@ -178,7 +182,14 @@ def _lookup_query(name: str, key_count: int) -> str:
 
 
 def read_rows(connection: sqlite3.Connection, name: str, keys: Sequence[object]) -> list[Row]:
-    """Return the rows of those `keys` that exist.
+    """Do the same as `read_with_checksums`, but return only the table's own columns."""
+    return [row[:-1] for row in read_with_checksums(connection, name, keys)]
+
+
+def read_with_checksums(
+    connection: sqlite3.Connection, name: str, keys: Sequence[object]
+) -> list[Row]:
+    """Return the rows of those `keys` that exist, each with its checksum as the last column.
 
     Raises:
         DamageError: One of the rows is altered or lost.
@@ -194,6 +205,8 @@ def read_page(
     connection: sqlite3.Connection, name: str, after: object, limit: int = PAGE_SIZE
 ) -> tuple[list[Row], bool]:
     """Return the rows that follow the key `after`, or the first ones, and whether more may follow.
+
+    Each row has its checksum as the last column.
 
     Raises:
         DamageError: A row in that range is altered or lost.
@@ -221,11 +234,11 @@ def read_page(
 
 
 def read_table(connection: sqlite3.Connection, name: str) -> Iterator[Row]:
-    """Yield all rows of a table, as `read_page` returns them."""
+    """Yield all rows of a table, without their checksums. See `read_page` for the errors."""
     after, has_more = None, True
     while has_more:
         rows, has_more = read_page(connection, name, after)
-        yield from rows
+        yield from (row[:-1] for row in rows)
         after = rows[-1][0] if rows else None
 
 
@@ -259,8 +272,8 @@ def snapshot(connection: sqlite3.Connection) -> Iterator[None]:
         connection.rollback()
 
 
-def _verified(name: str, rows: Sequence[Row]) -> list[Row]:
-    """Remove the result of the comparison from rows of `CheckedTable.selection`."""
-    if not all(row[-1] for row in rows):
+def _verified(name: str, rows: list[Row]) -> list[Row]:
+    """Return rows of `CheckedTable.selection`, or raise `DamageError` if one is not intact."""
+    if any(row[-1] is None for row in rows):
         raise DamageError(_MISMATCH.format(name))
-    return [row[:-1] for row in rows]
+    return rows

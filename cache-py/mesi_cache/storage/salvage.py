@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mesi_cache.config import ConfigError
 from mesi_cache.storage import row_checksums
+from mesi_cache.storage.current_rows import TOTAL_NAME
 from mesi_cache.storage.damage import database_files
 from mesi_cache.storage.database_check import DATABASE_ERRORS, is_damage, open_read_only
 from mesi_cache.storage.row_checksums import CheckedTable, Row
@@ -53,7 +54,7 @@ def _copy_tables(source: sqlite3.Connection, copy: sqlite3.Connection) -> None:
         for start in range(0, len(keys), _CHUNK_KEYS):
             rows = _read_intact(source, table, keys[start : start + _CHUNK_KEYS])
             copy.executemany(f"INSERT INTO {table.name} ({columns}) VALUES ({placeholders})", rows)  # noqa: S608 - constants
-    copy.execute("DELETE FROM about WHERE name = 'schema'")
+    copy.execute("DELETE FROM about WHERE name IN ('schema', ?)", (TOTAL_NAME,))
     copy.execute("DELETE FROM owed WHERE key NOT IN (SELECT key FROM main_memory)")
     copy.execute("COMMIT")
 

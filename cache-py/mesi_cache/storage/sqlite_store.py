@@ -29,6 +29,7 @@ from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.storage import free_space, row_checksums
 from mesi_cache.storage import sqlite_schema as sql
+from mesi_cache.storage.current_rows import TOTAL_NAME, CurrentRows, verify_total
 from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database_check import identify_files, require_access, schema_checksum
 from mesi_cache.storage.origin_address import is_same_origin
@@ -59,6 +60,8 @@ MAX_ORIGIN_VERSIONS = 100_000
 # The writer thread also syncs the log, so it must not wait long for another process's lock.
 BUSY_TIMEOUT_MS = 50
 FILE_IS_BUSY = "another process has locked the SQLite file"
+# A listing verifies that no row is lost only up to this size, because that reads every checksum.
+MAX_ROWS_TO_VERIFY_LISTING = 100_000
 _MAX_PARAMETERS = 500  # Per statement, to stay below SQLite's limit.
 
 
@@ -157,6 +160,7 @@ class SqliteFile:
             if not has_checksums:
                 self._create_or_migrate()
             row_checksums.maintain_checksums(self._writer)
+            self.rows = CurrentRows(self._writer)
             metadata = dict(self._writer.execute("SELECT name, value FROM about"))
             self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
             self.log_start = LogStart.from_metadata(metadata)  # As of the start.
@@ -222,23 +226,27 @@ class SqliteFile:
 
     def read_records(self, keys: Sequence[str]) -> dict[str, Record]:
         """Return the stored records of `keys`, including tombstones."""
-        rows = row_checksums.read_rows(self._reader, "main_memory", keys)
+        rows = self.rows.read_rows(self._reader, "main_memory", keys)
         return {key: Record(value, version, expires_ms) for key, value, version, expires_ms in rows}
 
     def verify_files(self) -> None:
         """Raise `DamageError` if the database or its WAL has been deleted or replaced."""
-        commit_count = self.commit_count
         if identify_files(self.path) != self._file_ids:
             raise DamageError("the file or its WAL has been deleted or replaced")
+
+    def verify_complete(self) -> None:
+        """Raise `DamageError` if the file lacks any committed change. This reads every checksum."""
+        commit_count = self.commit_count
         self._reader.execute("PRAGMA shrink_memory")
         rows = row_checksums.read_rows(self._reader, "about", ["commits"])
         if (int(rows[0][1]) if rows else 0) < commit_count:
             raise DamageError("it has lost its latest transactions")
+        verify_total(self._reader)
 
     def verify_page(self, table: str, after: object, limit: int) -> object:
         """Verify rows that follow the key `after`. Return the next cursor, or None at the end."""
         self._reader.execute("PRAGMA shrink_memory")  # Read the file, not SQLite's page cache.
-        rows, has_more = row_checksums.read_page(self._reader, table, after, limit)
+        rows, has_more = self.rows.read_page(self._reader, table, after, limit)
         return rows[-1][0] if has_more else None
 
     def load(self, keys: Sequence[str]) -> list[Record | None]:
@@ -254,7 +262,7 @@ class SqliteFile:
     def read_floors(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the version floor of each key whose floor is not 0."""
         buckets = {key: bucket(key) for key in keys}
-        rows = row_checksums.read_rows(self._reader, "floors", list(buckets.values()))
+        rows = self.rows.read_rows(self._reader, "floors", list(buckets.values()))
         floors: dict[int, int] = dict(rows)
         key_floors = {
             key: max(self._version_floor, floors.get(key_bucket, 0))
@@ -264,7 +272,7 @@ class SqliteFile:
 
     def origin_versions(self, keys: Sequence[str]) -> dict[str, OriginVersion]:
         """Return the recorded origin version of each key that has one."""
-        rows = row_checksums.read_rows(self._reader, "known", keys)
+        rows = self.rows.read_rows(self._reader, "known", keys)
         return {
             key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
         }
@@ -272,7 +280,7 @@ class SqliteFile:
     def pending_writes(self, keys: Sequence[str]) -> dict[str, PendingWriteBack]:
         """Return the pending write-back of each key that has one."""
         with row_checksums.snapshot(self._reader):
-            rows = row_checksums.read_rows(self._reader, "owed", keys)
+            rows = self.rows.read_rows(self._reader, "owed", keys)
             records = self.read_records([row[0] for row in rows])
         return {
             key: PendingWriteBack(
@@ -315,6 +323,8 @@ class SqliteFile:
             page = list(islice(takewhile(lambda key: key.startswith(prefix), keys), limit))
         last = page[-1] if page and len(page) == limit else prefix + "\U0010ffff"
         row_checksums.verify_keys(self._reader, "main_memory", start, last)
+        if len(page) < limit and self.rows.count <= MAX_ROWS_TO_VERIFY_LISTING:
+            self.verify_complete()
         return page
 
     def track_sizes(self) -> deque[SizeChange]:
@@ -476,14 +486,18 @@ class SqliteFile:
         table, _, last_key = after.partition(":")
         if not table:
             floors = list(row_checksums.read_table(self._reader, "floors"))
+            self.verify_complete()
             floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
             return msgspec.msgpack.encode(("floors", floors)), f"{sql.TABLES[0]}:"
-        scanned, has_more = row_checksums.read_page(self._reader, table, last_key)
+        scanned, has_more = self.rows.read_page(self._reader, table, last_key)
         rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
         if has_more:
             return rows, f"{table}:{scanned[-1][0]}"
         remaining_tables = sql.TABLES[sql.TABLES.index(table) + 1 :]
-        return rows, f"{remaining_tables[0]}:" if remaining_tables else None
+        if remaining_tables:
+            return rows, f"{remaining_tables[0]}:"
+        self.verify_complete()  # The receiver must not take a copy with lost rows for complete.
+        return rows, None
 
     def import_page(self, content: bytes, last_uses: LastUses) -> None:
         """Import an exported page, skipping keys that exist in any local table."""
@@ -497,6 +511,7 @@ class SqliteFile:
             skip_query = sql.SKIP_IMPORT[table]
             rows = [row for row in rows if not self._writer.execute(skip_query, row[:1]).fetchone()]
             if table == "main_memory":
+                self.rows.verify_absent(table, (row[0] for row in rows))
                 self._import_records(rows, last_uses)
                 return
             statement = f"REPLACE INTO {table} VALUES {{}}"  # noqa: S608 - checked
@@ -504,7 +519,7 @@ class SqliteFile:
         self._recount()
 
     def _import_records(self, rows: Sequence[row_checksums.RecordRow], last_uses: LastUses) -> None:
-        row_checksums.write_records(self._writer, rows)
+        self.rows.write_records(rows)
         for key, value, version, expires_ms in rows:
             self._tombstone_count += value is None
             record = Record(value, version, expires_ms)
@@ -587,7 +602,7 @@ class SqliteFile:
             )
             for key, record in batch.records
         ]
-        row_checksums.write_records(self._writer, rows)
+        self.rows.write_records(rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
         row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, [*batch.last_uses.items()])
         self._writer.execute("DELETE FROM applied")
@@ -626,7 +641,7 @@ class SqliteFile:
     def _save_pending(self, pending: Sequence[tuple[str, PendingWriteBack]]) -> None:
         records = [(key, write.record) for key, write in pending]
         rows = [(key, record.value, record.version, record.expires_ms) for key, record in records]
-        row_checksums.write_records(self._writer, rows)
+        self.rows.write_records(rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
         encode = msgspec.msgpack.Encoder().encode
         self._writer.executemany(
@@ -664,7 +679,7 @@ class SqliteFile:
         keys = [key for (key,) in self._writer.execute(query, values)]
         # Verify the rows, because a damaged expiry time would otherwise delete a live value.
         version_index = row_checksums.TABLES[table].columns.index("version")
-        verified = row_checksums.read_rows(self._writer, table, keys)
+        verified = self.rows.read_rows(self._writer, table, keys)
         rows = [(row[0], row[version_index]) for row in verified]
         self._writer.executemany(
             sql.RAISE_FLOOR,
@@ -683,12 +698,14 @@ class SqliteFile:
     def _transaction(self) -> Iterator[None]:
         self._changed_sizes: list[SizeChange] = []
         try:
-            self._writer.execute("BEGIN IMMEDIATE")
-            yield
-            self._writer.execute(
-                "REPLACE INTO about VALUES ('commits', ?)", (self.commit_count + 1,)
-            )
-            self._writer.execute("COMMIT")
+            with self.rows.transaction():
+                self._writer.execute("BEGIN IMMEDIATE")
+                yield
+                self._writer.execute(
+                    "REPLACE INTO about VALUES ('commits', ?), (?, ?)",
+                    (self.commit_count + 1, TOTAL_NAME, self.rows.total),
+                )
+                self._writer.execute("COMMIT")
         except BaseException as e:
             if self._writer.in_transaction:  # SQLite rolls back by itself on a full disk.
                 self._writer.execute("ROLLBACK")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from itertools import product
 from pathlib import Path
 from random import Random
@@ -12,6 +14,7 @@ import pytest
 from cache_support.disk_faults import KEYS, Dataset, flip_bit_in, readiness, writing
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage import main_memory
 from mesi_cache.storage.scan import PASS_INTERVAL_S
 from testkit.damage import Damage, apply_damage, sample_matrix
 
@@ -297,5 +300,56 @@ def test_read_of_a_damaged_row_fails_or_uses_the_backup(tmp_path: Path, size: in
             await cluster.until_healthy()
             del data.values[KEYS[0]]
             await data.check()
+
+    simulate(tmp_path, script)
+
+
+def read_pages(host: Host) -> bytes:
+    """Return the running node's database, after moving its WAL into it."""
+    path = host.directory / "memory.db"
+    with closing(sqlite3.connect(path)) as connection:
+        assert connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0] == 0
+    return path.read_bytes()
+
+
+@pytest.mark.parametrize("then", ["read", "copy", "restart"])
+def test_older_pages_under_a_running_node_lose_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    monkeypatch.setattr(main_memory, "READ_CACHE_BYTES", 0)
+
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3, "--capacity=1"), Dataset(cluster)
+        victim = hosts[2]
+        await data.write()
+        await asyncio.sleep(1.5)
+        older = read_pages(victim)
+        await data.write()
+        await asyncio.sleep(1.5)
+        current = read_pages(victim)
+        with (victim.directory / "memory.db").open("r+b") as file:
+            file.write(older)
+            # The count of transactions stays current, as it does while it is in the WAL.
+            for offset in range(0, len(current), 4096):
+                if b"commits" in (page := current[offset : offset + 4096]):
+                    file.seek(offset)
+                    file.write(page)
+        if then == "copy":
+            # This is a second failure, so the victim's keys may fail, but must not be copied.
+            await cluster.stop(hosts[0])
+            await asyncio.sleep(3)
+            assert "memory.db is damaged" in await readiness(cluster, victim)
+            victim.kill()
+            hosts[0].start()
+            await asyncio.sleep(5)
+            await data.check_or_fail(hosts[1])
+            return
+        if then == "restart":
+            await stop(cluster, hosts, "kill")
+        cluster.start_all()
+        await data.check_or_fail(hosts[1])
+        await cluster.until_healthy()
+        assert "memory.db is damaged" in await readiness(cluster, victim)
+        await data.check_without(hosts[1])
 
     simulate(tmp_path, script)

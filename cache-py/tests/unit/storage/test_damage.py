@@ -87,6 +87,8 @@ def test_damaged_row_is_neither_read_nor_exported(database: Path, statement: str
     with closing(SqliteFile(database, "me", "sqlite")) as file:
         with pytest.raises(DamageError):
             file.load(["key7"])
+        with pytest.raises(DamageError):  # A rescue has no fingerprints to rely on.
+            row_checksums.read_rows(file._reader, "main_memory", ["key7"])
         with pytest.raises(DamageError):
             file.export_page("main_memory:", lambda _: True)
 
