@@ -98,7 +98,11 @@ async def writing(cluster: Servers, interval_s: float = 0.25) -> AsyncIterator[W
         for home in members
         for host, key in zip(members, cluster.keys_at(home, len(members)), strict=True)
     ]
-    await asyncio.sleep(0.5)
+
+    async def count_waiting_writers() -> int:
+        return len(tasks) - len(result.counts)
+
+    await cluster.until(count_waiting_writers)
     yield result
     is_stopping = True
     await asyncio.gather(*tasks)
