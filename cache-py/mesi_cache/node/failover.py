@@ -131,7 +131,13 @@ class Failover:
         def describe(names: set[str]) -> str:
             return ", ".join(sorted(self._machine.names.get(name, name) for name in names))
 
-        if failed := {*view.failed} - {*previous.failed}:
+        failed = {*view.failed} - {*previous.failed}
+        if failed and not view.intact and failed <= {*view.running}:
+            log.info("view %d: resuming after a restart of %s", view.number, describe(failed))
+        elif failed and not view.intact:  # No backup is left that could take over.
+            missing = describe(failed - {*view.running})
+            log.warning("view %d: continuing without %s", view.number, missing)
+        elif failed:
             is_planned = failed <= self._machine.replication.leaving_members()
             level = logging.INFO if is_planned else logging.WARNING
             log.log(level, "view %d: the backups take over from %s", view.number, describe(failed))

@@ -306,7 +306,9 @@ class Replication:
         for name in (*holders[1:], *learners):
             status = self.detector.heartbeats.get(name)
             if status is not None and status.write_block_reason:
-                return f"The key's backup is rejecting writes: {status.write_block_reason}"
+                # The sender has worded the reason for the keys whose home it is.
+                reason = status.write_block_reason.removesuffix(" at the key's home")
+                return f"The key's backup is rejecting writes: {reason}"
         return ""
 
     def _may_vote(self) -> bool:

@@ -154,11 +154,12 @@ def test_five_members_survive_a_second_failure_after_the_copy() -> None:
 
 
 def test_full_disk_at_the_backup_rejects_only_its_keys(cluster: ReplicatedCluster) -> None:
-    cluster.nodes["b"].machine.directory.write_block_reason = "the disk is full"
+    cluster.nodes["b"].machine.directory.write_block_reason = "the disk is full at the key's home"
     cluster.run_for(LEASE_MS / 4)
     response = cluster.call("a", cluster.key_stored_by("a", "b"), Write(b"1"))
     assert isinstance(response, Unavailable)
     assert response.definite
+    assert response.reason == "The key's backup is rejecting writes: the disk is full"
     assert isinstance(cluster.call("a", cluster.key_stored_by("a", "c"), Write(b"1")), WriteResult)
 
 
