@@ -20,7 +20,13 @@ from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
-from mesi_cache.storage.data_dir import DataDir, DirectoryInUseError, Identity, open_directory
+from mesi_cache.storage.data_dir import (
+    DirectoryInUseError,
+    Identity,
+    LockedDirectory,
+    open_directory,
+)
+from mesi_cache.storage.emptied_directory import set_leftovers_aside
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import fingerprint, membership_file
 from mesi_cache.storage.ownership import give_files_to_owner
@@ -49,7 +55,7 @@ class MemberResources:
     """The socket, data directory and storage (`memory`) that a member opens before it runs."""
 
     def __init__(
-        self, config: Config, listener: socket.socket, data_dir: DataDir, memory: MainMemory
+        self, config: Config, listener: socket.socket, data_dir: LockedDirectory, memory: MainMemory
     ) -> None:
         self.config = config
         self.listener = listener
@@ -200,7 +206,7 @@ class Member:
                 max_body_bytes=config.max_body_bytes,
             )
         )
-        node.start(peers)
+        node.start(peers, resources.data_dir)
         await server.listen(resources.listener, tls.server if tls else None)
         log.info("node %s listening on %s", config.node_id, config.url)
         return cls(config.url, node, peers, server, hub)
@@ -261,13 +267,15 @@ def bind(addr: Address, flag: str) -> socket.socket:
         raise PortInUseError(str(e)) from e
 
 
-def _lock_directory(config: Config) -> DataDir:
+def _lock_directory(config: Config) -> LockedDirectory:
     def is_own() -> bool:
         stored = membership_file(config.data_dir).read()
         return stored is not None and stored.addresses.get(stored.me) == config.url
 
     try:
-        return open_directory(config.data_dir, identity(config), is_own)
+        return open_directory(
+            config.data_dir, identity(config), is_own, lambda: set_leftovers_aside(config)
+        )
     except DirectoryInUseError as e:
         raise SlotInUseError(str(e)) from None
 

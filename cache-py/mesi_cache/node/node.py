@@ -46,6 +46,8 @@ from mesi_cache.node.peer_dispatch import PeerDispatcher
 from mesi_cache.node.repair import DatabaseRepair
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
+from mesi_cache.storage.data_dir import LockedDirectory
+from mesi_cache.storage.file_watch import watch_files
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.scan import scan_forever
 from mesi_cache.storage.tasks import BackgroundTasks
@@ -128,7 +130,7 @@ class NodeDriver(ClientCalls):
             config.node_id, machine, node_metrics, events, self.membership.describe
         )
 
-    def start(self, peers: Peers) -> None:
+    def start(self, peers: Peers, directory: LockedDirectory) -> None:
         """Start the background tasks and connect to the other members."""
         machine, memory, executor = self.machine, self._memory, self._executor
         self._peers = peers
@@ -160,6 +162,7 @@ class NodeDriver(ClientCalls):
         self._repair = DatabaseRepair(machine, memory, executor)
         for activity in (self._disk_watch.run(), self._repair.run(), scan_forever(memory)):
             self._tasks.spawn(activity)
+        self._tasks.spawn(watch_files(memory, directory))
         executor.schedule_tick()
 
     def _wait_for_leases(self) -> None:

@@ -5,7 +5,7 @@
 3. It continues as a new process with an empty database, and copies its keys as after a restart.
 
 A member that is the only holder of some keys stays at step 1. Only the requests that need the
-damaged rows fail then.
+damaged rows fail then, and all writes if the database has been deleted or replaced.
 """
 
 from __future__ import annotations

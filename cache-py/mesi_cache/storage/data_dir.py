@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.storage.damage import set_aside
+from mesi_cache.storage.open_files import has_moved
 from mesi_cache.storage.ownership import create_directory, remove_unfinished_files
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
@@ -53,12 +54,50 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.node_id.partition(" at ")[2]
 
 
-DataDir = data_dir.DataDir[Identity]
+class LockedDirectory:
+    """A data directory that this process has locked, and whose `identity.json` names this node."""
+
+    def __init__(self, directory: data_dir.DataDir[Identity], identity: Identity) -> None:
+        self._directory = directory
+        self._identity = directory.identity or identity
+        self._lock_status = (directory.path / "lock").stat()
+
+    def lost_files(self) -> list[Path]:
+        """Return the files that `restore` must create again."""
+        lock, identity = self._directory.path / "lock", self._directory.path / "identity.json"
+        lost = [lock] if has_moved(lock, self._lock_status) else []
+        return lost if identity.exists() else [*lost, identity]
+
+    def restore_lock(self) -> None:
+        """Create and lock the directory again if its lock file is gone.
+
+        Raises:
+            ConfigError: Another process or node has taken over the directory.
+        """
+        path = self._directory.path
+        if has_moved(path / "lock", self._lock_status):
+            create_directory(path)
+            (path / "lock").open("ab").close()  # A full disk must not cause a `ConfigError`.
+            previous, self._directory = self._directory, _lock(path, self._identity)
+            self._lock_status = (path / "lock").stat()
+            previous.close()
+
+    def restore_identity(self) -> None:
+        """Write `identity.json` if it is missing."""
+        if not (self._directory.path / "identity.json").exists():
+            self._directory.claim(self._identity)
+
+    def close(self) -> None:
+        """Release the lock."""
+        self._directory.close()
 
 
 def open_directory(
-    path: Path, identity: Identity, is_own: Callable[[], bool] = lambda: False
-) -> DataDir:
+    path: Path,
+    identity: Identity,
+    is_own: Callable[[], bool] = lambda: False,
+    before_claim: Callable[[], None] = lambda: None,
+) -> LockedDirectory:
     """Lock the data directory for `identity`, and create it if necessary.
 
     Args:
@@ -66,21 +105,16 @@ def open_directory(
         identity: This node's identity.
         is_own: Returns whether the other files show that the directory belongs to this node. If so,
             a damaged `identity.json` is replaced.
+        before_claim: Called under the lock if the directory has no `identity.json`.
 
     Raises:
         ConfigError: The directory belongs to another node, is in use, or is not accessible. Nothing
             has been written in that case.
     """
-
-    def check_owner(stored: Identity) -> str | None:
-        if (stored.service, stored.id) == (identity.service, identity.id):
-            return None
-        return f"belongs to {_describe(stored)}, not to {_describe(identity)}"
-
     try:
         create_directory(path)
         _set_aside_unusable_files(path, is_own)
-        directory = data_dir.DataDir.open(path, Identity, check_owner)
+        directory = _lock(path, identity)
     except OSError as e:
         raise ConfigError(f"{path}: {e.strerror or e}") from e
     except ConfigError as e:
@@ -90,13 +124,26 @@ def open_directory(
     try:
         remove_unfinished_files(path)
         if directory.identity is None:
+            before_claim()
             directory.claim(identity)
         else:
             directory.add_identity_checksum()
+        return LockedDirectory(directory, identity)
     except OSError as e:
         directory.close()
         raise ConfigError(f"{e.filename or path}: {e.strerror or e}") from e
-    return directory
+    except ConfigError:
+        directory.close()
+        raise
+
+
+def _lock(path: Path, identity: Identity) -> data_dir.DataDir[Identity]:
+    def check_owner(stored: Identity) -> str | None:
+        if (stored.service, stored.id) == (identity.service, identity.id):
+            return None
+        return f"belongs to {_describe(stored)}, not to {_describe(identity)}"
+
+    return data_dir.DataDir.open(path, Identity, check_owner)
 
 
 def _set_aside_unusable_files(path: Path, is_own: Callable[[], bool]) -> None:

@@ -49,7 +49,14 @@ def schema_checksum(connection: sqlite3.Connection) -> str:
 
 def identify_files(path: Path) -> list[int | None]:
     """Return the inode numbers of a database and its WAL, with None for a missing file."""
-    return [file.stat().st_ino if file.exists() else None for file in database_files(path)[:2]]
+    return [_inode(file) for file in database_files(path)[:2]]
+
+
+def _inode(path: Path) -> int | None:
+    try:
+        return path.stat().st_ino
+    except (FileNotFoundError, NotADirectoryError):
+        return None
 
 
 def require_access(path: Path) -> None:

@@ -39,22 +39,35 @@ class DiskReserve:
 
     def allocate(self, min_free: int = 0) -> bool:
         """Create the file if that leaves `min_free` bytes free. Return whether it exists."""
-        if self.is_allocated or shutil.disk_usage(self._path.parent).free < self._size + min_free:
-            return self.is_allocated
+        if not self.is_allocated:
+            self.is_allocated = self._create(min_free)
+        return self.is_allocated
+
+    def lost_files(self) -> list[Path]:
+        """Return the file if another program has deleted it."""
+        return [self._path] if not self._path.exists() and self.is_allocated else []
+
+    def restore(self) -> None:
+        """Create the file again if another program has deleted it."""
+        if self.lost_files() and not self._create(0):
+            self.is_allocated = False
+
+    def _create(self, min_free: int) -> bool:
+        if shutil.disk_usage(self._path.parent).free < self._size + min_free:
+            return False
         try:
             self._path.write_bytes(bytes(self._size))
         except OSError as e:
             if e.errno not in NO_SPACE_ERRNOS:
                 raise
             unlink(self._path, missing_ok=True)
-        else:
-            self.is_allocated = True
-        return self.is_allocated
+            return False
+        return True
 
     def release(self) -> bool:
         """Delete the file to free its space. Return False if it was not allocated."""
         if not self.is_allocated:
             return False
+        self.is_allocated = False  # First, so that `lost_files` does not report the file.
         unlink(self._path, missing_ok=True)
-        self.is_allocated = False
         return True

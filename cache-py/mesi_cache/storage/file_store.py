@@ -38,6 +38,7 @@ class FileStore:
 
     Attributes:
         damage: The first damage that was found in the file since it was opened, or "".
+        is_file_lost: Whether the open file has been deleted or replaced.
         is_damaged: Set exactly while `damage` is not empty.
     """
 
@@ -48,6 +49,7 @@ class FileStore:
         self._reader = reader
         self._writer = writer
         self.damage = ""
+        self.is_file_lost = False
         self.is_damaged = asyncio.Event()
         self._is_replacing = False  # Whether `replace_file` is in progress.
 
@@ -78,8 +80,13 @@ class FileStore:
             raise StoreDamagedError(damage) from e
 
     async def verify_files(self) -> None:
-        """Call `SqliteFile.verify_files`."""
-        await self._read(self._file.verify_files)
+        """Record it as damage if the database or its WAL has been deleted or replaced."""
+        if self.is_file_lost or self._is_replacing:
+            return
+        try:
+            await self._read(self._file.verify_files)
+        except StoreDamagedError:
+            self.is_file_lost = True
 
     async def verify_complete(self) -> None:
         """Call `SqliteFile.verify_complete`."""
@@ -100,7 +107,7 @@ class FileStore:
         self._is_replacing = True
         await loop.run_in_executor(self._reader, lambda: None)  # Wait for the reads in progress.
         result = await loop.run_in_executor(self._writer, self._file.replace_with_empty, set_aside)
-        self.damage, self._is_replacing = "", False
+        self.damage, self.is_file_lost, self._is_replacing = "", False, False
         self.is_damaged.clear()
         return result
 

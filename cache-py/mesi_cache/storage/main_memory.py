@@ -12,6 +12,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import LogEntry
@@ -19,6 +20,7 @@ from mesi_cache.core.replication.state import DataLoss, LossKind
 from mesi_cache.storage.checkpoints import Checkpointer, SaveInputs
 from mesi_cache.storage.commit_log import CommitLog
 from mesi_cache.storage.damage import ACCEPT_LOSS_FILE, set_database_aside
+from mesi_cache.storage.data_dir import LockedDirectory
 from mesi_cache.storage.disk_probe import DiskProbe
 from mesi_cache.storage.disk_reserve import DISK_FULL, DiskReserve
 from mesi_cache.storage.epoch_file import EpochFile
@@ -27,6 +29,7 @@ from mesi_cache.storage.file_store import FileStore, SqliteStore
 from mesi_cache.storage.free_space import MIN_FREE_BYTES
 from mesi_cache.storage.loader import Loader, OnLoaded
 from mesi_cache.storage.members_file import MembersFile, StoredMembership, membership_file, own_name
+from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.storage.read_cache import ReadCache
 from mesi_cache.storage.recovery import Recovered, Recovery
 from mesi_cache.storage.replication_file import ReplicationFile
@@ -73,13 +76,14 @@ class MainMemory:
         self._reader = ExitSafeExecutor(1, "store-reader")
         self._writer = ExitSafeExecutor(1, "store-writer")
         self._tasks: BackgroundTasks | None = None  # None until `start`.
+        self._lost_database_reason = ""  # Blocks writes. See `verify_database_files`.
         database = database_path(config)
         self.epoch_file = EpochFile(config, self._writer, str(database or ""))
         clock_record = load_clock_record(directory)
         self.clock = ClusterClock(
             clock_record, has_data=clock_record is None and not self.epoch_file.is_new
         )
-        startup_reserve = DiskReserve.for_startup(directory)
+        startup_reserve = self._startup_reserve = DiskReserve.for_startup(directory)
         startup_reserve.release()
         stored_members = membership_file(directory)
         membership = stored_members.read()
@@ -102,7 +106,7 @@ class MainMemory:
             self.repairs |= {database.name: recovered.report} if recovered.report else {}
         logged = recovered.log.entries
         self.store = open_store(config, me, self._reader, self._writer, logged, self.clock.now_ms)
-        write_log = self._open_log(recovered)
+        write_log = self._write_log = self._open_log(recovered)
         self.log = CommitLog(config, write_log, self._writer)
         self.unsaved = UnsavedWrites(logged, self.clock.now_ms)
         self.restored = self._restore_outcomes(logged)
@@ -221,6 +225,8 @@ class MainMemory:
         """The reason why new writes must be rejected, or "" if they can be accepted."""
         if self.log.is_full:
             return f"{DISK_FULL} at the key's home"
+        if self._lost_database_reason:
+            return self._lost_database_reason
         unsaved, pending_count = self.unsaved, self.store.pending_count
         # This runs for every step, so it avoids the call of `unsaved.count`.
         if len(unsaved.records) + len(unsaved.idempotency_rows) + pending_count < MAX_UNSAVED_KEYS:
@@ -260,11 +266,57 @@ class MainMemory:
     async def repair_small_files(self) -> None:
         """Rewrite the damaged copies of `started.json`, `members.json` and `replication.json`."""
         loop = asyncio.get_running_loop()
+        # The member list comes last, because `emptied_directory.py` relies on its absence.
+        if report := await self.replication_file.repair():
+            self.repairs[self.replication_file.file.path.name] = report
         for file in (self.epoch_file.file, self.members_file.file):
             if report := await loop.run_in_executor(self._writer, file.repair):
                 self.repairs[file.path.name] = report
-        if report := await self.replication_file.repair():
-            self.repairs[self.replication_file.file.path.name] = report
+
+    async def verify_database_files(self) -> None:
+        """Detect a deleted or replaced database, and block writes unless a backup logs them."""
+        store = self.store
+        if isinstance(store, FileStore):
+            await store.verify_files()
+            views, me = self.replication_file.state.views, self.members_file.state.me
+            is_blocked = store.is_file_lost and not views.has_other_holders(me)
+            self._lost_database_reason = store.damage if is_blocked else ""
+
+    async def restore_files(self, directory: LockedDirectory) -> None:
+        """Create the deleted files again, except for the database.
+
+        Raises:
+            ConfigError: Another node has taken over the directory.
+            OSError: A file cannot be written.
+        """
+        loop = asyncio.get_running_loop()
+        lost = await loop.run_in_executor(self._reader, self._find_lost_files, directory)
+        if not lost:
+            return
+        await loop.run_in_executor(self._writer, directory.restore_lock)
+        await self.repair_small_files()
+        await loop.run_in_executor(self._writer, self._restore_other_files, directory)
+        names = ", ".join(path.name for path in lost)
+        report = f"Files in {self.directory} were deleted or replaced, and are restored: {names}"
+        self.repairs[self.directory.name] = report
+        log.warning("%s", report)
+
+    def _find_lost_files(self, directory: LockedDirectory) -> list[Path]:
+        lost = [*directory.lost_files(), *self._startup_reserve.lost_files()]
+        for file in (self.epoch_file.file, self.members_file.file, self.replication_file.file):
+            lost += [path for path in file.paths if not path.exists()]
+        if write_log := self._write_log:
+            for part in (write_log, write_log.progress, write_log.reserve):
+                lost += part.lost_files()
+        return lost
+
+    def _restore_other_files(self, directory: LockedDirectory) -> None:
+        if self._write_log is not None:  # The next checkpoint replaces a lost segment.
+            self._write_log.progress.restore()
+            self._write_log.reserve.restore()
+        self._startup_reserve.restore()
+        directory.restore_identity()
+        give_files_to_owner(self.directory)
 
     # --- Shutdown ---
 

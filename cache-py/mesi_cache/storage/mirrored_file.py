@@ -42,6 +42,11 @@ class MirroredFile(Generic[T]):
         self._generation = 0  # The highest one that has been read or written.
         self._value: T | None = None  # The latest durable content, or None if there is none.
 
+    @property
+    def paths(self) -> tuple[Path, Path]:
+        """The paths of both copies."""
+        return self.path, self._mirror_path
+
     def read(self) -> T | None:
         """Return the current content, or None if neither copy exists. No file is changed.
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mesi_cache.storage.disk_reserve import NO_SPACE_ERRNOS
+from mesi_cache.storage.open_files import has_moved
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
 from mesi_cache.vendor.nodekit.system import files
 
@@ -75,12 +76,30 @@ class ProgressFile:
     """The writer of the file. The constructor stores the state that recovery has made durable."""
 
     def __init__(self, directory: Path, offset: int, commit_count: int) -> None:
-        path = directory / PROGRESS_FILE
+        self._path = directory / PROGRESS_FILE
         self._boot, self._synced_offset, self._commit_count = _current_boot(), offset, commit_count
-        files.write_durably(path, _encode(offset, self._boot) + _encode(offset, commit_count))
+        # The event loop may still be writing to its previous descriptor, so only `close` closes it.
+        self._replaced_files: list[FileIO] = []
+        self._create()
+
+    def _create(self) -> None:
+        path, offset = self._path, self._synced_offset
+        files.write_durably(path, _encode(offset, self._boot) + _encode(offset, self._commit_count))
         # Each thread has its own descriptor, because Windows cannot write at a given position.
         self._loop_file = path.open("r+b", buffering=0)
         self._writer_file = path.open("r+b", buffering=0)
+        self._status = os.fstat(self._writer_file.fileno())
+
+    def lost_files(self) -> list[Path]:
+        """Return the file if it has been deleted or replaced."""
+        return [self._path] if has_moved(self._path, self._status) else []
+
+    def restore(self) -> None:
+        """Create the file again if it is lost. Call this on the writer thread."""
+        if self.lost_files():
+            previous = self._loop_file, self._writer_file
+            self._create()
+            self._replaced_files += previous
 
     def record_write(self, offset: int) -> None:
         """Record that the log has been written up to `offset`. Call this on the event loop."""
@@ -106,8 +125,8 @@ class ProgressFile:
 
     def close(self) -> None:
         """Close the file."""
-        self._loop_file.close()
-        self._writer_file.close()
+        for file in (self._loop_file, self._writer_file, *self._replaced_files):
+            file.close()
 
 
 def _current_boot() -> int:

@@ -34,8 +34,6 @@ async def scan_forever(memory: MainMemory) -> None:
 
 
 async def _scan_database(store: FileStore) -> None:
-    await store.verify_files()
-    await store.verify_complete()
     for table in TABLES:
         after = await store.verify_page(table, None, PAGE_ROWS)
         while after is not None:

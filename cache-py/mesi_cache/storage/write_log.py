@@ -9,6 +9,7 @@ Frames are appended with a plain `write`, which survives a process crash. Only f
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import zlib
@@ -21,6 +22,7 @@ import msgspec
 from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.disk_reserve import NO_SPACE_ERRNOS, DiskReserve
 from mesi_cache.storage.log_reader import LogContents, list_segments, segment_number, segment_path
+from mesi_cache.storage.open_files import has_moved
 from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.storage.progress_file import ProgressFile
 from mesi_cache.storage.store import LogStart
@@ -48,6 +50,8 @@ class WriteLog:
             commit_count: The number of transactions in the database.
         """
         self._directory = directory
+        self._statuses: dict[int, os.stat_result] = {}  # Of the latest segments, by number.
+        self._lost_segment = 0  # The latest one that was deleted or replaced while it was current.
         self.recovered_start = saved
         self.reserve = DiskReserve.for_writes(directory)
         for path in recovered.segments:
@@ -129,6 +133,20 @@ class WriteLog:
             files.sync(file.fileno())
         self.progress.record_sync(offset)
 
+    def lost_files(self) -> list[Path]:
+        """Return the current segment if it is found to be deleted or replaced, and note that."""
+        number = self._segment_number
+        path, status = segment_path(self._directory, number), self._statuses.get(number)
+        if self.is_segment_lost or status is None or not has_moved(path, status):
+            return []
+        self._lost_segment = number
+        return [path] if self.is_segment_lost else []  # A checkpoint may have just dropped it.
+
+    @property
+    def is_segment_lost(self) -> bool:
+        """Whether `lost_files` has reported the current segment, which must then be rotated."""
+        return self._lost_segment == self._segment_number
+
     def prepare(self) -> None:
         """Create the next segment, so that `rotate` does not have to wait for the disk."""
         if self._next_file is None:
@@ -182,6 +200,8 @@ class WriteLog:
             file.close()
             files.unlink(path)
             raise
+        self._statuses[number] = os.fstat(file.fileno())
+        self._statuses.pop(number - 2, None)
         return file
 
 

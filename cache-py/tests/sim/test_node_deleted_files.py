@@ -1,0 +1,114 @@
+"""Files that are deleted under real nodes in virtual time (guarantee 13)."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from cache_support.disk_faults import KEYS, Dataset, readiness
+from cache_support.simulated_disks import Host
+from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.log_reader import segment_path
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+RESTORED_FILES = {
+    *("lock", "identity.json", "progress.bin", "reserve.bin", "reserve-start.bin", "memory.db"),
+    *("members.json", "replication.json", "started.json", "members.mirror.json"),
+}
+
+
+def delete_files(host: Host, pattern: str = "*") -> None:
+    for path in host.directory.glob(pattern):
+        path.unlink()
+
+
+@pytest.mark.parametrize("how", ["kill one", "kill all", "stop one", "stop all"])
+def test_restart_right_after_the_directory_was_emptied(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        victim, stopped = hosts[2], hosts if how.endswith("all") else hosts[2:]
+        await data.write()
+        delete_files(victim)
+        segment_path(victim.directory, 99).touch()  # As a checkpoint does.
+        if how.startswith("stop"):
+            await cluster.stop(*stopped)
+        for host in stopped:
+            host.kill()
+        cluster.start_all()
+        await cluster.until_healthy()
+        await data.check_without(hosts[0])
+
+    simulate(tmp_path, script)
+    assert "take over from node1, node2, node3" not in caplog.text
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_emptied_node_without_backups_refuses(tmp_path: Path, size: int) -> None:
+    async def script(cluster: Servers) -> None:
+        host, *_ = await cluster.start(size, "--copies=1")
+        cluster.expects_refusals = True
+        host.kill()
+        delete_files(host)
+        segment_path(host.directory, 99).touch()
+        host.start()
+        await asyncio.sleep(1)
+        assert "memory.db is damaged" in cluster.refusals[0]
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("keeps_directory", [True, False])
+def test_running_node_restores_its_directory(tmp_path: Path, keeps_directory: bool) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        await data.write()
+        shutil.rmtree(hosts[2].directory)
+        if keeps_directory:
+            hosts[2].directory.mkdir()
+        await asyncio.sleep(1)
+        assert "memory.db is damaged" in await readiness(cluster, hosts[2])
+        await cluster.until_healthy()
+        assert {path.name for path in hosts[2].directory.iterdir()} >= RESTORED_FILES
+        await data.write(KEYS[12:])
+        for host in hosts:
+            host.kill()
+        cluster.start_all()
+        await cluster.until_healthy()
+        assert "damaged" not in await readiness(cluster, hosts[2])
+        await data.check_without(hosts[0])
+
+    simulate(tmp_path, script)
+
+
+def test_idle_node_replaces_a_deleted_log_segment(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        (host,), data = await cluster.start(1), Dataset(cluster)
+        delete_files(host, "log-*.bin")
+        await asyncio.sleep(1)
+        await data.write()
+        host.kill()
+        host.start()
+        await cluster.until_healthy()
+        await data.check()
+
+    simulate(tmp_path, script)
+
+
+def test_only_holder_rejects_writes_to_a_deleted_database(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        (host,), data = await cluster.start(1), Dataset(cluster)
+        await data.write()
+        delete_files(host, "memory.db")
+        await asyncio.sleep(1)
+        status, body = await cluster.request(host, "/write", {"key": "new", "value": 1})
+        assert (status, body["definite"]) == (503, True)
+        assert "memory.db is damaged" in body["reason"]
+        await data.check()
+
+    simulate(tmp_path, script)
