@@ -79,6 +79,11 @@ class CurrentRows:
         return sum(fingerprints.count for fingerprints in self._tables.values())
 
     @property
+    def has_floors(self) -> bool:
+        """Whether the table `floors`, whose rows are never deleted, should have any row."""
+        return self._tables["floors"].count > 0
+
+    @property
     def total(self) -> int:
         """The sum that the transaction in progress must store as `TOTAL_NAME`."""
         return sum(fingerprints.total for fingerprints in self._tables.values())

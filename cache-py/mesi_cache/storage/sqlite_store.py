@@ -261,6 +261,8 @@ class SqliteFile:
 
     def read_floors(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the version floor of each key whose floor is not 0."""
+        if not self.rows.has_floors:  # This saves a query for each miss.
+            return dict.fromkeys(keys, self._version_floor) if self._version_floor else {}
         buckets = {key: bucket(key) for key in keys}
         rows = self.rows.read_rows(self._reader, "floors", list(buckets.values()))
         floors: dict[int, int] = dict(rows)
