@@ -221,7 +221,7 @@ def test_change_is_listed_while_a_member_deletes_its_backups(
         await asyncio.sleep(1)
         monkeypatch.setattr(KeyTransfer, "keep_only", delete_slowly)
         status, _ = await post_admin(b, 2, "/admin/leave", addr="127.0.0.1:3")
-        assert status == 503
+        assert status == 202
         assert driver.members()["change"]["leaving"] == ["http://127.0.0.1:3"]
         await wait_settled(a, b)
         assert driver.members()["change"] is None
