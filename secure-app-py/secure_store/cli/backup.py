@@ -16,6 +16,7 @@ from secure_store.cli.common import (
     expand_path,
     node_options,
     retry_on_key_rotation,
+    warn,
 )
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
@@ -23,6 +24,7 @@ from secure_store.config import ConfigError, command_line, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity
 from secure_store.storage.keyring import read_master_key
+from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 
 
 @click.command(
@@ -40,7 +42,8 @@ def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> 
     """Create or verify a backup.
 
     A backup is a consistent, encrypted copy of a node's store in a single file. The node may be
-    running. Every row is verified before the file gets its final name.
+    running. Every row is verified before the file gets its final name. If --data_dir is a
+    damaged-N directory, unreadable keys are reported and left out.
 
     Restoring requires the master key that was in use when the backup was created. Keep that key in
     a separate place.
@@ -116,6 +119,7 @@ def _create_backup(node: NodeOptions, out: str) -> None:
     def attempt() -> Manifest | BackupError:
         data_dir, keyring = node.open()  # Each attempt needs the current keys.
         identity = stored_identity(data_dir)
+        is_set_aside = identity is None and data_dir.resolve().name.startswith(SET_ASIDE_PREFIX)
         try:
             return create(
                 data_dir,
@@ -123,6 +127,7 @@ def _create_backup(node: NodeOptions, out: str) -> None:
                 expand_path(out),
                 node=identity.node_id if identity else "",
                 made_at=datetime.now(UTC).isoformat(timespec="seconds"),
+                on_salvage=_report_salvage if is_set_aside else None,
             )
         except BackupError as e:
             return e
@@ -137,6 +142,15 @@ def _create_backup(node: NodeOptions, out: str) -> None:
         f"wrote {out}: {manifest.keys} keys, cluster {manifest.cluster_id}, "
         f"epoch {manifest.epoch}, record {manifest.seq}, audit entry {manifest.audit_seq}"
     )
+
+
+def _report_salvage(losses: list[str]) -> None:
+    warn(
+        "warning: the database is damaged. The backup has only its readable keys and policies, "
+        "which may be outdated, and no tokens or secret IDs"
+    )
+    for loss in losses:
+        warn(f"warning: {loss}")
 
 
 def _verify_backup(node: NodeOptions, path: str) -> None:

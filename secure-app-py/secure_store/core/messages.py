@@ -107,6 +107,7 @@ class SnapshotBegin(msgspec.Struct, frozen=True, tag="snapshot_begin"):
 
     position: Position
     set_aside: bool  # The replica's log may have diverged, so it must quarantine its data.
+    size_bytes: Seq = 0  # The space that the data takes on the primary. Earlier releases omit it.
 
 
 class SnapshotRows(msgspec.Struct, frozen=True, tag="snapshot_rows"):

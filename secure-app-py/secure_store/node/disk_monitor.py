@@ -98,6 +98,8 @@ class DiskMonitor:
             self._next_marker_sync_ms = now_ms + MARKER_SYNC_INTERVAL_MS
             # A node without a link commits nothing, so only this shows that its disk has recovered.
             writer.sync_marker(even_if_unchanged=self._sync_delay_ms > 0)
+        if state.session is None or state.session.phase is not Phase.INSTALLING:
+            writer.discard_staged_rows()
         has_spare_space = self._writes.has_spare_space()
         writer.release_space(is_space_low=not has_spare_space)
         # Until a primary has shown that it has all of this node's records, the damaged copy is
@@ -212,10 +214,15 @@ class DiskMonitor:
     def problem(self) -> str | None:
         """Return a description of the disk's problem that reveals no key, or None."""
         state = self._engine.state
+        if shortage := self._writes.copy_shortage():
+            return shortage
         if state.desired.repair is not None:
             peer_id, target_seq = state.desired.peer_id, state.desired.first_copy_seq
             if state.session is None:
-                return f"Repairing store.db: waiting for {peer_id}, which has the intact copy."
+                return (
+                    f"Repairing store.db: waiting for {peer_id}. If that node is lost or is being "
+                    "repaired too, see 'Damaged files' in docs/operating.md."
+                )
             if state.session.phase is Phase.INSTALLING:
                 return (
                     f"Repairing store.db: {state.session.rows_staged} rows copied from {peer_id}."

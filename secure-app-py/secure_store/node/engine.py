@@ -83,6 +83,9 @@ T = TypeVar("T")
 TICK_INTERVAL_S = 0.05
 CLASSROOM_DELAY_S = 0.3  # Per message. A round trip stays below REPLICA_WAIT_MS.
 SNAPSHOT_RETRY_S = 30.0  # The pause after damaged data has interrupted a snapshot.
+# An empty replica receives a snapshot instead of a larger log. It would have to store each value
+# twice, including the destroyed ones, and could not check its space in advance.
+MAX_FIRST_COPY_LOG_BYTES = 4 << 20
 HALTED = "This node has halted"
 
 
@@ -109,6 +112,9 @@ class EngineOwner(Protocol):
 
     def check_disk(self, now_ms: int) -> DiskCondition:
         """Return the condition of the disk. This is called before each tick."""
+
+    def admit_snapshot(self, size_bytes: int) -> bool:
+        """Return whether the disk has space for a snapshot of this size."""
 
     def report_read_error(self, error: Exception) -> bool:
         """Record the damage that an error of a read shows. Return False if it shows none."""
@@ -268,6 +274,11 @@ class Engine:
         for message in messages:
             if isinstance(message, AuditCheckpoint):
                 self._node.checkpoints.on_checkpoint(message)
+            elif isinstance(message, SnapshotBegin) and not self._node.admit_snapshot(
+                message.size_bytes
+            ):
+                self.links.close(link, DISK_FULL)
+                break
             else:
                 self._events.append(Received(link, message, monotonic_ms()))
         self._drain()
@@ -373,7 +384,9 @@ class Engine:
             self.links.close(link, reason)
         for fetch in effects.fetch:
             read = partial(self._reader.read_log, fetch.after_seq, BATCH_RECORDS, BATCH_BYTES)
-            records = self._read_unless_damaged(read)
+            is_too_large = fetch.after_seq == 0 and self.writer.log_bytes > MAX_FIRST_COPY_LOG_BYTES
+            is_skipped = is_too_large and self.state.is_primary
+            records = None if is_skipped else self._read_unless_damaged(read)
             if records is not None:
                 records = tuple(r for r in records if r.seq <= fetch.up_to_seq)
             self._events.append(Fetched(fetch.link, fetch.after_seq, records, monotonic_ms()))
@@ -530,7 +543,8 @@ class Engine:
             position = await self._loop.run_in_executor(None, _begin_snapshot, database)
             if position.seq < applied_seq:  # An older file matches its own integrity summary.
                 raise CorruptDataError(f"the tables have reverted to record {position.seq}")
-            self.links.send(request.link, SnapshotBegin(position, request.set_aside))
+            size_bytes = await self._loop.run_in_executor(None, database.snapshot_bytes)
+            self.links.send(request.link, SnapshotBegin(position, request.set_aside, size_bytes))
             rows = database.snapshot_rows()
             count = 0
             while page := await self._loop.run_in_executor(None, _next_page, rows):

@@ -247,6 +247,10 @@ class StoreNode:
         """Return the condition of the disk."""
         return self.disk.check(now_ms)
 
+    def admit_snapshot(self, size_bytes: int) -> bool:
+        """Return whether the disk has space for a snapshot of this size."""
+        return self.writes.admit_snapshot(size_bytes)
+
     def report_read_error(self, error: Exception) -> bool:
         """Record the damage that an error of a read shows. Return False if it shows none."""
         return self.disk.report_error(error)

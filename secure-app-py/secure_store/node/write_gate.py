@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import time
+from math import ceil, inf
 from pathlib import Path
 
 from secure_store.core import plan
@@ -12,6 +14,10 @@ from secure_store.node.engine import Engine
 from secure_store.node.routing import Routing
 from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.disk_reserve import DiskReserve
+
+log = logging.getLogger(__name__)
+
+COPY_RETRY_S = 10.0  # The primary's data may shrink, so a snapshot that was too large is retried.
 
 
 class WriteGate:
@@ -26,6 +32,9 @@ class WriteGate:
         self._audit = audit
         self._metrics = metrics
         self._disk_reserve = DiskReserve(data_dir)
+        # The space that the latest rejected snapshot needs, and when to let the primary try again.
+        self._copy_bytes = 0
+        self._copy_retry_at_s = -inf
 
     async def write(self, write: plan.Write) -> plan.WriteResult:
         """Perform a write, and wait until it is decided and its audit entry is written."""
@@ -88,4 +97,37 @@ class WriteGate:
 
     def is_full_replica(self) -> bool:
         """Return whether this node is a replica that has run out of disk space."""
-        return not self._routing.accepts_writes() and self.is_disk_full()
+        if self._routing.accepts_writes():
+            return False
+        return self.is_disk_full() or (
+            time.monotonic() < self._copy_retry_at_s and self._missing_copy_bytes() > 0
+        )
+
+    def admit_snapshot(self, size_bytes: int) -> bool:
+        """Return whether a snapshot fits. Otherwise this replica counts as full for a while."""
+        was_short = bool(self.copy_shortage())
+        # During the installation, the write-ahead log holds a second copy.
+        self._copy_bytes = 2 * size_bytes
+        if not (shortage := self.copy_shortage()):
+            self._copy_bytes = 0
+            return True
+        if not was_short:
+            log.error("%s", shortage)
+        self._copy_retry_at_s = time.monotonic() + COPY_RETRY_S
+        return False
+
+    def copy_shortage(self) -> str | None:
+        """Return a description of the space that a rejected snapshot still lacks, or None."""
+        if self._routing.accepts_writes() or (missing_bytes := self._missing_copy_bytes()) <= 0:
+            return None
+        return (
+            f"The disk is too full to copy the data of {self._routing.peer_id}: free another "
+            f"{ceil(missing_bytes / (1 << 20))} MiB here, or destroy values on that node."
+        )
+
+    def _missing_copy_bytes(self) -> float:
+        if not self._copy_bytes:
+            return 0
+        self.is_disk_full()  # Measure the free space again.
+        reusable_bytes = min(self._engine.writer.unused_bytes, self._copy_bytes // 2)
+        return self._copy_bytes - reusable_bytes - self._disk_reserve.usable_bytes

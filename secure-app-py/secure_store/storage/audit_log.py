@@ -45,7 +45,7 @@ from secure_store.storage.keyring import Keyring
 WATCHDOG_INTERVAL_S = 0.1
 MAX_UNWRITTEN_ENTRIES = 50_000
 MAX_BACKLOG_BYTES = 16 << 20
-MAX_STALLED_CHECKS = 7  # The disk counts as hung after this many checks without progress.
+MAX_STALLED_CHECKS = 10  # The disk counts as hung after this many checks without progress.
 COPY_BATCH_LINES = 10_000
 # After entries were lost, skip more sequence numbers than can be used between two saved watermarks
 # (see node/audit_outbox.py), so that no signed number is reused.
@@ -194,7 +194,7 @@ class AuditLog:
     def unavailable_reason(self) -> str | None:
         """Return the reason why requests must be rejected now, or None.
 
-        A disk counts as hung after 0.7 s without progress. That time is measured in watchdog
+        A disk counts as hung after about 1 s without progress. That time is measured in watchdog
         checks, so a suspended process does not blame the disk.
         """
         if self._failure is not None:

@@ -22,6 +22,7 @@ import os
 import shutil
 import sqlite3
 import sys
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import BinaryIO
@@ -35,9 +36,11 @@ from secure_store.core.internal_keys import FIRST_VALID_KEY
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.messages import Role
 from secure_store.storage.audit_files import read_tail
+from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.data_dir import RESTORE_TEMP_DIR, Identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.salvage import salvage
 from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.system.files import (
     create_directory,
@@ -88,10 +91,19 @@ class BackupError(Exception):
 # Creating a backup
 
 
-def create(data_dir: Path, keyring: Keyring, out: Path, *, node: str, made_at: str) -> Manifest:
+def create(
+    data_dir: Path,
+    keyring: Keyring,
+    out: Path,
+    *,
+    node: str,
+    made_at: str,
+    on_salvage: Callable[[list[str]], None] | None = None,
+) -> Manifest:
     """Atomically write a backup of `data_dir` to the new file `out`, with mode 0600.
 
-    The node may be running.
+    The node may be running. With `on_salvage`, a corrupt store is salvaged instead of rejected, and
+    that function receives the known losses.
 
     Raises:
         BackupError: The store is corrupt or empty, or the file cannot be written.
@@ -101,7 +113,12 @@ def create(data_dir: Path, keyring: Keyring, out: Path, *, node: str, made_at: s
     database_copy = out.with_name(f".{out.name}.{os.getpid()}.db")
     temp_path = out.with_name(f".{out.name}.{os.getpid()}.new")
     try:
-        manifest, keyring_file = _copy_database(
+        with closing(Database(data_dir / "store.db", keyring)) as source:
+            if on_salvage is None or _is_intact(source):
+                source.copy_to(database_copy)
+            else:
+                on_salvage(salvage(source, database_copy))
+        manifest, keyring_file = _describe_copy(
             data_dir, keyring, database_copy, node=node, made_at=made_at
         )
         fd = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -140,12 +157,22 @@ def create(data_dir: Path, keyring: Keyring, out: Path, *, node: str, made_at: s
     return manifest
 
 
-def _copy_database(
+def _is_intact(database: Database) -> bool:
+    database.begin_read()
+    try:
+        return not list(database.inspect())
+    except DATABASE_ERRORS as e:
+        if not (is_damage_error(e) or isinstance(e, UnicodeDecodeError)):
+            raise
+        return False
+    finally:
+        database.rollback()
+
+
+def _describe_copy(
     data_dir: Path, keyring: Keyring, database_copy: Path, *, node: str, made_at: str
 ) -> tuple[Manifest, bytes]:
-    """Copy and verify the database. Return the manifest and the contents of the keyring file."""
-    with closing(Database(data_dir / "store.db", keyring)) as source:
-        source.copy_to(database_copy)
+    """Verify the database's copy. Return the manifest and the contents of the keyring file."""
     # Read the keyring after the copy, so that it includes any key added in between. If a rotation
     # has just retired a key that the copy needs, the inspection below fails.
     keyring_file = (data_dir / "keyring.json").read_bytes()

@@ -18,6 +18,7 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import EMPTY_LOG, Position, Record, follows
 from secure_store.storage.connection import (
     HEADER_SQL,
+    PAGE_BYTES,
     ROW_HASH_BYTES,
     SUMMARY_ROW,
     due_row_id,
@@ -36,6 +37,7 @@ from secure_store.vendor.nodekit.system.files import replace, sync, sync_directo
 
 _WATERMARK_ROW = "told"  # The name of the audit watermark in the `meta` table.
 _INDEX_PAGE_ROWS = 4096
+_INSTALL_PAGE_ROWS = 64
 _decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_watermark = msgspec.msgpack.Decoder(AuditWatermark).decode
 _decode_durable = msgspec.msgpack.Decoder(DurableState).decode
@@ -285,6 +287,15 @@ class Database(StateTables):
             plaintext = self.keyring.decrypt(named_row_aad("remembered", name), ciphertext)
             yield encode(SnapshotRow("remembered", name, expires_ms, plaintext))
 
+    def snapshot_bytes(self) -> int:
+        """Estimate the space that the state tables take."""
+        (pages,) = self.db.execute("PRAGMA page_count").fetchone()
+        return max(0, int(pages) * PAGE_BYTES - self.unused_bytes() - self.log_size()[2])
+
+    def has_staged_rows(self) -> bool:
+        """Return whether part of a snapshot is stored."""
+        return self.db.execute("SELECT 1 FROM staged LIMIT 1").fetchone() is not None
+
     def stage(self, rows: tuple[bytes, ...], *, first: bool) -> None:
         """Store rows of an incoming snapshot. If `first`, discard previously staged rows."""
         if first:
@@ -300,9 +311,12 @@ class Database(StateTables):
         for table in STATE_TABLES:
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constant
         self.reset_summary()
-        for (ciphertext,) in self.db.execute("SELECT sealed FROM staged ORDER BY id").fetchall():
-            self.install_row(_decode_row(self.keyring.decrypt(b"staged", ciphertext)))
-        self.db.execute("DELETE FROM staged")
+        # Delete the staged rows first, so that the installed ones reuse their pages.
+        sql = "SELECT id, sealed FROM staged ORDER BY id LIMIT ?"
+        while rows := self.db.execute(sql, (_INSTALL_PAGE_ROWS,)).fetchall():
+            self.db.execute("DELETE FROM staged WHERE id <= ?", (rows[-1][0],))
+            for _, ciphertext in rows:
+                self.install_row(_decode_row(self.keyring.decrypt(b"staged", ciphertext)))
         self.put_meta("applied", encode(position))
         self.track_log_cleared(position)
         self.save_watermark(AuditWatermark(position.seq, self.load_watermark().line))

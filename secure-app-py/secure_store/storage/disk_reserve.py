@@ -27,6 +27,7 @@ class DiskReserve:
 
     Attributes:
         has_spare_space: Whether the latest check found clearly more than a primary's reserve.
+        usable_bytes: The free space beyond the reserve at the latest check, which may be negative.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -34,6 +35,7 @@ class DiskReserve:
         self._checked_at_s = -inf
         self._is_full = False
         self.has_spare_space = True
+        self.usable_bytes = inf
 
     def is_full(self, now_s: float, *, is_primary: bool, reusable_bytes: int = 0) -> bool:
         """Return whether free space is below the reserve. The result is cached briefly.
@@ -53,6 +55,7 @@ class DiskReserve:
             log.debug("cannot determine the free space in %s: %s", self._directory, e)
             return
         reserve = min(RESERVE_BYTES, total // 4)
+        self.usable_bytes = free - reserve_fraction * reserve
         if free >= reserve // 4:
             free += reusable_bytes
         was_full = self._is_full

@@ -125,6 +125,10 @@ class Writer:
         # The last records that were passed to `persist` and to `apply`. A snapshot resets both.
         self._appended_seq = database.last().seq
         self._decided_seq = database.applied().seq
+        # Whether rows of an unfinished snapshot are stored or queued, and how many snapshots have
+        # begun.
+        self._has_staged_rows = database.has_staged_rows()
+        self._snapshots_begun = 0
         # The next inline commit and its size.
         self._inline_ops: list[PersistOp] = []
         self._inline_bytes = 0
@@ -178,6 +182,10 @@ class Writer:
                 self._appended_seq = seqs[1]
             elif isinstance(op, InstallSnapshot):
                 self._appended_seq = self._decided_seq = op.begin.position.seq
+                self._has_staged_rows = False
+            elif isinstance(op, StageRows):
+                self._has_staged_rows = True
+                self._snapshots_begun += op.first
             self._inline_bytes += _payload_size(op)
         is_first = not self._inline_ops
         self._inline_ops.extend(ops)
@@ -238,6 +246,22 @@ class Writer:
         is_shrinkable = self._unused_bytes > (0 if is_space_low else MAX_UNUSED_BYTES)
         if (self._can_shrink and is_shrinkable) or (is_space_low and self._trim_limit()):
             self._submit_upkeep(self._release_space)
+
+    def discard_staged_rows(self) -> None:
+        """Delete the rows of a snapshot whose transfer has failed, if there are any."""
+        if self._has_staged_rows:
+            self._has_staged_rows = False
+            self._submit(partial(self._delete_staged_rows, self._snapshots_begun))
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the replication log."""
+        return self._log_bytes
+
+    @property
+    def unused_bytes(self) -> int:
+        """The space within the database file that new rows will reuse."""
+        return self._unused_bytes
 
     @property
     def applied_seq(self) -> int:
@@ -415,9 +439,7 @@ class Writer:
                     if isinstance(op, InstallSnapshot):
                         self._retry_until_space(partial(self._quarantine, op.begin), is_long=True)
                 if ops:
-                    is_long = any(isinstance(op, StageRows | InstallSnapshot) for op in ops)
-                    self._retry_until_space(partial(self._write, ops), is_long=is_long)
-                    self._retry_until_space(partial(self._update_marker, ops))
+                    self._write_in_parts(ops)
                     # If there are no tasks, report the commit and the submissions in one callback.
                     reported = 0 if tasks else submissions
                     self._call_on_loop(
@@ -441,6 +463,28 @@ class Writer:
                 self._apply_batch()
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._call_on_loop(self._fail, e)
+
+    def _write_in_parts(self, ops: Sequence[PersistOp]) -> None:
+        """Commit the operations. A snapshot's rows are checkpointed as they are written.
+
+        In one transaction, the write-ahead log would hold another copy of all rows that are queued.
+        """
+        start = 0
+        for end, op in enumerate(ops, 1):
+            if isinstance(op, StageRows) or end == len(ops):
+                part, start = ops[start:end], end
+                is_long = any(isinstance(op, StageRows | InstallSnapshot) for op in part)
+                self._retry_until_space(partial(self._write, part), is_long=is_long)
+                self._retry_until_space(partial(self._update_marker, part))
+            if isinstance(op, StageRows):
+                self._retry_until_space(self._database.checkpoint, is_long=True)
+
+    def _delete_staged_rows(self, snapshots_begun: int) -> None:
+        # The thread runs operations before tasks, so a new snapshot may have overtaken this one.
+        if snapshots_begun == self._snapshots_begun:
+            with self._database.transaction(fsync=False):
+                self._database.stage((), first=True)
+            self._unused_bytes = self._database.unused_bytes()
 
     def _retry_until_space(self, work: Callable[[], None], *, is_long: bool = False) -> None:
         """Run `work`, retrying while the disk is full. Raise `OSError` if the node stops first.
@@ -565,10 +609,10 @@ class Writer:
                 self._database.save_state(state)
             case StageRows(_, rows, first):
                 self._database.stage(rows, first=first)
-                self._wal_bytes_left -= sum(map(len, rows))
             case InstallSnapshot(_, begin, state):
                 self._database.install(begin.position, state)
                 self._log_first, self._log_count, self._log_bytes = 0, 0, 0
+                self._unused_bytes = self._database.unused_bytes()
                 self._wal_bytes_left = -1  # Force a checkpoint.
 
     def _commit_watermark(self) -> None:

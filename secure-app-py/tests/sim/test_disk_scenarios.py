@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from secure_store.node import disk_monitor
+from secure_store.node import disk_monitor, engine
 from secure_store.storage import connection, repair, writer
 from secure_store.storage.keyring import Keyring, read_master_key
 from secure_store.transport.link import ReplicationLinks
@@ -143,6 +143,15 @@ async def test_uniformly_slow_disks_cause_no_failover(pair: SimulatedPair, sync_
     assert (await pair.status(pair.a))["epoch"] == 1
 
 
+@simulated(has_witness=True)
+async def test_syncs_below_the_threshold_do_not_fail_the_audit_log(pair: SimulatedPair) -> None:
+    for host in pair.hosts:
+        host.sync_s = 0.7
+    for _ in range(8):
+        assert (await pair.get(pair.a, "/get?key=k")).status == 404
+        await asyncio.sleep(0.45)
+
+
 @pytest.fixture
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the writer's limits down to a disk of 4 MiB."""
@@ -181,6 +190,56 @@ async def test_destroying_values_frees_full_disks(pair: SimulatedPair, can_shrin
     assert not can_shrink or all(node.free_bytes() > 2 << 20 for node in pair.nodes)
     assert await fill() >= stored_count * 0.8
     assert (await pair.status(a))["epoch"] == 1
+
+
+@pytest.mark.usefixtures("small_limits")
+@pytest.mark.parametrize("remedy", ["free space", "destroy values"])
+@simulated()
+async def test_copy_waits_for_the_space_that_it_reports(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, remedy: str
+) -> None:
+    a, b = pair.nodes
+    pair.expected_errors += ["database missing", "too full to copy"]
+    monkeypatch.setattr(engine, "MAX_FIRST_COPY_LOG_BYTES", 1 << 20)
+    for number in range(20):
+        assert (await pair.set(a, f"k{number}", "x" * 100_000)).status == 200
+    await asyncio.sleep(0.6)
+    await pair.stop(b)
+    (b.directory / "store.db").unlink()
+    b.capacity_bytes = 4 << 20
+    b.start()
+    await pair.until(lambda: b.has_logged("free another 1 MiB here"))
+    assert "free another 1 MiB" in (await pair.status(b))["disk_problem"]
+    assert b.free_bytes() > 3 << 20
+    assert not list(b.directory.glob("damaged-*")), "there was nothing to set aside"
+    if remedy == "free space":
+        b.capacity_bytes += 1 << 20
+    else:
+        for number in range(10):
+            assert (await pair.request(a, "POST", "/destroy", {"key": f"k{number}"})).status == 200
+    await pair.until_ready()
+    assert await pair.read(b, "k19") == "x" * 100_000
+    assert (await pair.status(b))["disk_problem"] is None
+
+
+@simulated()
+async def test_partial_copy_is_removed(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = pair.nodes
+    monkeypatch.setattr(engine, "MAX_FIRST_COPY_LOG_BYTES", 0)
+    monkeypatch.setattr(ReplicationLinks, "drained", lambda *_: asyncio.sleep(2, True))
+    await write_secrets(pair)
+    await asyncio.sleep(0.6)
+    b.erase()
+    pair.remove_anchors(a)
+    pair.expected_errors.append("audit")
+    b.start()
+    await pair.until_listening(b)
+    with closing(sqlite3.connect(b.directory / "store.db")) as database:
+        await pair.until(lambda: database.execute("SELECT id FROM staged").fetchall())
+        a.kill()
+        await pair.until(lambda: not database.execute("SELECT id FROM staged").fetchall())
 
 
 # Lost commits
@@ -286,6 +345,36 @@ async def test_set_aside_database_can_be_salvaged_if_the_peer_is_lost(pair: Simu
     pair.assign_flags(primary=b)
     await pair.start()
     assert await pair.read(pair.a, "k8") == 8
+
+
+@simulated()
+async def test_two_repairing_nodes_can_be_salvaged(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("store.db is damaged")
+    await write_secrets(pair)
+    await asyncio.sleep(0.6)
+    assert (await pair.set(a, "unapplied", 1)).status == 200
+    for node in pair.nodes:
+        node.kill()
+    for node in pair.nodes:
+        damage_value(node, "k5")
+        with closing(sqlite3.connect(node.directory / "store.db", isolation_level=None)) as db:
+            db.execute("UPDATE keys SET key = 'j3' WHERE key = 'k3'")
+        node.start()
+    for node in pair.nodes:
+        await until_problem(pair, node, "is being repaired too")
+    flags = f"--data_dir={b.directory / 'damaged-1'}", "--master_key_file=master.key"
+    result = run_command(b.files, "backup", "--out=backup", *flags)
+    assert "the key 'k3' is unreadable" in result.stderr
+    assert "version 1 of the key 'k5' is unreadable" in result.stderr
+    assert "ok: 10 keys, " in run_command(b.files, "backup", "--verify=backup", flags[1]).stdout
+    assert [path.name for path in b.files.glob("*backup*")] == ["backup"]
+    a.erase()
+    b.erase()
+    assert pair.run_command(b, "restore", "--from=backup").returncode == 0
+    pair.assign_flags(primary=b)
+    await pair.start()
+    assert [await pair.read(a, key) for key in ("k4", "unapplied")] == [4, 1]
 
 
 # Damage while the node runs

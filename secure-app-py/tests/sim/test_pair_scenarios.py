@@ -296,7 +296,7 @@ async def test_replaced_peer_is_anchored_once_the_old_anchors_are_gone(pair: Sim
     )
 
 
-@pytest.mark.parametrize(("fault", "limit_s"), [("fails", 0.11), ("hangs", 0.71)])
+@pytest.mark.parametrize(("fault", "limit_s"), [("fails", 0.11), ("hangs", 1.01)])
 @simulated()
 async def test_requests_are_rejected_while_audit_log_is_unwritable(
     pair: SimulatedPair, fault: str, limit_s: float
