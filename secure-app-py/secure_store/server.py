@@ -169,6 +169,7 @@ def load_state(
     """
     try:
         database.force_sync()
+        database.discard_partial_copy()
         database.row_index = database.build_row_index()
         applied = database.applied()
         agreed_ms = database.agreed_ms(wall_ms())

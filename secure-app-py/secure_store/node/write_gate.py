@@ -106,8 +106,8 @@ class WriteGate:
     def admit_snapshot(self, size_bytes: int) -> bool:
         """Return whether a snapshot fits. Otherwise this replica counts as full for a while."""
         was_short = bool(self.copy_shortage())
-        # During the installation, the write-ahead log holds a second copy.
-        self._copy_bytes = 2 * size_bytes
+        # Existing data is replaced in one transaction, so the write-ahead log holds a second copy.
+        self._copy_bytes = size_bytes * (2 if self._engine.state.last.seq else 1)
         if not (shortage := self.copy_shortage()):
             self._copy_bytes = 0
             return True

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -37,7 +38,7 @@ from secure_store.vendor.nodekit.system.files import replace, sync, sync_directo
 
 _WATERMARK_ROW = "told"  # The name of the audit watermark in the `meta` table.
 _INDEX_PAGE_ROWS = 4096
-_INSTALL_PAGE_ROWS = 64
+_MOVE_BYTES = 1 << 20
 _decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_watermark = msgspec.msgpack.Decoder(AuditWatermark).decode
 _decode_durable = msgspec.msgpack.Decoder(DurableState).decode
@@ -305,18 +306,42 @@ class Database(StateTables):
             [(self.keyring.encrypt(b"staged", row),) for row in rows],
         )
 
-    def install(self, position: Position, state: DurableState) -> None:
-        """Replace the log and the state tables with the staged snapshot, taken at `position`."""
-        self.db.execute("DELETE FROM log")
+    def move_staged_rows(self) -> bool:
+        """Move about 1 MiB of staged rows into the state tables. Return False if none is left.
+
+        A database without records may commit between the calls, so that the write-ahead log does
+        not have to hold the whole snapshot. `discard_partial_copy` undoes that after a crash.
+        """
+        rows: list[tuple[int, bytes]] = []
+        size = 0
+        with closing(self.db.execute("SELECT id, sealed FROM staged ORDER BY id")) as cursor:
+            while size < _MOVE_BYTES and (row := cursor.fetchone()):
+                rows.append(row)
+                size += len(row[1])
+        if rows:  # Delete them first, so that the installed rows reuse their pages.
+            self.db.execute("DELETE FROM staged WHERE id <= ?", (rows[-1][0],))
+        for _, ciphertext in rows:
+            self.install_row(_decode_row(self.keyring.decrypt(b"staged", ciphertext)))
+        return bool(rows)
+
+    def discard_partial_copy(self) -> None:
+        """Empty the state tables if the database has no records. Call this at startup."""
+        if self.token_key() is not None and not self.last().seq:  # A snapshot starts with that key.
+            with self.transaction():
+                self._clear_tables()
+
+    def _clear_tables(self) -> None:
         for table in STATE_TABLES:
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constant
         self.reset_summary()
-        # Delete the staged rows first, so that the installed ones reuse their pages.
-        sql = "SELECT id, sealed FROM staged ORDER BY id LIMIT ?"
-        while rows := self.db.execute(sql, (_INSTALL_PAGE_ROWS,)).fetchall():
-            self.db.execute("DELETE FROM staged WHERE id <= ?", (rows[-1][0],))
-            for _, ciphertext in rows:
-                self.install_row(_decode_row(self.keyring.decrypt(b"staged", ciphertext)))
+
+    def install(self, position: Position, state: DurableState) -> None:
+        """Replace the log and the state tables with the staged snapshot, taken at `position`."""
+        if self.last().seq:  # Otherwise the tables contain only rows of this snapshot.
+            self.db.execute("DELETE FROM log")
+            self._clear_tables()
+        while self.move_staged_rows():
+            pass
         self.put_meta("applied", encode(position))
         self.track_log_cleared(position)
         self.save_watermark(AuditWatermark(position.seq, self.load_watermark().line))

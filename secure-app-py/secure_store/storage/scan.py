@@ -74,7 +74,8 @@ class Scan:
 
     def _look_up_keys(self, database: Database, rows_left: int, bytes_left: int) -> None:
         """Read the next keys as a request would, which reveals missing and outdated rows."""
-        page = database.keys_from(self._next_key, BATCH_ROWS)
+        # Before the first record, any rows belong to a snapshot that is being installed.
+        page = database.keys_from(self._next_key, BATCH_ROWS) if database.applied().seq else []
         for key, state in page:
             for version in state.versions:
                 text = b"" if version.destroyed else database.value(key, version.number)

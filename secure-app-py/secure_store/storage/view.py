@@ -231,11 +231,15 @@ class StoreView:
         if text is None and (state := self.state(key)) is not None:
             metadata = state.find(version)
             if metadata is not None and not metadata.destroyed and not self._awaits_reset():
-                raise kv.CorruptDataError(f"version {version} of the key {key!r} is missing")
+                # The installation of a snapshot may have finished since the first attempt.
+                if (text := self._database.value(key, version)) is None:
+                    raise kv.CorruptDataError(f"version {version} of the key {key!r} is missing")
         return text
 
     def _awaits_reset(self) -> bool:
         """Return whether a snapshot may have replaced the tables under the overlays."""
+        if not self._database.applied().seq:
+            return True  # Any rows belong to a first snapshot that is being installed.
         index = self._database.row_index
         return index is not None and (
             index.is_replacing or index.replacements != self._replacements

@@ -471,6 +471,10 @@ class Writer:
         """
         start = 0
         for end, op in enumerate(ops, 1):
+            # Every installation follows a `StageRows`, so all earlier records are committed.
+            if isinstance(op, InstallSnapshot) and not self._database.last().seq:
+                while self._database.has_staged_rows():
+                    self._retry_until_space(self._move_staged_rows, is_long=True)
             if isinstance(op, StageRows) or end == len(ops):
                 part, start = ops[start:end], end
                 is_long = any(isinstance(op, StageRows | InstallSnapshot) for op in part)
@@ -478,6 +482,11 @@ class Writer:
                 self._retry_until_space(partial(self._update_marker, part))
             if isinstance(op, StageRows):
                 self._retry_until_space(self._database.checkpoint, is_long=True)
+
+    def _move_staged_rows(self) -> None:
+        with self._database.transaction(fsync=False):
+            self._database.move_staged_rows()
+        self._database.checkpoint()
 
     def _delete_staged_rows(self, snapshots_begun: int) -> None:
         # The thread runs operations before tasks, so a new snapshot may have overtaken this one.

@@ -19,6 +19,7 @@ import pytest
 
 from secure_store.node import disk_monitor, engine
 from secure_store.storage import connection, repair, writer
+from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, read_master_key
 from secure_store.transport.link import ReplicationLinks
 from store_support.cluster import run_command
@@ -206,11 +207,11 @@ async def test_copy_waits_for_the_space_that_it_reports(
     await asyncio.sleep(0.6)
     await pair.stop(b)
     (b.directory / "store.db").unlink()
-    b.capacity_bytes = 4 << 20
+    b.capacity_bytes = 2 << 20
     b.start()
     await pair.until(lambda: b.has_logged("free another 1 MiB here"))
     assert "free another 1 MiB" in (await pair.status(b))["disk_problem"]
-    assert b.free_bytes() > 3 << 20
+    assert b.free_bytes() > 1 << 20
     assert not list(b.directory.glob("damaged-*")), "there was nothing to set aside"
     if remedy == "free space":
         b.capacity_bytes += 1 << 20
@@ -220,6 +221,28 @@ async def test_copy_waits_for_the_space_that_it_reports(
     await pair.until_ready()
     assert await pair.read(b, "k19") == "x" * 100_000
     assert (await pair.status(b))["disk_problem"] is None
+
+
+@simulated()
+async def test_crash_during_first_installation_leaves_no_rows(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("database missing")
+    await write_secrets(pair)
+    await asyncio.sleep(0.6)
+    await pair.stop(b)
+    (b.directory / "store.db").unlink()
+    monkeypatch.setattr(engine, "MAX_FIRST_COPY_LOG_BYTES", 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "install", lambda *_: b.kill())
+        b.start()
+        await pair.until_stopped(b)
+    assert (await pair.request(a, "POST", "/destroy", {"key": "k3"})).status == 200
+    await pair.start()
+    assert (await pair.get(b, "/get?key=k3")).status == 404
+    assert await pair.read(b, "k4") == 4
+    assert not b.has_logged("is damaged")
 
 
 @simulated()
