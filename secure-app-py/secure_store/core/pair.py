@@ -400,7 +400,7 @@ class PairState:
     def replica_wait_ms(self) -> int:
         """How long a write waits for the replica.
 
-        An empty replica gets a snapshot only if the log has outgrown its limit. Such a copy takes
+        An empty replica gets a snapshot only if the log is large or was trimmed. Such a copy takes
         seconds, so a primary that may continue alone does not wait for it.
         """
         session = self.session

@@ -384,8 +384,7 @@ class Engine:
             self.links.close(link, reason)
         for fetch in effects.fetch:
             read = partial(self._reader.read_log, fetch.after_seq, BATCH_RECORDS, BATCH_BYTES)
-            is_too_large = fetch.after_seq == 0 and self.writer.log_bytes > MAX_FIRST_COPY_LOG_BYTES
-            is_skipped = is_too_large and self.state.is_primary
+            is_skipped = fetch.after_seq == 0 and self._prefers_snapshot()
             records = None if is_skipped else self._read_unless_damaged(read)
             if records is not None:
                 records = tuple(r for r in records if r.seq <= fetch.up_to_seq)
@@ -403,6 +402,11 @@ class Engine:
         self.pending.resolve(effects, audit_seqs)
         for event, details in effects.notes:
             self._node.report_event(event, details)
+
+    def _prefers_snapshot(self) -> bool:
+        """Return whether an empty replica should receive a snapshot instead of the whole log."""
+        is_large = self.writer.log_bytes > MAX_FIRST_COPY_LOG_BYTES
+        return self.state.is_primary and is_large and self.writer.applied_seq > 0
 
     def _read_unless_damaged(self, read: Callable[[], T]) -> T | None:
         """Read from the log. A damaged record counts as trimmed, so the peer gets a snapshot."""

@@ -7,34 +7,42 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_right
+from collections.abc import Iterable
 
 MEMBER_BYTES = 10
-MAX_BLOCK_BYTES = 4096
+MAX_BLOCK_BYTES = 2048
 _BUCKETS = 1 << 14
 _SEPARATOR = b"\xff"  # UTF-8 never contains this byte.
 
 
 class RandomSet:
-    """A multiset of random strings of `MEMBER_BYTES` bytes. Each member takes 8 bytes.
+    """A multiset of random byte strings, each of which takes 8 bytes.
 
-    The first two bytes select a bucket, which stores the others.
+    A member is the `MEMBER_BYTES` bytes at `offset` in the argument of a method. Its first two
+    bytes select a bucket, which stores the others.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, offset: int = 0) -> None:
         self._buckets = [bytearray() for _ in range(_BUCKETS)]
+        self._offset = offset
+        self._stored = slice(offset + 2, offset + MEMBER_BYTES)
 
-    def __contains__(self, member: bytes) -> bool:
-        return member[2:] in self._buckets[member[0] << 6 | member[1] >> 2]
+    def has(self, data: bytes) -> bool:
+        """Return whether a member is present."""
+        bucket = self._buckets[data[self._offset] << 6 | data[self._offset + 1] >> 2]
+        return bucket.find(data[self._stored]) >= 0  # `in` is slower: it first tries an integer.
 
-    def add(self, member: bytes) -> None:
+    def add(self, data: bytes) -> None:
         """Add a member."""
-        self._buckets[member[0] << 6 | member[1] >> 2] += member[2:]
+        self._buckets[data[self._offset] << 6 | data[self._offset + 1] >> 2] += data[self._stored]
 
-    def discard(self, member: bytes) -> None:
-        """Remove a member, if it is present."""
-        bucket = self._buckets[member[0] << 6 | member[1] >> 2]
-        if (offset := bucket.find(member[2:])) >= 0:
-            del bucket[offset : offset + MEMBER_BYTES - 2]
+    def discard_all(self, members: Iterable[bytes]) -> None:
+        """Remove the members that are present."""
+        buckets, offset, stored = self._buckets, self._offset, self._stored
+        for data in members:
+            bucket = buckets[data[offset] << 6 | data[offset + 1] >> 2]
+            if (start := bucket.find(data[stored])) >= 0:
+                del bucket[start : start + MEMBER_BYTES - 2]
 
 
 class NameSet:
@@ -51,7 +59,7 @@ class NameSet:
         encoded = name.encode()
         with self._lock:
             block = self._blocks[bisect_right(self._starts, encoded) - 1]
-            return _SEPARATOR + encoded + _SEPARATOR in block
+            return block.find(_SEPARATOR + encoded + _SEPARATOR) >= 0
 
     def add(self, name: str) -> None:
         """Add a name that is not in the set."""

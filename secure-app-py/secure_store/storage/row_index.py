@@ -35,10 +35,10 @@ class RowIndex:
         self.generation = 0
         self.is_replacing = False
         self.replacements = 0
-        self._nonces, self._keys, self._responses = RandomSet(), NameSet(), RandomSet()
+        self._nonces, self._keys, self._responses = RandomSet(ID_BYTES), NameSet(), RandomSet()
         # The three sets from before a snapshot, until its transaction ends.
         self._replaced: tuple[RandomSet, NameSet, RandomSet] | None = None
-        # The changes of the open transaction.
+        # The changes of the open transaction. A nonce is kept as the start of its ciphertext.
         self._added_nonces: list[bytes] = []
         self._removed_nonces: list[bytes] = []
         self._added_keys: list[str] = []
@@ -50,7 +50,7 @@ class RowIndex:
 
     def has_row(self, ciphertext: bytes) -> bool:
         """Return whether a row is current. The ciphertext's header is enough."""
-        return _has_nonce(ciphertext) and ciphertext[ID_BYTES:_NONCE_END] in self._nonces
+        return _has_nonce(ciphertext) and self._nonces.has(ciphertext)
 
     def has_key(self, key: str) -> bool:
         """Return whether a key must have a row."""
@@ -58,7 +58,7 @@ class RowIndex:
 
     def has_response(self, name: str) -> bool:
         """Return whether a cached response must have a row."""
-        return _response_member(name) in self._responses
+        return self._responses.has(_response_member(name))
 
     def is_current_page(self, rows: list[tuple[str, bytes]], start: str, limit: int) -> bool:
         """Return whether `rows` are the first `limit` rows of `keys` from `start` on."""
@@ -75,14 +75,14 @@ class RowIndex:
 
     def add_row(self, ciphertext: bytes) -> None:
         """Record a new row."""
-        if _has_nonce(ciphertext):
-            self._nonces.add(nonce := ciphertext[ID_BYTES:_NONCE_END])
-            self._added_nonces.append(nonce)
+        if ciphertext:  # A row of `due` has none.
+            self._nonces.add(ciphertext)
+            self._added_nonces.append(ciphertext[:_NONCE_END])
 
     def remove_row(self, ciphertext: bytes) -> None:
         """Record that a row was deleted or replaced."""
         if _has_nonce(ciphertext):
-            self._removed_nonces.append(ciphertext[ID_BYTES:_NONCE_END])
+            self._removed_nonces.append(ciphertext[:_NONCE_END])
 
     def add_key(self, key: str) -> None:
         """Record a new key."""
@@ -104,8 +104,8 @@ class RowIndex:
         """Record that a cached response was deleted."""
         member = _response_member(name)
         self._added_responses.discard(member)
-        if member in self._responses:
-            self._responses.discard(member)
+        if self._responses.has(member):
+            self._responses.discard_all([member])
             self._removed_responses.append(member)
 
     def remove_all(self) -> None:
@@ -114,13 +114,12 @@ class RowIndex:
         self.is_replacing = True
         self.generation += 1
         self._replaced = self._nonces, self._keys, self._responses
-        self._nonces, self._keys, self._responses = RandomSet(), NameSet(), RandomSet()
+        self._nonces, self._keys, self._responses = RandomSet(ID_BYTES), NameSet(), RandomSet()
 
     def commit(self) -> None:
         """Complete the changes after their transaction has committed."""
         self.generation += 1
-        for nonce in self._removed_nonces:
-            self._nonces.discard(nonce)
+        self._nonces.discard_all(self._removed_nonces)
         for key in self._added_keys:
             self._keys.add(key)
         for member in self._added_responses:
@@ -134,8 +133,7 @@ class RowIndex:
         if self._replaced is not None:
             self._nonces, self._keys, self._responses = self._replaced
         else:
-            for nonce in self._added_nonces:
-                self._nonces.discard(nonce)
+            self._nonces.discard_all(self._added_nonces)
             for key in self._removed_keys:
                 self._keys.add(key)
             for member in self._removed_responses:

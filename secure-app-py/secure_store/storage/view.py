@@ -232,7 +232,8 @@ class StoreView:
             metadata = state.find(version)
             if metadata is not None and not metadata.destroyed and not self._awaits_reset():
                 # The installation of a snapshot may have finished since the first attempt.
-                if (text := self._database.value(key, version)) is None:
+                text = self._database.value(key, version)
+                if text is None:
                     raise kv.CorruptDataError(f"version {version} of the key {key!r} is missing")
         return text
 

@@ -202,6 +202,9 @@ async def test_copy_waits_for_the_space_that_it_reports(
     a, b = pair.nodes
     pair.expected_errors += ["database missing", "too full to copy"]
     monkeypatch.setattr(engine, "MAX_FIRST_COPY_LOG_BYTES", 1 << 20)
+    # Each step must fit into the write-ahead log, which a real node allocates in advance.
+    monkeypatch.setattr(engine, "BATCH_BYTES", 64 << 10)
+    monkeypatch.setattr("secure_store.storage.database._MOVE_BYTES", 64 << 10)
     for number in range(20):
         assert (await pair.set(a, f"k{number}", "x" * 100_000)).status == 200
     await asyncio.sleep(0.6)
