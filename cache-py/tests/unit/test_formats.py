@@ -17,7 +17,8 @@ database with rollback markers. `snapshot.json` is the origin's content before t
 
 `checksums.tar.xz` is the first format with row checksums, `progress.bin` and mirrored JSON files.
 nodeA to nodeC had backups. `k0` to `k19` were set to 1 and saved. `k0` to `k9` were then set to 2,
-and the nodes were killed.
+and the nodes were killed. `checksum_total.tar.xz` has the same history, and its databases also
+store the sum of their checksums.
 """
 
 from __future__ import annotations
@@ -200,8 +201,9 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
     assert records_by_key == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]
 
 
-async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path) -> None:
-    with tarfile.open(FIXTURES / "checksums.tar.xz") as archive:
+@pytest.mark.parametrize("name", ["checksums", "checksum_total"])
+async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path, name: str) -> None:
+    with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     expected = {f"k{n}": Record(b"2", 2) if n < 10 else Record(b"1", 1) for n in range(20)}
     for node in ("nodeA", "nodeB", "nodeC"):
