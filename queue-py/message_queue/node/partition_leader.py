@@ -304,8 +304,8 @@ class PartitionLeader:
         response = None
         match op:
             case Transfer():
-                response = self._check_can_store() or self._inbox.accept(
-                    token, op, node.cluster_ms(), node.wall_ms()
+                response = self._inbox.accept(
+                    token, op, node.cluster_ms(), node.wall_ms(), self._check_can_store()
                 )
             case Revoke():
                 response = self._revoke(op)

@@ -3,7 +3,7 @@
 A segment that ends early, or that is missing, looks like a log to which less was written. Two small
 files therefore hold a lower bound for the size of each segment:
 
-    segments.json   The size and CRC of each segment. It is rewritten when one is closed or deleted.
+    segments.json   The size and CRC of each segment. It is rewritten when one is added or deleted.
     end             The same for the open segment. It is overwritten after each batch is stored.
 
 `end` is synced in the background, so a batch needs no second sync. After a power failure, it can
@@ -27,7 +27,7 @@ from zlib import crc32
 
 import msgspec
 
-from message_queue.storage.segments import HEADER, SegmentEnd
+from message_queue.storage.segments import SegmentEnd
 from message_queue.vendor.nodekit.formats import checked_json
 from message_queue.vendor.nodekit.system import files
 
@@ -139,7 +139,7 @@ class ExtentRecorder:
             OSError: The old list could be neither replaced nor deleted.
         """
         async with self._list_lock:
-            ends = [end for end in self._segment_ends() if end.size > len(HEADER)]
+            ends = self._segment_ends()
             listed = _SegmentList(
                 {end.segment: end.size for end in ends}, {end.segment: end.crc for end in ends}
             )

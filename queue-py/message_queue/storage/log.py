@@ -528,7 +528,6 @@ class SegmentLog(Generic[T]):
                 await self._sync_now()
             await self._file.close()
             self._file = None
-        await self._extent.record_segments()
         number = self._segment + 1
         path = segment_path(self.directory, number)
         file = await aiofiles.open(path, "wb", buffering=0, executor=self._write_thread)
@@ -545,6 +544,7 @@ class SegmentLog(Generic[T]):
         self._rotate = False
         self.sizes[number] = self._synced_size = len(HEADER)
         self.crcs[number] = crc
+        await self._extent.record_segments()
 
     async def _abandon_segment(self) -> None:
         """Truncate the open segment to its last reported byte and close it."""

@@ -180,6 +180,26 @@ def test_purge_frees_disks_that_the_queue_has_filled(
     simulate(1, tmp_path, script)
 
 
+def test_purge_frees_disks_that_pending_copies_have_filled(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        cluster.expected_errors.append("Disk full")
+        machines = cluster.running
+        for machine in machines:
+            machine.capacity_bytes = CAPACITY_BYTES
+        await cluster.call("PUT", "/queues/capped", {"max_length": 1})
+        await cluster.call("PUT", "/topics/news/subscriptions/capped", {})
+        message = {"topic": "news", "body": LARGE_BODY}
+        while (await cluster.request(machines[0], "POST", "/publish", message))[0] != 507:
+            pass
+        await asyncio.sleep(3)
+        await cluster.call("DELETE", "/queues/capped/messages")
+        await cluster.until(lambda: all(m.free_bytes() > CAPACITY_BYTES // 2 for m in machines))
+        await cluster.call("POST", "/publish", {"topic": "news", "body": "new"})
+        assert [message["body"] for message in await cluster.consume_all("capped")] == ["new"]
+
+    simulate(1, tmp_path, script)
+
+
 def test_full_follower_frees_the_acked_messages_that_it_has_missed(tmp_path: Path) -> None:
     """The backlog would fit on the follower's disk, but not next to the old one."""
 

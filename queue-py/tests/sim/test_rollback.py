@@ -30,7 +30,16 @@ def roll_back_log(machine: Machine) -> None:
     shutil.copytree(f"{machine.directory}.copy/log", machine.directory / "log")
 
 
-@pytest.mark.parametrize("restore", [roll_back, roll_back_log])
+def roll_back_segments(machine: Machine) -> None:
+    machine.kill()
+    for pattern in ("log/segment-*", "log/end"):
+        for path in machine.directory.glob(pattern):
+            path.unlink()
+        for path in Path(f"{machine.directory}.copy").glob(pattern):
+            shutil.copy(path, machine.directory / "log")
+
+
+@pytest.mark.parametrize("restore", [roll_back, roll_back_log, roll_back_segments])
 def test_copied_directory_does_not_vote(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, restore
 ) -> None:
@@ -39,6 +48,10 @@ def test_copied_directory_does_not_vote(
         await cluster.produce("jobs", "before")
         await c.stop()
         save_copy(b)
+        if restore is roll_back_segments:  # Only a copy from an earlier run lacks a whole segment.
+            await b.stop()
+            b.start()
+            await cluster.sleep(3)
         await cluster.produce("jobs", "after")
         a.kill()
         restore(b)
@@ -52,7 +65,7 @@ def test_copied_directory_does_not_vote(
         assert bodies(await cluster.consume("jobs")) == ["before", "after"]
 
     run_script(tmp_path, script)
-    assert caplog.text.count("is a copy") == 1
+    assert caplog.text.count("is a copy") == (restore is not roll_back_segments)
 
 
 def test_running_peer_detects_a_restored_snapshot(tmp_path: Path) -> None:

@@ -57,10 +57,14 @@ class TopicInbox:
                     unreadable.append(f"the setting {key!r}: {error}")
         return unreadable
 
-    def accept(self, token: int, op: Transfer, now_ms: int, wall_ms: int) -> Response | None:
+    def accept(
+        self, token: int, op: Transfer, now_ms: int, wall_ms: int, no_space: Response | None = None
+    ) -> Response | None:
         """Store as many of the new messages as fit into the queue, together with their position.
 
-        Expired copies need no space, so even a full queue advances past them.
+        Expired copies need no space, so even a full queue advances past them. `no_space` is the
+        error for new messages if the node cannot store any. The topic still receives the position
+        then, because a purge frees the topic's log only through it.
         """
         machine, key = self._machine, _key(op.queue, op.topic)
         if len(op.positions) != len(op.messages):
@@ -71,10 +75,13 @@ class TopicInbox:
         positions = list(map(lsn_from_wire, op.positions))
         start = bisect_right(positions, position) if lineage == op.lineage else 0
         free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
-        messages, end = self._admit_leading(op, start, free_slots, wall_ms)
+        messages, end = self._admit_leading(op, start, 0 if no_space else free_slots, wall_ms)
         if end == start:
             if start:
                 return Response(200, _msgpack.encode(lsn_to_wire(position)))
+            if no_space is not None:
+                self._rejected.add(key)
+                return no_space
             # The queue is full. Offer it one message, so that `produce` builds the error response.
             messages = [op.messages[0]]
         if messages:
