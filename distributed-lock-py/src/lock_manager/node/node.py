@@ -166,7 +166,10 @@ class LockNode:
             append_entry=self._propose_empty_batch,
         )
         self._repair = RepairProgress(
-            self._core, self.hello, replaces_damaged_store=store.replaces_damaged_store
+            self._core,
+            self.hello,
+            replaces_damaged_store=store.replaces_damaged_store,
+            is_disk_full=lambda: self._disk.is_full,
         )
         self._early_snapshots = EarlySnapshotPacer()
         self._transfer_task: asyncio.Task[None] | None = None

@@ -6,7 +6,7 @@ The leader drives the repair. See `core.raft.repair` for its steps.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 
 from lock_manager.core.peer_registry import LOST_DISK, Hello, describe_lost_disk
@@ -23,6 +23,10 @@ _WAITING = (
     "has lost its data, run `lock-manager recover`. If the node has a new address, or the leader "
     "runs an earlier release, remove the node and add it again"
 )
+_NO_SPACE = (
+    ". This node's disk is full. If the repair does not finish, move damaged-N/ to another disk or "
+    "free other space. If that is not enough, release locks and then restart this node"
+)
 
 
 class RepairPhase(Enum):
@@ -36,7 +40,15 @@ class RepairPhase(Enum):
 class RepairProgress:
     """An observer that detects that this node is being repaired, and describes the progress."""
 
-    def __init__(self, core: RaftCore, hello: Hello, *, replaces_damaged_store: bool) -> None:
+    def __init__(
+        self,
+        core: RaftCore,
+        hello: Hello,
+        *,
+        replaces_damaged_store: bool,
+        is_disk_full: Callable[[], bool],
+    ) -> None:
+        self._is_disk_full = is_disk_full
         self._hello = hello
         self._core = core
         self.phase = RepairPhase.ACTIVE if replaces_damaged_store else RepairPhase.NONE
@@ -118,4 +130,5 @@ class RepairProgress:
             last_index = self._core.last_index
             total = max(last_index, self._leader_commit_index)
             step = f"copying the leader's log, entry {last_index} of {total}"
-        return f"The node has lost its data and is being repaired: {step}"
+        remedy = _NO_SPACE if self._is_disk_full() else ""
+        return f"The node has lost its data and is being repaired: {step}{remedy}"

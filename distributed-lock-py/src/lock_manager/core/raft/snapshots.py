@@ -2,8 +2,9 @@
 
 The protocol is stop-and-wait. The leader sends a chunk, and the follower replies with the number of
 bytes that it has, which is the offset of the next chunk. A lost chunk is sent again with the next
-heartbeat. A follower that has restarted replies with 0, so the transfer starts over. Once the whole
-snapshot is durable, the follower acknowledges it in the same way as log entries.
+heartbeat. A follower that has restarted replies with 0, so the transfer starts over with the latest
+snapshot. Once the whole snapshot is durable, the follower acknowledges it in the same way as log
+entries.
 """
 
 from __future__ import annotations
@@ -53,6 +54,10 @@ def on_snapshot_reply(state: RaftState, reply: SnapshotReply) -> None:
     if progress.state is not PeerState.SNAPSHOT or snapshot is None:
         return
     if reply.index != snapshot.index or reply.next_offset > len(snapshot.data):
+        return
+    if reply.next_offset == 0 and state.log.snapshot.index > snapshot.index:
+        # The old snapshot may be the reason for the restart, if it did not fit on the disk.
+        progress.start_snapshot(state.log.snapshot)
         return
     if reply.next_offset == progress.chunk_offset and progress.chunk_sent:
         return  # This is the reply to a duplicate. The requested chunk is already in flight.
