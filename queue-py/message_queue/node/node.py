@@ -210,6 +210,9 @@ class QueueNode:
             OSError: The data directory cannot be read or written.
         """
         node = cls(config, assignment, metrics, events, data_dir)
+        is_copy = copy_check.is_copy(data_dir.path)
+        if is_copy:  # Opening the log removes some of the evidence, and the node may crash.
+            copy_check.mark_unverified(data_dir.path)
         node.store = await Store.open(
             data_dir.path / "log",
             segment_bytes=config.segment_bytes,
@@ -219,7 +222,7 @@ class QueueNode:
             on_blocked=node._on_space_changed,
         )
         recovered, log_end = node.store.recovered, node.store.log_end
-        if copy_check.is_copy(data_dir.path):
+        if is_copy:
             log.warning(
                 "%s is a copy or has lost a file, and may be outdated: this node does not vote "
                 "until the other replicas have confirmed its data",

@@ -32,7 +32,7 @@ def roll_back_log(machine: Machine) -> None:
 
 def roll_back_segments(machine: Machine) -> None:
     machine.kill()
-    for pattern in ("log/segment-*", "log/end"):
+    for pattern in ("log/segment*", "log/end"):
         for path in machine.directory.glob(pattern):
             path.unlink()
         for path in Path(f"{machine.directory}.copy").glob(pattern):
@@ -65,7 +65,7 @@ def test_copied_directory_does_not_vote(
         assert bodies(await cluster.consume("jobs")) == ["before", "after"]
 
     run_script(tmp_path, script)
-    assert caplog.text.count("is a copy") == (restore is not roll_back_segments)
+    assert caplog.text.count("is a copy") == 1
 
 
 def test_running_peer_detects_a_restored_snapshot(tmp_path: Path) -> None:
