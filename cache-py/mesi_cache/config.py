@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import get_args
@@ -214,6 +214,13 @@ class Config(settings.NodeConfig):
             raise ConfigError(
                 "--store_bytes: cannot limit Redis or an HTTP origin: set a limit in that store"
             )
+
+    def resolve_paths(self, directory: Path) -> Config:
+        """Return a copy whose data directory and SQLite file are relative to `directory`."""
+        store = self.store
+        if store.startswith("sqlite:"):
+            store = f"sqlite:{directory / store.removeprefix('sqlite:')}"
+        return replace(self, data_dir=directory / self.data_dir, store=store)
 
     @property
     def has_origin(self) -> bool:

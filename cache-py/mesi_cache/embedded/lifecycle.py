@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 from mesi_cache.config import Config, ConfigError
@@ -93,6 +94,7 @@ class EmbeddedMember:
             raise ConfigError(_STARTED_IN_UWSGI_MASTER)
         if self.host is not None:
             raise RuntimeError("this node has already been started")
+        self._pin_paths()
         self.host, self._was_started = HostLoop(), True
         has_several_slots = len(self._slots) > 1
         # Do not wait for slots that are held by other nodes in this process.
@@ -119,6 +121,16 @@ class EmbeddedMember:
             self.host = None
             raise
         running_members.add(self)
+
+    def _pin_paths(self) -> None:
+        """Make relative paths absolute, because the program may change its working directory.
+
+        The node would otherwise conclude that its files have been deleted.
+        """
+        directory, config_for = Path.cwd(), self._config_for
+        self._slots = [slot.resolve_paths(directory) for slot in self._slots]
+        if config_for is not None and not self._was_started:
+            self._config_for = lambda address: config_for(address).resolve_paths(directory)
 
     async def _claim_in_background(self, check: SlotCheck) -> None:
         """Wait for a slot and start serving. Try again after any error."""

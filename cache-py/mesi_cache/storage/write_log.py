@@ -140,7 +140,8 @@ class WriteLog:
         if self.is_segment_lost or status is None or not has_moved(path, status):
             return []
         self._lost_segment = number
-        return [path] if self.is_segment_lost else []  # A checkpoint may have just dropped it.
+        is_current = number == self._segment_number  # A checkpoint may have just dropped it.
+        return [path] if is_current else []
 
     @property
     def is_segment_lost(self) -> bool:

@@ -8,6 +8,7 @@ stores it.
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +66,23 @@ def test_single_worker_stands_in_and_releases_slots(workers: Workers) -> None:
         assert loop.time() < started_s + 1  # The restart did not wait for old leases to expire.
 
     workers.run(main, seed=1)
+
+
+def test_program_can_change_its_working_directory(workers: Workers, tmp_path: Path) -> None:
+    async def main(loop: StreamLoop) -> None:
+        worker = await workers.start(new_node(3))
+        await increment_all(worker, 1)
+        os.chdir(elsewhere)
+        await asyncio.sleep(3)
+        await increment_all(worker, 2)
+        await worker.call(worker.cache.stop())
+        os.chdir(tmp_path)
+        await increment_all(await workers.start(new_node(3)), 3)
+
+    elsewhere = tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    workers.run(main, seed=13)
+    assert not list(elsewhere.iterdir())
 
 
 def test_reload_replaces_workers_without_failures(workers: Workers) -> None:
