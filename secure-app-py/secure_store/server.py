@@ -374,6 +374,11 @@ async def run_node(
         node.close()
         marker = writer.marker_file.marker
         # The files may have been lost since the last tick.
+        if node.disk.files.has_moved():
+            outcome.faults.append(
+                f"{config.data_dir} was moved or unmounted. It has every write: put it back, and "
+                "start the node again"
+            )
         if not outcome.faults and (outcome.has_lost_files or node.disk.files.find_lost()):
             for task in tasks:
                 task.cancel()

@@ -114,7 +114,10 @@ class DiskMonitor:
             if (path := self.files.find_lost()) is None:
                 return
             self._lost_at_ms = now_ms
-            log.error("%s was deleted or replaced. This node saves its open database", path)
+            if self.files.has_moved():
+                log.error("%s was moved or unmounted. This node stops", path.parent)
+            else:
+                log.error("%s was deleted or replaced. This node saves its open database", path)
         session = self._engine.state.session
         is_live = session is not None and session.phase is Phase.LIVE
         if not is_live or now_ms >= self._lost_at_ms + RESCUE_DELAY_MS:

@@ -105,6 +105,7 @@ class AuditLog:
         self._write_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._stalled_checks = 0  # Consecutive watchdog checks without progress.
         self._failure: str | None = None
+        self._is_stopped = False
         self._rejected_count = 0
         self._watchdog: asyncio.TimerHandle | None = None
         # Both caches start at -1, which matches no sequence number and no timestamp.
@@ -183,6 +184,7 @@ class AuditLog:
         deadline = time.monotonic() + 2.0
         for worker in self._workers:
             worker.thread.join(max(0.0, deadline - time.monotonic()))
+        self._is_stopped = True
 
     def records_since(self, seq: int) -> set[tuple[int, str, str]]:
         """Return (record, request ID, timestamp) of each write logged after entry `seq`."""
@@ -422,7 +424,7 @@ class AuditLog:
     def _check_for_hang(self) -> None:
         """Fail the log if pending entries make no progress, so that requests do not hang."""
         self._watchdog = None
-        if self._durable_end[0] == self._chain_end[0] or self._loop is None:
+        if self._durable_end[0] == self._chain_end[0] or self._loop is None or self._is_stopped:
             self._stalled_checks = 0
             return
         self._stalled_checks += 1

@@ -2,12 +2,16 @@
 
 The open connection keeps using the unlinked files, so it still has every commit. Closing it would
 discard them. The node therefore stops, saves the database from that connection, and starts again.
+
+If the directory was only moved or unmounted, the files are intact elsewhere. A second database in
+their place would receive writes that vanish when the directory returns, so the node stops instead.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import weakref
 from contextlib import closing
 from pathlib import Path
 
@@ -27,8 +31,28 @@ class OpenFiles:
     """The identities of a database's files. Create it while the writable connection is open."""
 
     def __init__(self, data_dir: Path) -> None:
-        paths = [data_dir / name for name in DATABASE_FILES]
-        self._stats = {path: path.stat() for path in paths}
+        database, *others = (data_dir / name for name in DATABASE_FILES)
+        if database.is_symlink():  # SQLite puts the other files next to the link's target.
+            others = [
+                Path(f"{database.resolve()}{path.name[len(database.name) :]}") for path in others
+            ]
+        self._stats = {path: path.stat() for path in (database, *others)}
+        # Windows cannot open a directory, and cannot move one that has open files.
+        self._directory = None if os.name == "nt" else os.open(data_dir, os.O_RDONLY)
+        if self._directory is not None:
+            weakref.finalize(self, os.close, self._directory)
+
+    def has_moved(self) -> bool:
+        """Return whether all files are still in their directory, although their paths are lost."""
+        if self._directory is None or self.find_lost() is None:
+            return False
+        try:
+            return all(
+                os.path.samestat(os.stat(path.name, dir_fd=self._directory), stat)
+                for path, stat in self._stats.items()
+            )
+        except OSError:
+            return False
 
     def find_lost(self) -> Path | None:
         """Return a path that no longer leads to the open file, or None."""

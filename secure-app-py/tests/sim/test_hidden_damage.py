@@ -236,6 +236,37 @@ async def test_lone_primary_saves_its_open_database(
     await check_keys(pair, "new")
 
 
+@simulated()
+async def test_node_stops_if_its_directory_is_moved_away(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors += ["was moved or unmounted", "audit"]
+    b.kill()
+    await write_keys(pair, "new")
+    directory = a.directory
+    moved = directory.rename(pair.root / "unmounted")
+    directory.mkdir()
+    await pair.until(lambda: a.process is None, 5)
+    assert not (directory / "store.db").exists()
+    shutil.rmtree(a.directory)
+    (moved / "lock").unlink()  # A simulated process keeps its descriptors open.
+    moved.rename(a.directory)
+    await pair.start()
+    await check_keys(pair, "new")
+
+
+@simulated()
+async def test_database_may_be_a_symbolic_link(pair: SimulatedPair) -> None:
+    a, _ = pair.nodes
+    await write_keys(pair, "new")
+    await pair.stop(a)
+    target = (a.directory / "store.db").rename(pair.root / "elsewhere.db")
+    (a.directory / "store.db").symlink_to(target)
+    await pair.start()
+    await write_keys(pair, "newer")
+    await check_keys(pair, "newer", a)
+    assert (a.directory / "store.db").is_symlink()
+
+
 @pytest.mark.parametrize(
     ("has_witness", "name", "loss"), sample_matrix(list(product([True, False], "ab", LOSSES)), 4)
 )
