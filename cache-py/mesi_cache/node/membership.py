@@ -34,6 +34,7 @@ from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
+from mesi_cache.node.row_verification import RowVerification
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import StoredMembership, first_url, is_initial_member
 from mesi_cache.storage.store import StoreUnavailableError
@@ -80,6 +81,7 @@ class MembershipChanges:
         self._tasks = BackgroundTasks("a membership change", driver.halt)
         self._loads: set[asyncio.Task[None]] = set()  # For keys that may be at their old home.
         self._replies = PendingReplies[MembershipResponse]()
+        self.verification = RowVerification(self._me, memory, self._require_peers, self._tasks)
         self._joining_cluster = ""  # ID of the cluster that this node is joining.
         # Raises the version floor. None unless a peer has revealed that this node lost its disk.
         self._disk_loss_task: asyncio.Task[None] | None = None
@@ -450,6 +452,7 @@ class MembershipChanges:
     ) -> HttpResult:
         """Validate a join or leave request as the coordinator, and start the change if possible."""
         membership = self._machine.membership
+        deadline_ms = now_ms() + AGREEMENT_TIMEOUT_S * 1000
         names = self._resolve_all(url)
         addr_field = {"addr": url}
         if not names and kind == "leave":
@@ -490,6 +493,13 @@ class MembershipChanges:
                 "or remove it with lost=true (separate several addresses with commas)",
                 "absent": [self._url_of(name) for name in absent],
             }
+        if unverified := await self._find_unverified(names if lost else ()):
+            return HTTP_CONFLICT, {
+                "error": "Another change is in progress",
+                "detail": f"The stored keys of {', '.join(map(self._url_of, unverified))} are "
+                "still being verified or repaired. Retry in a few seconds",
+                **addr_field,
+            }
         step = self._driver.step()
         if self._adopting is not None or self._machine.replication.successor is not None:
             result = "busy"
@@ -502,7 +512,7 @@ class MembershipChanges:
         if step.adopt is not None and self._machine.replication.must_agree_on(step.adopt):
             # An agreed change is durable on a majority, and deleting the backups can take seconds.
             switch_timeout_s = AGREED_SWITCH_TIMEOUT_S
-            if not await self._agree_on(step.adopt):
+            if not await self._agree_on(step.adopt, deadline_ms):
                 return HTTP_CONFLICT, {
                     "error": "Another change is in progress",
                     "detail": "A member is down or still catching up. Retry once GET /members "
@@ -526,13 +536,19 @@ class MembershipChanges:
             case _:
                 return HTTP_CONFLICT, {"error": "Another change is in progress", **addr_field}
 
-    async def _agree_on(self, successor: Members) -> bool:
+    async def _find_unverified(self, lost: Sequence[str]) -> list[str]:
+        """Return the members whose rows may be damaged, if a change would delete their backups."""
+        if self._adopting is not None or not self._machine.replication.view.has_backups:
+            return []
+        names = self._machine.membership.members.names
+        return await self.verification.find_unverified(name for name in names if name not in lost)
+
+    async def _agree_on(self, successor: Members, deadline_ms: float) -> bool:
         """Propose a last view that names `successor`. Return whether it was chosen in time."""
         replication = self._machine.replication
         replication.successor, step = successor, self._driver.step()
         replication.advance(step)
         self._driver.execute(step)
-        deadline_ms = now_ms() + AGREEMENT_TIMEOUT_S * 1000
         try:
             while replication.is_running and now_ms() < deadline_ms:  # noqa: ASYNC110 - the core is polled
                 await asyncio.sleep(POLL_INTERVAL_S)

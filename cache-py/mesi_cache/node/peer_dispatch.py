@@ -27,6 +27,8 @@ from mesi_cache.transport.wire import (
     NewEpoch,
     StartAnnouncement,
     StartRecord,
+    VerifyRequest,
+    VerifyResponse,
     Watch,
     WireMessage,
 )
@@ -66,6 +68,10 @@ class PeerDispatcher:
                 self._membership.on_request(hello.name, message)
             case MembershipResponse():
                 self._membership.on_response(message)
+            case VerifyRequest():
+                self._membership.verification.on_request(hello.name, message)
+            case VerifyResponse():
+                self._membership.verification.on_response(message)
             case EntryRequest():
                 self._inspection.on_request(hello.name, message)
             case EntryResponse():

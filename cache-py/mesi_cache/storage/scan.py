@@ -28,14 +28,15 @@ async def scan_forever(memory: MainMemory) -> None:
         try:
             await memory.repair_small_files()
             if isinstance(memory.store, FileStore) and not memory.store.damage:
-                await _scan_database(memory.store)
+                await scan_database(memory.store, PAGE_ROWS, PAGE_INTERVAL_S)
         except (OSError, StoreUnavailableError) as e:
             log.warning("the scan of %s has ended early: %s", memory.directory, e)
 
 
-async def _scan_database(store: FileStore) -> None:
+async def scan_database(store: FileStore, page_rows: int, pause_s: float) -> None:
+    """Read every row, with a pause after each page. Raise `StoreUnavailableError` on damage."""
     for table in TABLES:
-        after = await store.verify_page(table, None, PAGE_ROWS)
+        after = await store.verify_page(table, None, page_rows)
         while after is not None:
-            await asyncio.sleep(PAGE_INTERVAL_S)
-            after = await store.verify_page(table, after, PAGE_ROWS)
+            await asyncio.sleep(pause_s)
+            after = await store.verify_page(table, after, page_rows)

@@ -29,9 +29,10 @@ REJECT_DUPLICATE = "is another process, at"
 REJECT_CLOCK_BEHIND = (
     "has a new data directory and a clock that is behind: set the clock, and restart it"
 )
-PROTOCOL_VERSIONS = (1, 4)  # Versions of the peer protocol that this node supports.
+PROTOCOL_VERSIONS = (1, 5)  # Versions of the peer protocol that this node supports.
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
 MIN_INCR_EXISTING_VERSION = 4  # The first version that has the operation `IncrExisting`.
+MIN_VERIFY_VERSION = 5  # The first version that has `VerifyRequest`.
 MIN_REPLICATION_VERSION = 3  # The first version that has the following messages.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord, StartAnnouncement)
 _TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
@@ -198,6 +199,11 @@ class Peers:
     def replicating(self) -> list[str]:
         """The connected members whose protocol version supports backups."""
         return self._connected_with(MIN_REPLICATION_VERSION)
+
+    @property
+    def verifying(self) -> list[str]:
+        """The connected members whose protocol version supports `VerifyRequest`."""
+        return self._connected_with(MIN_VERIFY_VERSION)
 
     @property
     def supports_incr_existing(self) -> bool:

@@ -49,6 +49,19 @@ class MembershipResponse(msgspec.Struct, frozen=True, array_like=True, tag="Tell
     body: bytes
 
 
+class VerifyRequest(msgspec.Struct, frozen=True, array_like=True, tag="VerifyRequest"):
+    """The coordinator's request to verify all stored rows before a membership change."""
+
+    request_id: int
+
+
+class VerifyResponse(msgspec.Struct, frozen=True, array_like=True, tag="VerifyResponse"):
+    """The reply to a `VerifyRequest`. It is negative if the verification is unfinished."""
+
+    request_id: int
+    has_passed: bool
+
+
 class Watch(msgspec.Struct, frozen=True, array_like=True, tag="Watch"):
     """A request to send `Activity` for the next few seconds, because a dashboard is open."""
 
@@ -168,6 +181,8 @@ WireMessage = (
     | NewEpoch
     | MembershipRequest
     | MembershipResponse
+    | VerifyRequest
+    | VerifyResponse
     | Watch
     | Activity
     | LinesRequest

@@ -276,6 +276,29 @@ def test_scan_finds_damage_and_the_repair_hardly_pauses_clients(tmp_path: Path) 
     simulate(tmp_path, script)
 
 
+@pytest.mark.parametrize("victim", [0, 1])  # The coordinator, and another member.
+def test_join_repairs_damage_before_it_deletes_the_backups(tmp_path: Path, victim: int) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, text = await cluster.start(3), "marker"
+        key, value = cluster.keys_at(hosts[victim], 1)[0], "x" * 9_000 + text + "x" * 9_000
+        async with cluster.client() as cache:
+            await cache.set(key, value)
+        await asyncio.sleep(2)
+        flip_bit_in(database_with(hosts[victim], text), text)
+        joiner = cluster.join()
+        await cluster.until_ready(joiner)
+
+        async def problem() -> object:
+            members = await cluster.get(joiner, "/members")
+            return members["change"] or members["backups"]["state"] != "in_sync"
+
+        await cluster.until(problem)
+        assert "memory.db is damaged" in await readiness(cluster, hosts[victim])
+        assert (await cluster.get(joiner, f"/read?key={key}"))["value"] == value
+
+    simulate(tmp_path, script)
+
+
 @pytest.mark.parametrize("size", [1, 3])
 def test_read_of_a_damaged_row_fails_or_uses_the_backup(tmp_path: Path, size: int) -> None:
     async def script(cluster: Servers) -> None:
