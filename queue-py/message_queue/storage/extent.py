@@ -48,7 +48,7 @@ class _SegmentList(msgspec.Struct, frozen=True):
 
 
 class Extent(NamedTuple):
-    """What the segments are known to contain."""
+    """The known content of the segments."""
 
     minimum_sizes: dict[int, int]
     prefixes: dict[int, SegmentEnd]

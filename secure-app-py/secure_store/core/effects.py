@@ -117,7 +117,7 @@ class DiskCondition:
 
     @property
     def patience_ms(self) -> int:
-        """How much longer to wait for the peer, whose disk may be just as slow."""
+        """The extra time to wait for the peer, whose disk may be just as slow."""
         return 2 * self.sync_delay_ms
 
 

@@ -36,6 +36,8 @@ async def restore_directory(
             identity = Identity("secure_store", config.node_id)
             locks.enter_context(closing(open_data_dir(config.data_dir, identity)))
         try:
+            if config.master_key_file is None:  # The key was in the data directory.
+                database.keyring.restore_master_key(config.master_key_path)
             database.keyring.restore_file()
             rescue.save_database(database, marker)
         except (OSError, ConfigError, *DATABASE_ERRORS) as e:

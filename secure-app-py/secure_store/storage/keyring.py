@@ -78,6 +78,7 @@ class Keyring:
 
     def __init__(self, path: Path, master: bytes, file: _KeyringFile) -> None:
         self._path = path
+        self._master_key = master
         self._master = AESGCM(master)
         self._file = file  # What the file on disk should contain.
         self._lock = threading.Lock()
@@ -199,6 +200,13 @@ class Keyring:
                 write_durably(self._path, msgspec.json.encode(self._file), is_secret=True)
                 log.error("%s was damaged or deleted, and is restored%s", self._path, remains)
 
+    def restore_master_key(self, path: Path) -> None:
+        """Write the master key again from memory if its file is missing."""
+        with self._lock:
+            if not os.path.lexists(path):
+                write_private(path, _encode_key(self._master_key))
+                log.error("%s was deleted, and is restored", path)
+
     def _write(self, data_keys: dict[int, bytes], master: bytes | None = None) -> None:
         """Write the keyring file, then adopt the given keys in memory."""
         cipher = self._master if master is None else AESGCM(master)
@@ -212,6 +220,7 @@ class Keyring:
         )
         write_durably(self._path, msgspec.json.encode(file))
         self._data_keys, self._master, self._file = data_keys, cipher, file
+        self._master_key = master or self._master_key
 
     def _unwrap(self, name: str, wrapped: bytes) -> bytes:
         try:
