@@ -28,6 +28,11 @@ MIN_DISK_FAULT_S: Final = 12.0  # Long enough for a node to take its role back t
 MAX_FAULT_S: Final = 20.0 * TIMEOUT_SCALE
 REPAIR_TIMEOUT_S: Final = 60.0
 SMALL_DISK_BYTES: Final = 64 << 20
+EXPECTED_WARNINGS: Final = (
+    "token",  # Nodes in namespaces have non-loopback addresses, and require no token.
+    "The files were moved to",  # A cache node keeps reporting a finished repair.
+    "or the peer was replaced",  # An emptied store node has a new audit key, which needs approval.
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,10 +124,8 @@ async def _is_ready_without_warnings(cluster: Cluster, index: int) -> bool:
         reply = await client.get("/readyz")
     if not isinstance(reply, Reply) or reply.status != 200:
         return False
-    # Nodes in namespaces have non-loopback addresses, and warn that they require no token. A cache
-    # node also keeps reporting a finished repair, so its workload waits for the backups instead.
     return all(
-        "token" in warning or "The files were moved to" in warning
+        any(text in warning for text in EXPECTED_WARNINGS)
         for warning in reply.json.get("warnings", ())
     )
 
