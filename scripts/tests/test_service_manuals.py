@@ -225,6 +225,22 @@ async def test_store_operations_manual(tmp_path):
 
         await machine_a.run_examples("secure-app-py/docs/operating.md", "Promoting the replica")
         await machine_a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
+        await salvage_and_move_audit_log(machine_a)
+
+
+async def salvage_and_move_audit_log(machine_a):
+    """Run the manual's remedies for a damaged database and a full disk on a stopped node."""
+    await machine_a.stop("a")
+    await machine_a.run("(cd data/a; mkdir damaged-1; cp store.db* keyring.json damaged-1)")
+    await machine_a.run_examples("secure-app-py/docs/operating.md", "Damaged files")
+    verify = "python main.py backup --verify salvaged --master_key_file master.key"
+    assert (await machine_a.run(verify)).startswith("ok: 1 keys")
+
+    await machine_a.run("mkdir large")
+    for command, _ in shell_commands("secure-app-py/docs/operating.md", "Freeing disk space"):
+        await machine_a.run(command.replace("/mnt/large", "large"))
+    machine_a.restart("a", "--audit_file=large/audit/audit.log")
+    await machine_a.poll(f'{CURL_AS_ADMIN} "$A/get?key=k"', '"value":1')
 
 
 async def set_up_pair(machine_a, machine_b):
