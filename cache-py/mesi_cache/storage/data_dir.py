@@ -72,9 +72,11 @@ class LockedDirectory:
         """Create and lock the directory again if its lock file is gone.
 
         Raises:
-            ConfigError: Another process or node has taken over the directory.
+            ConfigError: The directory has moved, or another process or node has taken it over.
         """
         path = self._directory.path
+        if self._directory.has_moved():
+            raise ConfigError(data_dir.MOVED_MESSAGE.format(path))
         if has_moved(path / "lock", self._lock_status):
             create_directory(path)
             (path / "lock").open("ab").close()  # A full disk must not cause a `ConfigError`.

@@ -28,7 +28,7 @@ async def watch_files(memory: MainMemory, directory: LockedDirectory) -> None:
     """Poll until canceled.
 
     Raises:
-        ConfigError: Another node has taken over the directory, so this one must stop.
+        ConfigError: The directory has moved or belongs to another node, so this node must stop.
     """
     loop, log_limiter = asyncio.get_running_loop(), RateLimitedLogger()
     store, verified_s = memory.store, loop.time()

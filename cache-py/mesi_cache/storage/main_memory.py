@@ -286,7 +286,7 @@ class MainMemory:
         """Create the deleted files again, except for the database.
 
         Raises:
-            ConfigError: Another node has taken over the directory.
+            ConfigError: The directory has moved, or another node has taken it over.
             OSError: A file cannot be written.
         """
         loop = asyncio.get_running_loop()

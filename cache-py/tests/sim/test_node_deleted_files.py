@@ -86,6 +86,30 @@ def test_running_node_restores_its_directory(tmp_path: Path, keeps_directory: bo
     simulate(tmp_path, script)
 
 
+def test_node_stops_if_its_directory_is_moved_away(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        victim = hosts[2]
+        cluster.expects_errors = True
+        await data.write()
+        moved = victim.directory.rename(tmp_path / "unmounted")
+        victim.directory.mkdir()
+        await asyncio.sleep(7)
+        assert victim.exit_codes == [1]
+        assert "was moved or unmounted" in cluster.errors[0]
+        await data.write()
+        await cluster.stop(*hosts[:2])
+        shutil.rmtree(victim.directory)
+        shutil.copytree(moved, victim.directory)
+        victim.start()
+        await asyncio.sleep(1)
+        cluster.start_all()
+        await cluster.until_healthy()
+        await data.check()
+
+    simulate(tmp_path, script)
+
+
 def test_idle_node_replaces_a_deleted_log_segment(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
         (host,), data = await cluster.start(1), Dataset(cluster)

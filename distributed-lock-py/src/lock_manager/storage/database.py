@@ -23,7 +23,7 @@ from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import Identity
 from lock_manager.storage.loading import VALUE_ERRORS, connect, stage_store
 from lock_manager.storage.scan import Scanner
-from lock_manager.vendor.nodekit.system.data_dir import DataDir
+from lock_manager.vendor.nodekit.system.data_dir import MOVED_MESSAGE, DataDir
 
 log = logging.getLogger(__name__)
 
@@ -295,7 +295,12 @@ class Database:
 
         Returns:
             The directory in which the previous files were set aside, if any were left.
+
+        Raises:
+            OSError: The directory was moved or unmounted, or a file cannot be written.
         """
+        if self._data_dir.has_moved():
+            raise OSError(MOVED_MESSAGE.format(self.path))
         state = stage_store(self.path, self.identity, image, peers)
         self.close_files()
         damaged_directory = directory.install_staged_store(self.path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import sqlite3
 import threading
@@ -59,6 +60,17 @@ def test_interrupted_first_start_is_not_mistaken_for_damage(tmp_path: Path) -> N
     for copy in copies:
         store = reopen(copy)
         assert (store.restored, store.replaces_damaged_store) == (RestoredState(), False)
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows cannot move a directory with open files")
+def test_moved_directory_is_not_rewritten_in_its_old_place(tmp_path: Path) -> None:
+    store = open_filled_store(tmp_path / "data")
+    (tmp_path / "data").rename(tmp_path / "moved")
+    (tmp_path / "data").mkdir()
+    with pytest.raises(OSError, match="was moved or unmounted"):
+        store._database.rewrite(IMAGE, ())
+    assert not list((tmp_path / "data").iterdir())
+    asyncio.run(store.close())
 
 
 def test_interrupted_rewrite_keeps_the_data(tmp_path: Path) -> None:
