@@ -235,6 +235,7 @@ class MembershipChanges:
     async def _adopt_locked(self, members: Members) -> None:
         memory, machine = self._memory, self._machine
         old_members = machine.membership.members
+        self.verification.discard_result()
         needs_reset = machine.needs_new_epoch(members)
         if needs_reset:
             should_keep = machine.prepare_adoption(members)

@@ -76,6 +76,10 @@ class RowVerification:
         """Deliver a member's result to the waiting `find_unverified` call."""
         self._replies.resolve(response.request_id, response)
 
+    def discard_result(self) -> None:
+        """Make the next change verify the rows again, because this one has begun."""
+        self._valid_until_s = 0.0
+
     async def _verify_locally(self) -> bool:
         if self._memory.damage:
             return False

@@ -14,6 +14,7 @@ import pytest
 from cache_support.disk_faults import KEYS, Dataset, flip_bit_in, readiness, writing
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.node import row_verification
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.scan import PASS_INTERVAL_S
 from testkit.damage import Damage, apply_damage, sample_matrix
@@ -276,23 +277,36 @@ def test_scan_finds_damage_and_the_repair_hardly_pauses_clients(tmp_path: Path) 
     simulate(tmp_path, script)
 
 
+async def join_and_wait(cluster: Servers) -> Host:
+    joiner = cluster.join()
+    await cluster.until_ready(joiner)
+
+    async def problem() -> object:
+        members = await cluster.get(joiner, "/members")
+        return members["change"] or members["backups"]["state"] != "in_sync"
+
+    await cluster.until(problem)
+    return joiner
+
+
 @pytest.mark.parametrize("victim", [0, 1])  # The coordinator, and another member.
-def test_join_repairs_damage_before_it_deletes_the_backups(tmp_path: Path, victim: int) -> None:
+def test_join_repairs_damage_before_it_deletes_the_backups(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: int
+) -> None:
+    monkeypatch.setattr(row_verification, "VALIDITY_FACTOR", 10**9)
+
     async def script(cluster: Servers) -> None:
         hosts, text = await cluster.start(3), "marker"
-        key, value = cluster.keys_at(hosts[victim], 1)[0], "x" * 9_000 + text + "x" * 9_000
+        await join_and_wait(cluster)  # This change's verification must not count for the next.
+        homes = {key: await cluster.get(hosts[0], f"/directory?key={key}") for key in KEYS}
+        home = (hosts[victim].name, cluster.url(hosts[victim]))
+        key = next(key for key, entry in homes.items() if entry["home"] in home)
+        value = "x" * 9_000 + text + "x" * 9_000
         async with cluster.client() as cache:
             await cache.set(key, value)
         await asyncio.sleep(2)
         flip_bit_in(database_with(hosts[victim], text), text)
-        joiner = cluster.join()
-        await cluster.until_ready(joiner)
-
-        async def problem() -> object:
-            members = await cluster.get(joiner, "/members")
-            return members["change"] or members["backups"]["state"] != "in_sync"
-
-        await cluster.until(problem)
+        joiner = await join_and_wait(cluster)
         assert "memory.db is damaged" in await readiness(cluster, hosts[victim])
         assert (await cluster.get(joiner, f"/read?key={key}"))["value"] == value
 
