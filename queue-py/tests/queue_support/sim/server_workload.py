@@ -218,11 +218,15 @@ class ServerWorkload:
     # Faults
 
     async def inject_faults(self) -> None:
-        """Inject every kind of fault once in random order, and repeat that."""
-        kinds: list[str] = []
-        while not self.stopped:
-            kinds = kinds or self.rng.sample(FAULTS, len(FAULTS))
-            kind = kinds.pop()
+        """Inject half of the kinds of fault in random order, and then random ones.
+
+        A run is too short for all kinds. Runs with and without a ring change take different halves,
+        so that two consecutive seeds cover every kind.
+        """
+        half = FAULTS[self.changes_ring :: 2]
+        kinds = self.rng.sample(half, len(half))
+        while kinds or not self.stopped:
+            kind = kinds.pop() if kinds else self.rng.choice(FAULTS)
             self.coverage.hit(f"fault_{kind}")
             await self._inject(kind, self.rng.choice(self.members), self.rng.uniform(0.02, 1.5))
             for machine in self.members:
