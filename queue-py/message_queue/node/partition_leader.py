@@ -342,7 +342,10 @@ class PartitionLeader:
 
     def _topics_to_purge(self, op: Purge) -> list[str]:
         """Return the topics in which copies may be waiting for room in a queue that is purged."""
-        is_limited = self.machine.queues.settings(op.queue).max_length is not None
+        is_limited = (
+            self.machine.queues.settings(op.queue).max_length is not None
+            or self.node.blocking_disk(self.partition) is not None
+        )
         topics = self._inbox.topics_of(op.queue) if is_limited and not op.delete else []
         return [topic for topic in topics if not topic.startswith(TOPIC_LOG_PREFIX)]
 

@@ -180,7 +180,10 @@ def test_purge_frees_disks_that_the_queue_has_filled(
     simulate(1, tmp_path, script)
 
 
-def test_purge_frees_disks_that_pending_copies_have_filled(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_purge_frees_disks_that_pending_copies_have_filled(
+    tmp_path: Path, is_deleted: bool
+) -> None:
     async def script(cluster: ServerCluster) -> None:
         cluster.expected_errors.append("Disk full")
         machines = cluster.running
@@ -192,6 +195,9 @@ def test_purge_frees_disks_that_pending_copies_have_filled(tmp_path: Path) -> No
         while (await cluster.request(machines[0], "POST", "/publish", message))[0] != 507:
             pass
         await asyncio.sleep(3)
+        if is_deleted:  # This also removes the queue's limit and its position in the topic.
+            await cluster.call("DELETE", "/queues/capped")
+            await asyncio.sleep(2)
         await cluster.call("DELETE", "/queues/capped/messages")
         await cluster.until(lambda: all(m.free_bytes() > CAPACITY_BYTES // 2 for m in machines))
         await cluster.call("POST", "/publish", {"topic": "news", "body": "new"})
