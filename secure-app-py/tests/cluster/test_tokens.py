@@ -224,24 +224,24 @@ async def test_token_is_accepted_only_in_authorization_header(cluster: Cluster) 
 
 async def test_list_cursor_does_not_reveal_hidden_keys(cluster, admin) -> None:
     for n in range(25):
-        ops = [{"op": "set", "key": f"hid/{n:02}/{i:03}", "value": 0} for i in range(100)]
+        ops = [{"op": "set", "key": f"concealed/{n:02}/{i:03}", "value": 0} for i in range(100)]
         assert (await http_request(admin, "POST", "/txn", {"ops": ops})).status == 200
-    await set_value(admin, "hid/zz", 0)
-    await put_policy(admin, "narrow", {"pattern": "hid/zz", "verbs": ["list"]})
+    await set_value(admin, "concealed/zz", 0)
+    await put_policy(admin, "narrow", {"pattern": "concealed/zz", "verbs": ["list"]})
     narrow = await create_token(admin, roles=["narrow"])
     for index in (0, 1):
         async with cluster.client(index, headers=bearer(narrow["token"])) as client:
-            first_page = (await http_get(client, "/list?prefix=hid/")).json
+            first_page = (await http_get(client, "/list?prefix=concealed/")).json
             assert first_page["keys"] == []
-            assert "hid" not in first_page["next"]
+            assert "concealed" not in first_page["next"]
             other_index = 1 - index
             async with cluster.client(other_index, headers=bearer(narrow["token"])) as other_client:
-                path = f"/list?prefix=hid/&after={first_page['next']}"
+                path = f"/list?prefix=concealed/&after={first_page['next']}"
                 assert (await http_get(other_client, path)).json == {
-                    "keys": ["hid/zz"],
+                    "keys": ["concealed/zz"],
                     "next": None,
                 }
-    page = (await http_get(admin, "/list?prefix=hid/00/&limit=100")).json
+    page = (await http_get(admin, "/list?prefix=concealed/00/&limit=100")).json
     assert (len(page["keys"]), page["next"]) == (100, None)
 
 
