@@ -94,7 +94,8 @@ class EmbeddedMember:
             raise ConfigError(_STARTED_IN_UWSGI_MASTER)
         if self.host is not None:
             raise RuntimeError("this node has already been started")
-        self._pin_paths()
+        if not self._was_started:
+            self._pin_paths()
         self.host, self._was_started = HostLoop(), True
         has_several_slots = len(self._slots) > 1
         # Do not wait for slots that are held by other nodes in this process.
@@ -127,9 +128,13 @@ class EmbeddedMember:
 
         The node would otherwise conclude that its files have been deleted.
         """
-        directory, config_for = Path.cwd(), self._config_for
+        try:
+            directory = Path.cwd()
+        except FileNotFoundError:  # The working directory is deleted, so only absolute paths work.
+            return
+        config_for = self._config_for
         self._slots = [slot.resolve_paths(directory) for slot in self._slots]
-        if config_for is not None and not self._was_started:
+        if config_for is not None:
             self._config_for = lambda address: config_for(address).resolve_paths(directory)
 
     async def _claim_in_background(self, check: SlotCheck) -> None:

@@ -85,6 +85,18 @@ def test_program_can_change_its_working_directory(workers: Workers, tmp_path: Pa
     assert not list(elsewhere.iterdir())
 
 
+@pytest.mark.skipif(os.name == "nt", reason="Windows cannot delete the working directory")
+def test_absolute_data_dir_needs_no_working_directory(workers: Workers, tmp_path: Path) -> None:
+    async def main(loop: StreamLoop) -> None:
+        node = CacheNode(addr="127.0.0.1:1", data_dir=tmp_path / "data")
+        await increment_all(await workers.start(node), 1)
+
+    (tmp_path / "deleted").mkdir()
+    os.chdir(tmp_path / "deleted")
+    (tmp_path / "deleted").rmdir()
+    workers.run(main, seed=14)
+
+
 def test_reload_replaces_workers_without_failures(workers: Workers) -> None:
     """On SIGHUP, gunicorn starts the new workers before it stops the old ones."""
 
