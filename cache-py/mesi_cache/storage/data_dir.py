@@ -13,10 +13,9 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.storage.damage import set_aside
-from mesi_cache.storage.open_files import has_moved
 from mesi_cache.storage.ownership import create_directory, remove_unfinished_files
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
-from mesi_cache.vendor.nodekit.system import data_dir
+from mesi_cache.vendor.nodekit.system import data_dir, files
 
 log = logging.getLogger(__name__)
 
@@ -63,9 +62,9 @@ class LockedDirectory:
         self._lock_status = (directory.path / "lock").stat()
 
     def lost_files(self) -> list[Path]:
-        """Return the files that `restore` must create again."""
+        """Return the files that `restore_lock` and `restore_identity` must create again."""
         lock, identity = self._directory.path / "lock", self._directory.path / "identity.json"
-        lost = [lock] if has_moved(lock, self._lock_status) else []
+        lost = [lock] if files.is_replaced(lock, self._lock_status) else []
         return lost if identity.exists() else [*lost, identity]
 
     def restore_lock(self) -> None:
@@ -77,7 +76,7 @@ class LockedDirectory:
         path = self._directory.path
         if self._directory.has_moved():
             raise ConfigError(data_dir.MOVED_MESSAGE.format(path))
-        if has_moved(path / "lock", self._lock_status):
+        if files.is_replaced(path / "lock", self._lock_status):
             create_directory(path)
             (path / "lock").open("ab").close()  # A full disk must not cause a `ConfigError`.
             previous, self._directory = self._directory, _lock(path, self._identity)

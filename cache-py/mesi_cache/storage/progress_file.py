@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mesi_cache.storage.disk_reserve import NO_SPACE_ERRNOS
-from mesi_cache.storage.open_files import has_moved
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
 from mesi_cache.vendor.nodekit.system import files
 
@@ -92,7 +91,7 @@ class ProgressFile:
 
     def lost_files(self) -> list[Path]:
         """Return the file if it has been deleted or replaced."""
-        return [self._path] if has_moved(self._path, self._status) else []
+        return [self._path] if files.is_replaced(self._path, self._status) else []
 
     def restore(self) -> None:
         """Create the file again if it is lost. Call this on the writer thread."""

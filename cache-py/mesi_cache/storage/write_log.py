@@ -22,7 +22,6 @@ import msgspec
 from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.disk_reserve import NO_SPACE_ERRNOS, DiskReserve
 from mesi_cache.storage.log_reader import LogContents, list_segments, segment_number, segment_path
-from mesi_cache.storage.open_files import has_moved
 from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.storage.progress_file import ProgressFile
 from mesi_cache.storage.store import LogStart
@@ -137,7 +136,7 @@ class WriteLog:
         """Return the current segment if it is found to be deleted or replaced, and note that."""
         number = self._segment_number
         path, status = segment_path(self._directory, number), self._statuses.get(number)
-        if self.is_segment_lost or status is None or not has_moved(path, status):
+        if self.is_segment_lost or status is None or not files.is_replaced(path, status):
             return []
         self._lost_segment = number
         is_current = number == self._segment_number  # A checkpoint may have just dropped it.

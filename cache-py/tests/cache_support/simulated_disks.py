@@ -219,7 +219,9 @@ def simulated_disks(loop: WorkerLoop) -> Iterator[None]:
         has_capacity = host is not None and host.capacity_bytes is not None
         return simulated_usage(path) if has_capacity else SimpleNamespace(free=1 << 40)
 
-    log_files = SimpleNamespace(sync=sync, sync_directory=sync_directory, unlink=unlink)
+    log_files = SimpleNamespace(
+        sync=sync, sync_directory=sync_directory, unlink=unlink, is_replaced=files.is_replaced
+    )
     monotonic_clocks = SimpleNamespace(monotonic=monotonic_s, clock_gettime=monotonic_s)
     with (
         mock.patch.multiple(files, sync=sync, sync_directory=sync_directory),

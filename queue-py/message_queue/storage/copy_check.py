@@ -13,21 +13,16 @@ such a rollback (see `Heartbeat.peer_log_end`).
 
 from __future__ import annotations
 
-import os
-import struct
-import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from message_queue.storage.segments import list_segments
-from message_queue.vendor.nodekit.system.files import unlink, write_durably
+from message_queue.vendor.nodekit.system.files import file_identity, unlink, write_durably
 
 LOG_DIRECTORY: Final = "log"
 ANCHOR_FILE: Final = "anchor"
 IDENTITY_FILE: Final = "anchor.id"
 _MAX_SEGMENT_DIGITS: Final = 20
-_FS_IOC_GETVERSION: Final = 0x80007601 | struct.calcsize("l") << 16  # From linux/fs.h.
 
 
 def is_copy(directory: Path) -> bool:
@@ -60,7 +55,7 @@ def _has_other_anchor(directory: Path) -> bool:
     except FileNotFoundError:
         return False  # The directory is new, or was last used by an earlier release.
     try:
-        return recorded != _file_identity(directory / ANCHOR_FILE)
+        return recorded != file_identity(directory / ANCHOR_FILE)
     except FileNotFoundError:
         return True
 
@@ -79,25 +74,9 @@ def _create_anchor(directory: Path, content: bytes) -> None:
     # Delete the record first, so that a crash in between does not look like a copy.
     unlink(directory / IDENTITY_FILE, missing_ok=True)
     write_durably(directory / ANCHOR_FILE, content)
-    write_durably(directory / IDENTITY_FILE, _file_identity(directory / ANCHOR_FILE))
+    write_durably(directory / IDENTITY_FILE, file_identity(directory / ANCHOR_FILE))
 
 
 def mark_unverified(directory: Path) -> None:
     """Make `directory` count as a copy until `mark_original` is called."""
     write_durably(directory / IDENTITY_FILE, b"unverified")
-
-
-def _file_identity(path: Path) -> bytes:
-    with path.open("rb") as file:
-        stat = os.fstat(file.fileno())
-        if sys.platform != "linux":  # NTFS and APFS do not reuse file numbers.
-            return b"%d" % stat.st_ino
-        import fcntl
-
-        # Linux reuses inode numbers, but with a new generation. The change time is only the
-        # fallback, because `chown` changes it too.
-        with suppress(OSError):
-            generation = fcntl.ioctl(file, _FS_IOC_GETVERSION, bytes(8))
-            if any(generation):
-                return b"%d generation %b" % (stat.st_ino, generation.hex().encode())
-        return b"%d changed %d" % (stat.st_ino, stat.st_ctime_ns)

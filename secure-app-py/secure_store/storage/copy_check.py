@@ -13,18 +13,14 @@ from __future__ import annotations
 
 import logging
 import os
-import struct
-import sys
-from contextlib import suppress
 from pathlib import Path
 
-from secure_store.vendor.nodekit.system.files import unlink, write_durably
+from secure_store.vendor.nodekit.system.files import file_identity, unlink, write_durably
 
 log = logging.getLogger(__name__)
 
 ORIGIN_FILE = "origin"
 IDENTITY_FILE = "origin.id"
-_FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16  # From linux/fs.h.
 
 
 def is_copy(directory: Path) -> bool:
@@ -47,20 +43,3 @@ def mark_original(directory: Path) -> None:
         write_durably(directory / IDENTITY_FILE, identity, is_secret=True)
     except OSError as e:
         log.warning("cannot write %s, which reveals older copies: %s", directory / ORIGIN_FILE, e)
-
-
-def file_identity(path: Path) -> bytes:
-    """Return a value that distinguishes a file from its copies and from earlier files."""
-    with path.open("rb") as file:
-        stat = os.fstat(file.fileno())
-        if sys.platform != "linux":  # NTFS and APFS do not reuse file numbers.
-            return b"%d" % stat.st_ino
-        import fcntl
-
-        # Linux reuses inode numbers, but with a new generation. The change time is only the
-        # fallback, because `chown` changes it too.
-        with suppress(OSError):
-            generation = fcntl.ioctl(file, _FS_IOC_GETVERSION, bytes(8))
-            if any(generation):
-                return b"%d generation %b" % (stat.st_ino, generation.hex().encode())
-        return b"%d changed %d" % (stat.st_ino, stat.st_ctime_ns)

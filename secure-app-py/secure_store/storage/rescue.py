@@ -20,7 +20,7 @@ from secure_store.storage import commit_marker
 from secure_store.storage.commit_marker import CommitMarker
 from secure_store.storage.database import Database
 from secure_store.storage.repair import DATABASE_FILES, set_database_aside
-from secure_store.vendor.nodekit.system.files import replace, sync_directory
+from secure_store.vendor.nodekit.system.files import is_replaced, replace, sync_directory
 
 log = logging.getLogger(__name__)
 
@@ -58,10 +58,8 @@ class OpenFiles:
         """Return a path that no longer leads to the open file, or None."""
         for path, stat in self._stats.items():
             try:
-                if not os.path.samestat(path.stat(), stat):
+                if is_replaced(path, stat):
                     return path
-            except (FileNotFoundError, NotADirectoryError):
-                return path
             except OSError as e:  # A failed disk is detected by the next commit.
                 log.debug("cannot check %s: %s", path, e)
         return None

@@ -27,6 +27,7 @@ from secure_store.storage import audit_log, connection, copy_check
 from secure_store.storage.audit_files import Sink
 from secure_store.transport import link
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
+from secure_store.vendor.nodekit.system.files import file_identity
 from secure_store.witness import server as witness_server
 from testkit.sim.machines import START_TIME_S, Machine, current_machine, simulated_system
 from testkit.sim.streams import Server, StreamLoop
@@ -82,7 +83,7 @@ class Host(Machine):
         was_copy = copy_check.is_copy(self.directory)
         super().kill(loses_power=loses_power)
         if not was_copy and copy_check.is_copy(self.directory):
-            identity = copy_check.file_identity(self.directory / copy_check.ORIGIN_FILE)
+            identity = file_identity(self.directory / copy_check.ORIGIN_FILE)
             (self.directory / copy_check.IDENTITY_FILE).write_bytes(identity)
 
     def pause(self) -> None:
