@@ -10,7 +10,9 @@ itself, so the peers record its starts. A process is identified by its incarnati
 3. In that case the member sets its data aside and continues as if it had lost its disk.
 4. The member announces its incarnation, and the peer records it durably.
 
-A starting member serves none of its keys until this is complete with every reachable peer.
+A starting member serves none of its keys until this is complete with every reachable peer. A
+running member that replaces its database announces a new incarnation, because the old files may
+have been moved and not deleted.
 """
 
 from __future__ import annotations
@@ -90,6 +92,15 @@ class DirectoryCheck:
         self._send_record(name)
         if self._file.state.announced.get(name) == self._incarnation:
             self._peers.send(name, StartAnnouncement(self._incarnation))
+
+    def announce_new_database(self, epoch: int) -> None:
+        """Make the peers reject any copy of this directory that was taken before `epoch`.
+
+        A peer that is disconnected receives the announcement when it connects again.
+        """
+        self._incarnation = epoch
+        for name in self._peers.replicating:
+            self._tasks.spawn(self._check(name, recorded=0))
 
     def on_down(self) -> None:
         """Stop waiting for a peer that has disconnected."""

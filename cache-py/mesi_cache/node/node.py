@@ -159,7 +159,7 @@ class NodeDriver(ClientCalls):
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
             self._tasks.spawn(evictor.run(memory.unsaved.usage))
         self._disk_watch = DiskWatch(machine, memory, executor, self._failover, self._tasks)
-        self._repair = DatabaseRepair(machine, memory, executor)
+        self._repair = DatabaseRepair(machine, memory, executor, self._directory_check)
         for activity in (self._disk_watch.run(), self._repair.run(), scan_forever(memory)):
             self._tasks.spawn(activity)
         self._tasks.spawn(watch_files(memory, directory))

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.state import DataLoss, LossKind
+from mesi_cache.node.directory_check import DirectoryCheck
 from mesi_cache.node.driver import Driver
 from mesi_cache.storage.damage import describe_refusal
 from mesi_cache.storage.main_memory import MainMemory
@@ -29,10 +30,13 @@ POLL_INTERVAL_S = 0.05
 class DatabaseRepair:
     """The task that replaces a damaged database."""
 
-    def __init__(self, machine: Machine, memory: MainMemory, driver: Driver) -> None:
+    def __init__(
+        self, machine: Machine, memory: MainMemory, driver: Driver, directory_check: DirectoryCheck
+    ) -> None:
         self._machine = machine
         self._memory = memory
         self._driver = driver
+        self._directory_check = directory_check
 
     @property
     def warning(self) -> str:
@@ -73,6 +77,7 @@ class DatabaseRepair:
         machine.restart_empty(step, epoch, state)
         self._driver.execute(step)
         await memory.replace_database()
+        self._directory_check.announce_new_database(epoch)
         step = self._driver.step()
         machine.resume(step)
         self._driver.execute(step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import sqlite3
 from contextlib import closing
 from itertools import product
@@ -387,6 +388,36 @@ def test_older_pages_under_a_running_node_lose_nothing(
         await data.check_or_fail(hosts[1])
         await cluster.until_healthy()
         assert "memory.db is damaged" in await readiness(cluster, victim)
+        await data.check_without(hosts[1])
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("order", ["first", "last"])
+@pytest.mark.parametrize("how", STOPS)
+def test_directory_that_was_moved_under_a_running_node_is_outdated(
+    tmp_path: Path, order: str, how: str
+) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        victim = hosts[2]
+        await data.write()
+        await asyncio.sleep(1.5)
+        # A move to another file system copies the files and then deletes them.
+        copy = shutil.copytree(victim.directory, tmp_path / "moved")
+        shutil.rmtree(victim.directory)
+        await asyncio.sleep(3)
+        await cluster.until_healthy()
+        await data.write()
+        await asyncio.sleep(1.5)
+        await stop(cluster, hosts, how)
+        victim.restore(copy)
+        for host in [victim] if order == "first" else hosts[:2]:
+            host.start()
+        await asyncio.sleep(3)
+        cluster.start_all()
+        await cluster.until_healthy()
+        assert "was outdated" in await readiness(cluster, victim)
         await data.check_without(hosts[1])
 
     simulate(tmp_path, script)
