@@ -8,7 +8,8 @@ application's event loop:
   period.
 
 * If a task is canceled, the loop is closed, the process exits or SIGTERM arrives, the thread
-  returns the messages to the queue immediately.
+  returns the messages to the queue immediately. In the last three cases, it also revokes the
+  deliveries that the client has not read yet.
 
 * If the whole process is suspended, hangs or is killed, the leases expire and other consumers
   receive the messages.
@@ -21,9 +22,10 @@ import atexit
 import logging
 import signal
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import copy_context
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from message_queue.client.connection import StreamConnection
@@ -61,11 +63,33 @@ class LeasedMessage(Protocol):
     """Whether an ack, nack or release has been started."""
 
 
+@dataclass(slots=True, eq=False)
+class Consumer:
+    """A subscription on one link, whose deliveries in transit can be revoked."""
+
+    queue: str
+    partition: int
+    number: int
+    """The random number by which the server knows the subscription."""
+    received: int = 0
+    """The number of deliveries whose messages the client has added to its held messages."""
+
+    def revoke_item(self) -> dict[str, Any]:
+        """Return the request that releases all later deliveries and ends the subscription."""
+        return {
+            "op": "revoke",
+            "queue": self.queue,
+            "consumer": self.number,
+            "received": self.received,
+        }
+
+
 class LeaseKeeper:
     """The background task of one client.
 
     Args:
         held: The client's messages by ID. Only the client's event loop modifies this mapping.
+        consumers: The client's consumers that are not revoked yet. The same restriction applies.
         settings: How to reach the nodes.
         disconnect: Closes the client's connection, on which messages arrive.
     """
@@ -73,10 +97,12 @@ class LeaseKeeper:
     def __init__(
         self,
         held: Mapping[str, LeasedMessage],
+        consumers: Collection[Consumer],
         settings: Settings,
         disconnect: Callable[[], None],
     ) -> None:
         self._held = held
+        self._consumers = consumers
         self._disconnect = disconnect
         self._settings = settings
         self._connection: StreamConnection | None = None
@@ -169,6 +195,11 @@ class LeaseKeeper:
             # Disconnect first, or the returned messages would be delivered to this client again.
             if not self._closed:
                 self._disconnect()
+                # Revoke before listing the held messages. A delivery that the client's loop reads
+                # in between is then returned twice, which is harmless, instead of never.
+                for consumer in list(self._consumers):
+                    item = consumer.revoke_item()
+                    self._spawn(self._send(SETTLE_TIMEOUT_S, consumer.partition, item))
             for message in list(self._held.values()):
                 if not message.settled:
                     self._to_settle.append(
@@ -250,18 +281,24 @@ class LeaseKeeper:
         **fields: Any,
     ) -> int:
         """Send a request for one message. Return the status, or 0 if there was no response."""
+        item = {"op": op, "message_id": message_id, "receipt": receipt, **fields}
+        return await self._send(timeout_s, partition, item)
+
+    async def _send(self, timeout_s: float, partition: int, item: dict[str, Any]) -> int:
+        """Send an item. Return the status, or 0 if there was no response."""
         if self._connection is None:
             self._connection = StreamConnection(self._settings)
-        item = {"op": op, "message_id": message_id, "receipt": receipt, **fields}
+        op, message_id = item["op"], item.get("message_id")
+        subject = f"message {message_id}" if message_id else f"the deliveries from {item['queue']}"
         try:
             reply = await self._connection.request(
                 partition, item, repeatable=True, timeout_s=timeout_s
             )
         except QueueError as error:
-            log.warning("cannot %s message %s: %s", op, message_id, error)
+            log.warning("cannot %s %s: %s", op, subject, error)
             return 0
         if reply.status == 400:  # The lease has reached the 12-hour limit.
-            log.warning("cannot %s %s: %s", op, message_id, reply.body)
+            log.warning("cannot %s %s: %s", op, subject, reply.body)
         return reply.status
 
 

@@ -14,7 +14,7 @@ from message_queue.client.connection import RoutedSubscription, StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
 from message_queue.client.items import Reply
-from message_queue.client.leases import LeaseKeeper
+from message_queue.client.leases import Consumer, LeaseKeeper
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.settings import Settings
@@ -43,6 +43,7 @@ class Session:
 
     Attributes:
         held: The messages that were received and not yet settled or returned, by ID.
+        consumers: An ordered set of the consumers that may have deliveries in transit.
         suspect: The message that is being processed in isolation, if any.
     """
 
@@ -51,6 +52,7 @@ class Session:
         self.loop = asyncio.get_running_loop()
         self.connection = StreamConnection(settings, self._release_stray_delivery)
         self.held: dict[str, Delivery] = {}
+        self.consumers: dict[Consumer, None] = {}
         self.suspect: Delivery | None = None
         self._settings = settings
         self._generation = forking.generation()
@@ -81,7 +83,9 @@ class Session:
     @cached_property
     def lease_keeper(self) -> LeaseKeeper:
         """The keeper of this session's leases, which starts on first use."""
-        keeper = LeaseKeeper(self.held, self._settings, self.connection.disconnect_threadsafe)
+        keeper = LeaseKeeper(
+            self.held, self.consumers, self._settings, self.connection.disconnect_threadsafe
+        )
         keeper.start()
         return keeper
 

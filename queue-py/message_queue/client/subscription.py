@@ -18,6 +18,7 @@ from collections import deque
 from message_queue.client.delivery import Delivery, DeliveryBatch, delivered_decoder
 from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
 from message_queue.client.items import Reply
+from message_queue.client.leases import Consumer
 from message_queue.client.link import Link
 from message_queue.client.session import Session
 from message_queue.core.placement.ring import partition_of
@@ -47,9 +48,9 @@ class Subscription:
         self._requested_visibility_ms = visibility_ms
         self._queue = queue
         self._prefetch = prefetch
-        self._cid = self._consumer = 0
-        self._deliveries = 0
-        """The number of deliveries that have arrived on the current link."""
+        self._cid = 0
+        self._consumer: Consumer | None = None
+        """The consumer on the current link, or None if there is no link that supports `revoke`."""
         self._is_revoking = False
         self._buffer: deque[Delivery] = deque()
         """Messages that were received but not yet yielded to the application."""
@@ -73,7 +74,7 @@ class Subscription:
 
     def _subscribe(self, link: Link) -> None:
         self.link, self._cid = link, self.session.connection.next_cid()
-        self._unsent_credit = self._deliveries = 0
+        self._unsent_credit = 0
         item = {
             "op": "subscribe",
             "cid": self._cid,
@@ -83,9 +84,10 @@ class Subscription:
             "visibility_ms": self._requested_visibility_ms,
         }
         # A node of an earlier release reports no owners, and would reject the field.
-        self._consumer = 0 if link.owners is None else 1 + secrets.randbits(52)
-        if self._consumer:
-            item["consumer"] = self._consumer
+        if link.owners is not None:
+            self._consumer = Consumer(self._queue, self.partition, 1 + secrets.randbits(52))
+            self.session.consumers[self._consumer] = None
+            item["consumer"] = self._consumer.number
         link.subscriptions[self._cid] = self
         link.send_item(encode(item))
 
@@ -96,21 +98,25 @@ class Subscription:
             return
         del link.subscriptions[self._cid]
         link.send_item(encode({"op": "unsubscribe", "subscription": self._cid}))
-        if self._consumer and self._error is None:
-            self._is_revoking = True
-            self.session.spawn(self._revoke(self._consumer, self._deliveries))
-        elif not (link.is_late or link.is_lost):
+        consumer, self._consumer = self._consumer, None
+        if consumer is not None:
+            if self._error is None:
+                self._is_revoking = True
+                self.session.spawn(self._revoke(consumer))
+                return
+            del self.session.consumers[consumer]
+        if not (link.is_late or link.is_lost):
             self.session.spawn(self.session.wait_for_deliveries(self.partition))
 
-    async def _revoke(self, consumer: int, received: int) -> None:
-        item = {"op": "revoke", "queue": self._queue, "consumer": consumer, "received": received}
+    async def _revoke(self, consumer: Consumer) -> None:
         connection = self.session.connection
         try:
             await connection.request(
-                self.partition, item, repeatable=True, timeout_s=REVOKE_TIMEOUT_S
+                self.partition, consumer.revoke_item(), repeatable=True, timeout_s=REVOKE_TIMEOUT_S
             )
         except QueueError as error:
             log.info("cannot revoke the lost deliveries from %s: %s", self._queue, error)
+        del self.session.consumers[consumer]
         self._is_revoking = False
         connection.refresh(self.partition)
 
@@ -135,7 +141,6 @@ class Subscription:
             if item.status >= 400 and item.subscription is None:
                 self.fail(Refused(item.status, item.body))
             return
-        self._deliveries += 1
         if item.visibility_ms and item.visibility_ms != self.visibility_ms:
             self.visibility_ms = item.visibility_ms
             self.session.lease_keeper.expect_lease(item.visibility_ms)
@@ -153,6 +158,8 @@ class Subscription:
             delivery = held[fields.id] = Delivery(fields, self, batch, leased_ms)
             self._buffer.append(delivery)
             self._unsettled += 1
+        if self._consumer is not None:
+            self._consumer.received += 1
         self._arrived.set()
 
     def fail(self, error: QueueError) -> None:

@@ -156,6 +156,19 @@ assert message.settled
 with next(client.consume(queue)) as message:
     assert message.body == 2
 """
+UNREAD_AT_EXIT = """
+import asyncio, message_queue
+
+async def subscribe():
+    global messages
+    messages = message_queue.QueueClient(url).consume(queue)
+    await (await anext(messages)).ack()
+
+client.produce(queue, "first")
+loop = asyncio.new_event_loop()
+loop.run_until_complete(subscribe())
+client.produce(queue, "delivered to a socket that the stopped event loop never reads")
+"""
 DROPPED = """
 import gc
 client.produce(queue, 0)
@@ -250,6 +263,11 @@ async def test_forked_child_receives_none_of_the_prefetched_messages(
 async def test_client_reconnects_after_it_was_closed_inside_a_block(cluster: Cluster) -> None:
     assert await run(cluster, "reopened", CLOSE_IN_BLOCK) == 0
     assert await counts(cluster, "reopened") == (0, 0)
+
+
+async def test_delivery_that_is_unread_at_exit_returns_to_its_queue(cluster: Cluster) -> None:
+    assert await run(cluster, "unread", UNREAD_AT_EXIT) == 0
+    assert await counts(cluster, "unread") == (1, 0)
 
 
 async def test_garbage_collected_client_closes_its_connections(cluster: Cluster) -> None:
