@@ -55,15 +55,17 @@ class NodeGroup:
             MisconfiguredError: The certificate is not trusted, or the server is not a node.
         """
         node = self.monitor.first_choice(request.prefer)
-        attempt = self.transport.start(node, request)
+        attempt = self.transport.start_first(node, request)
         try:
             stall_s = await self.monitor.wait((attempt,), min(node.late_s, limits.timeout_s))
         except BaseException:
             attempt.close()
             raise
         response = attempt.response
+        if response is not None:
+            node.is_direct = response.raw_headers.get(b"Server") == self._server_header
         if response is not None and (
-            (response.status == 200 and response.raw_headers.get(b"Server") == self._server_header)
+            (node.is_direct and response.status == 200)
             or (response.status not in AUTH_STATUSES and self.review(response) is None)
         ):
             now_s = attempt.progress_s

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import weakref
 from abc import ABC, abstractmethod
@@ -22,6 +23,14 @@ class Closeable(Protocol):
 
     def close(self) -> None:
         """Disconnect immediately."""
+
+
+def disconnect(transport: asyncio.Transport) -> None:
+    """Close a transport without waiting for its node, which may never respond."""
+    if transport.get_extra_info("sslcontext") or transport.get_write_buffer_size():
+        transport.abort()
+    else:
+        transport.close()
 
 
 class Exchange:
@@ -50,6 +59,7 @@ class Exchange:
     error: OSError | None = None
     connection: Closeable | None = None
     on_ready: Callable[[], object] | None = None
+    _id = b""
 
     def __init__(self, node: Node, request: Request, now_s: float) -> None:
         self.node = node
@@ -57,11 +67,11 @@ class Exchange:
         self.started_s = self.progress_s = now_s
         self.chunks: list[bytes] = []
         self.token = node.token.get()
-        # A counter would produce the same IDs in all processes that were forked from this one.
-        self._id = CLIENT_ID_PREFIX + hexlify(os.urandom(CLIENT_ID_RANDOM_BYTES))
 
     def encode(self, extra_headers: bytes) -> bytes:
-        """Return the bytes of the request."""
+        """Return the bytes of the request for a plain connection."""
+        # A counter would produce the same IDs in all processes that were forked from this one.
+        self._id = CLIENT_ID_PREFIX + hexlify(os.urandom(CLIENT_ID_RANDOM_BYTES))
         headers = b"%bX-Request-Id: %b\r\n" % (extra_headers, self._id)
         return self.node.encode(self.request, self.token, headers)
 
@@ -81,6 +91,12 @@ class Exchange:
         """End the attempt with an error."""
         self.close()
         self.error = error
+        self._set_ready()
+
+    def complete(self, response: Response, now_s: float) -> None:
+        """End the attempt with a response from a multiplexed connection."""
+        response.url, response.sent_s = self.node.url, self.started_s
+        self.response, self.progress_s, self.connection = response, now_s, None
         self._set_ready()
 
     def update(self, parser: ResponseParser, now_s: float) -> bool:
@@ -162,6 +178,10 @@ class Transport(ABC):
     @abstractmethod
     def start(self, node: Node, request: Request, extra_headers: bytes = b"") -> Exchange:
         """Start sending a request, on an idle connection if there is one."""
+
+    def start_first(self, node: Node, request: Request) -> Exchange:
+        """Start the first attempt of a request, which may share a connection with others."""
+        return self.start(node, request)
 
     @abstractmethod
     async def wait(self, exchanges: Sequence[Exchange], timeout_s: float) -> None:

@@ -112,6 +112,12 @@ class Api:
     def _reauthorize(self, route: Route, headers: Mapping[str, str]) -> None:
         self.authorize(route.permission, headers.get("Authorization"))
 
+    def count_response(self, status: int) -> None:
+        """Update the counters for a response."""
+        self.counters.requests += 1
+        if status >= 400:
+            self.counters.errors += 1
+
     def encode_response(
         self, request_id: str, status: int, headers: Headers, content_type: str, body: bytes
     ) -> bytes:
@@ -123,9 +129,7 @@ class Api:
         self, request_id: str, status: int, headers: Headers, content_type: str, length: int
     ) -> bytes:
         """Serialize the head for a body of `length` bytes, and count the response."""
-        self.counters.requests += 1
-        if status >= 400:
-            self.counters.errors += 1
+        self.count_response(status)
         now_s = int(time())
         if self._date_cache[0] != now_s:
             self._date_cache = (
@@ -168,9 +172,7 @@ class Api:
                 "unexpected error in %s %s (request %s)", request.method, request.path, request_id
             )
             response = self.format_error(request, internal_error())
-        self.counters.requests += 1
-        if response.status >= 400:
-            self.counters.errors += 1
+        self.count_response(response.status)
         return response if response.prepared else self.add_common_headers(response, request_id)
 
     def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:

@@ -13,7 +13,7 @@ import pytest
 
 from nodekit.system.process import loop_factory
 
-MODULES_ON_BOTH_LOOPS = ("test_tls", "test_connections")
+MODULES_ON_BOTH_LOOPS = ("test_tls", "test_connections", "test_multiplexing")
 
 
 def pytest_asyncio_loop_factories(

@@ -107,11 +107,11 @@ class FakeNode:
 
 @asynccontextmanager
 async def serving(
-    api: Api, tls: ssl.SSLContext | None = None
+    api: Api, tls: ssl.SSLContext | None = None, name: str = "node"
 ) -> AsyncIterator[tuple[HttpServer, int]]:
     """Serve an API on a free port, and yield the server and the port."""
     listener = socket.create_server(("127.0.0.1", 0))
-    server = HttpServer("node")
+    server = HttpServer(name)
     await server.listen(listener, tls)
     server.serve(api)
     try:
