@@ -28,6 +28,7 @@ from nodekit.formats.multiplexing import (
     ClientFrame,
     FrameReader,
     NodeFrame,
+    ResponseEntry,
     encode_frame,
 )
 from nodekit.http.application import Api
@@ -106,7 +107,7 @@ async def raw_connection(node):
             writer.write(encode_frame(ClientFrame(list(requests), [])))
 
         async def receive(count=1):
-            responses = []
+            responses: list[ResponseEntry] = []
             while len(responses) < count and (data := await reader.read(1 << 20)):
                 responses += [each for frame in frames.feed(data) for each in frame.responses]
             return responses
@@ -123,15 +124,14 @@ def head(target, method="GET"):
 
 @pytest.mark.parametrize("uses_tls", [False, True])
 async def test_concurrent_requests_share_one_connection(uses_tls, tmp_path):
-    tls = None, None
+    context = trust = None
     if uses_tls:
         authority = make_certificate("ca")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(save_pem(tmp_path, "node", make_certificate("node", authority)))
         trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         trust.load_verify_locations(save_pem(tmp_path, "ca", authority))
-        tls = context, trust
-    async with connected(tls=tls) as pair:
+    async with connected(tls=(context, trust)) as pair:
         transports = set(pair.server.transports)
         responses = await asyncio.gather(*(pair.get(f"/read?key={n}") for n in range(3000)))
         assert [response.body for response in responses] == [b'"%d"' % n for n in range(3000)]
