@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import socket
 import sys
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -60,6 +62,16 @@ def test_flipped_bit_never_changes_the_identity(tmp_path: Path) -> None:
         file.write_bytes((int.from_bytes(content) ^ 1 << bit).to_bytes(len(content)))
         with pytest.raises(DamagedIdentityError, match=r"identity\.json"):
             stored_identity(tmp_path, Identity)
+
+
+def test_lack_of_descriptors_is_not_a_damaged_identity(tmp_path: Path) -> None:
+    error = OSError(errno.EMFILE, "Too many open files")
+    with (
+        mock.patch.object(Path, "open", side_effect=error),
+        pytest.raises(ConfigError, match="Too many open files") as raised,
+    ):
+        stored_identity(tmp_path, Identity)
+    assert not isinstance(raised.value, DamagedIdentityError)
 
 
 def test_incarnation_increases_even_if_clock_goes_back(tmp_path: Path) -> None:

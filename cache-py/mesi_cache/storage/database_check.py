@@ -13,6 +13,7 @@ from urllib.parse import quote
 from mesi_cache.config import ConfigError
 from mesi_cache.storage import current_rows, row_checksums
 from mesi_cache.storage.damage import DamageError, database_files
+from mesi_cache.vendor.nodekit.system.files import indicates_damage
 
 _WRITE_VERSION_OFFSET = 18  # In the file's header. SQLite writes to no file with a version above 2.
 # The statements are fixed, so a missing column or a violated constraint also means damage.
@@ -93,6 +94,8 @@ def _check_files(path: Path) -> None:
         with database.open("rb") as file:
             header = file.read(_WRITE_VERSION_OFFSET + 1)
     except OSError as e:
+        if not (indicates_damage(e) or database.is_dir()):  # Windows reports a PermissionError.
+            raise ConfigError(f"--store: {database}: {e.strerror or e}") from e
         raise DamageError(e.strerror or str(e)) from e
     if len(header) <= _WRITE_VERSION_OFFSET or header[_WRITE_VERSION_OFFSET] > 2:
         raise DamageError("its header is invalid")

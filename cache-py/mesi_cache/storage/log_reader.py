@@ -13,6 +13,7 @@ import msgspec
 from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.damage import DamageError, describe_damage
 from mesi_cache.storage.store import LogStart
+from mesi_cache.vendor.nodekit.system.files import indicates_damage
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +73,8 @@ def read_log(directory: Path, start: LogStart) -> LogContents:
     """Read the segments from `start` on, each up to its first invalid frame.
 
     Raises:
-        DamageError: A segment cannot be read.
+        DamageError: A segment is unreadable.
+        OSError: The process lacks the permission or the resources to read a segment.
     """
     segments = [path for path in list_segments(directory) if segment_number(path) >= start.segment]
     contents = LogContents([], start.offset, segments)
@@ -81,9 +83,10 @@ def read_log(directory: Path, start: LogStart) -> LogContents:
         try:
             # An empty segment may be unreadable, if root was killed right after creating it.
             data = b"" if path.is_file() and not path.stat().st_size else path.read_bytes()
-        except PermissionError:
-            raise
         except OSError as e:
+            # Windows reports a directory in the place of a file as a lack of permission.
+            if not (indicates_damage(e) or path.is_dir()):
+                raise
             raise DamageError(describe_damage(path, e.strerror or e)) from e
         end = 0
         for entry, end in _iter_frames(data, 0):  # noqa: B007 - used after the loop

@@ -111,7 +111,7 @@ class MirroredFile(Generic[T]):
             return _Copy(path, generation, msgspec.convert(fields, self._value_type))
         except (FileNotFoundError, NotADirectoryError):
             return _Copy(path)
-        except PermissionError:
-            raise
         except (OSError, msgspec.MsgspecError) as e:
+            if isinstance(e, OSError) and not files.indicates_damage(e):
+                raise
             return _Copy(path, problem=f"it is not readable ({e})")

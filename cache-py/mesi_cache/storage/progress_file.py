@@ -61,6 +61,9 @@ def read_progress(directory: Path) -> Progress | None:
     except FileNotFoundError:
         return None
     except OSError as e:
+        # Root may have left the file behind.
+        if not (files.indicates_damage(e) or isinstance(e, PermissionError)):
+            raise
         log.warning("%s is not readable, and will be rewritten: %s", path, e.strerror or e)
         return None
     if len(content) == 2 * _RECORD_BYTES:

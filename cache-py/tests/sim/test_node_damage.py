@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import shutil
 import sqlite3
 from contextlib import closing
@@ -159,6 +161,38 @@ def test_single_node_heals_or_refuses(
         assert [*host.directory.glob("damaged-*/*")]
         async with cluster.client() as cache:
             assert await cache.set("new key", 1) > 1000  # No lost version is used again.
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.ENOMEM])
+def test_lack_of_resources_at_the_start_is_not_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    real_open = Path.open
+
+    async def script(cluster: Servers) -> None:
+        (host,) = await cluster.start(1)
+        victim, cluster.expects_refusals = Victim(cluster, host), True
+        await victim.prepare()
+        for pattern in (*DATA_FILES[::2], *STATE_FILES):
+
+            def open_or_fail(path, *arguments, pattern=pattern, **options):
+                if path.match(pattern):
+                    raise OSError(code, os.strerror(code), str(path))
+                return real_open(path, *arguments, **options)
+
+            host.kill()
+            with monkeypatch.context() as patch:
+                patch.setattr(Path, "open", open_or_fail)
+                host.start()
+                await asyncio.sleep(1)
+            assert os.strerror(code) in cluster.refusals.pop()
+            assert not [*host.directory.glob("damaged-*")]
+            host.kill()
+            host.start()
+            await cluster.until_ready(host)
+            await victim.data.check()
 
     simulate(tmp_path, script)
 

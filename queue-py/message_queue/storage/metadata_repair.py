@@ -74,7 +74,7 @@ def _find_damage(directory: Path) -> Iterator[tuple[Path, Exception]]:
         except msgspec.DecodeError as error:
             yield path, error
         except OSError as error:
-            if not segments.indicates_damage(error):
+            if not files.indicates_damage(error):
                 raise
             yield path, error
 

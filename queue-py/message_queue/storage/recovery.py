@@ -58,7 +58,7 @@ from message_queue.storage.segments import (
     segment_path,
 )
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadableError
-from message_queue.vendor.nodekit.system.files import unlink
+from message_queue.vendor.nodekit.system.files import indicates_damage, unlink
 
 _ALL_PARTITIONS = (*range(PARTITIONS), RING_PARTITION)
 
@@ -179,7 +179,7 @@ def _mismatched_segments(directory: Path, stored_snapshot: Snapshot) -> list[int
                 segment_path(directory, segment_end.segment), segment_end.size
             )
         except OSError as error:
-            if segments.indicates_damage(error):
+            if indicates_damage(error):
                 return True
             raise
         return actual != (segment_end.size, segment_end.crc)

@@ -17,6 +17,7 @@ from zlib import crc32
 from message_queue.storage import segments
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.segments import SegmentEnd, segment_path
+from message_queue.vendor.nodekit.system.files import indicates_damage
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ async def _verify(path: Path, segment_end: SegmentEnd) -> bool:
         try:
             crc = await asyncio.to_thread(_update_crc, path, offset, size, crc)
         except OSError as error:
-            if segments.indicates_damage(error):
+            if indicates_damage(error):
                 return False
             raise
         await asyncio.sleep(size / BYTES_PER_S)

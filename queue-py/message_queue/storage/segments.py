@@ -16,7 +16,6 @@ its own threads, except for small writes.
 
 from __future__ import annotations
 
-import errno
 import os
 import shutil
 import struct
@@ -27,7 +26,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-from message_queue.vendor.nodekit.system.files import sync
+from message_queue.vendor.nodekit.system.files import indicates_damage, sync
 from message_queue.vendor.nodekit.system.files import (
     sync_directory as sync_directory,  # Re-exported for the other storage modules.
 )
@@ -41,12 +40,6 @@ MAX_PAYLOAD_BYTES = 64 * 1024 * 1024
 """A larger length field indicates damage, because no request body reaches this size."""
 sync_data = sync
 _BLOCK_BYTES = 4096
-_DAMAGE_ERRORS = frozenset(
-    # File systems report a failed checksum as EIO or EBADMSG, and broken metadata as EUCLEAN.
-    getattr(errno, name, errno.EIO)
-    for name in ("EIO", "EBADMSG", "EUCLEAN", "ENOENT", "EISDIR")
-)
-_WINDOWS_DAMAGE_ERRORS = frozenset({23, 1117, 1392})  # CRC error, device error, corrupt file.
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,13 +173,6 @@ class SegmentEnd(NamedTuple):
 
 
 # File system calls
-
-
-def indicates_damage(error: OSError) -> bool:
-    """Return whether a read failed because of the file, and not, say, for lack of descriptors."""
-    return (
-        error.errno in _DAMAGE_ERRORS or getattr(error, "winerror", None) in _WINDOWS_DAMAGE_ERRORS
-    )
 
 
 def read_readable_parts(path: Path) -> bytes:

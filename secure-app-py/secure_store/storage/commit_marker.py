@@ -25,7 +25,8 @@ from secure_store.core.effects import DurableState
 from secure_store.core.messages import Role
 from secure_store.storage.connection import encode
 from secure_store.storage.database import Database
-from secure_store.vendor.nodekit.system.files import sync, write_durably
+from secure_store.vendor.nodekit.config.settings import ConfigError
+from secure_store.vendor.nodekit.system.files import indicates_damage, sync, write_durably
 
 FILE_NAME = "commits"
 _HEADER = struct.Struct(">II")  # The length and the CRC-32 of the encoded marker.
@@ -85,7 +86,11 @@ def read_marker(data_dir: Path) -> CommitMarker | None:
         encoded = content[_HEADER.size : _HEADER.size + length]
         is_intact = zlib.crc32(encoded) == checksum
         return msgspec.msgpack.decode(encoded, type=CommitMarker) if is_intact else None
-    except (OSError, struct.error, msgspec.DecodeError):
+    except OSError as e:
+        if indicates_damage(e) or isinstance(e, PermissionError):
+            return None
+        raise ConfigError(f"{data_dir / FILE_NAME}: {e.strerror or e}") from e
+    except (struct.error, msgspec.DecodeError):
         return None
 
 

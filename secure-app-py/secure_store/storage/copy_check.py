@@ -15,7 +15,12 @@ import logging
 import os
 from pathlib import Path
 
-from secure_store.vendor.nodekit.system.files import file_identity, unlink, write_durably
+from secure_store.vendor.nodekit.system.files import (
+    file_identity,
+    indicates_damage,
+    unlink,
+    write_durably,
+)
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +34,9 @@ def is_copy(directory: Path) -> bool:
         return False  # The directory is new, or was last used by an earlier release.
     try:
         return (directory / IDENTITY_FILE).read_bytes() != file_identity(directory / ORIGIN_FILE)
-    except OSError:
+    except OSError as e:
+        if not (indicates_damage(e) or isinstance(e, PermissionError)):
+            raise
         return True
 
 
