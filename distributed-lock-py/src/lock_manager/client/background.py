@@ -14,6 +14,7 @@ from typing import Any
 
 from lock_manager.client.leases import lease_time
 from lock_manager.vendor.nodekit.client.background import BackgroundLoop
+from lock_manager.vendor.nodekit.client.timeouts import Timeouts
 
 
 class ClientThread(BackgroundLoop):
@@ -64,7 +65,8 @@ class CallbackQueue:
 
 
 class CallerLoop(CallbackQueue):
-    """A callback queue for the event loop and context in which it is created."""
+    """A callback queue and timeouts for the event loop and context in which it is created."""
 
     def __init__(self) -> None:
         super().__init__(asyncio.get_running_loop(), copy_context())
+        self.timeouts = Timeouts(self.loop)

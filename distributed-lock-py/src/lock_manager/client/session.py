@@ -25,12 +25,13 @@ from lock_manager.client.cluster import Cluster
 from lock_manager.client.errors import LockError, LockHeld, LockTimeout, Unavailable
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease
-from lock_manager.client.local_mutex import LocalMutexes, MutexGuard
+from lock_manager.client.local_mutex import LocalMutexes
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S, Acquisition, LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from lock_manager.vendor.nodekit.client.settings import Settings
+from lock_manager.vendor.nodekit.client.timeouts import Callback, SharedTimer, Timeouts
 
 # How long `close` waits for releases if all remaining locks are already lost.
 LOST_RELEASE_TIMEOUT_S = 0.5
@@ -63,26 +64,32 @@ class Claim(Acquisition):
     ) -> None:
         # A nested claim uses the client ID of the outermost one, so that the cluster can detect
         # deadlocks that involve both.
-        outer = next((claim for claim in enclosing if claim.session is session), session)
+        outer: Claim | Session = session
+        for claim in enclosing:
+            if claim.session is session:
+                outer = claim
+                break
         super().__init__(spec, outer.client_id, holds_other_locks=bool(enclosing))
         self.mutexes: LocalMutexes = outer.mutexes  # They serialize the claims under `client_id`.
         self.session: Session = session
         self.wait_ms = wait_ms
         self.is_block = is_block
         self.holds: set[Any] = set()  # There are several if the lock was reentered.
-        loop = asyncio.get_running_loop()
+        self._caller_loop = session.caller_loop()
+        loop = self._caller_loop.loop
         self.granted: asyncio.Future[Lease] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
         self.settled: asyncio.Future[None] = loop.create_future()
-        self._caller_loop = session.caller_loop()
         # The remaining attributes belong to the background thread.
         self.task: asyncio.Task[None] | None = None
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: SharedTimer | None = None  # Runs `on_timeout` when the lease is due to expire.
+        self.on_timeout: Callback | None = None
         self.is_acquiring = True
         self.is_tracked = False  # Whether the lease is being renewed and watched.
         self.loss_reported = False
         self.abandoned = False  # Set if the client closed before it could release the locks.
-        self.ended = asyncio.Event()
+        self.has_ended = False
+        self.end_waiter: asyncio.Future[None] | None = None  # Awaited while the locks are held.
 
     def resolve(self, future: asyncio.Future[T], result: T) -> None:
         """Set the result of one of this claim's futures from the background thread."""
@@ -94,14 +101,14 @@ class Claim(Acquisition):
 
     async def wait_settled(self) -> None:
         """Wait until the claim is settled. After `RELEASE_TIMEOUT_S`, let it finish unattended."""
-        loop = asyncio.get_running_loop()
-        if loop is not self.settled.get_loop():
+        if asyncio.get_running_loop() is not self._caller_loop.loop:
             return
-        timer = loop.call_later(RELEASE_TIMEOUT_S, _resolve, self.settled, None, None)
+        stop_waiting = partial(_resolve, self.settled, None, None)
+        timer = self._caller_loop.timeouts.start(RELEASE_TIMEOUT_S, stop_waiting)
         try:
             await self.settled
         finally:
-            timer.cancel()
+            timer.cancel(stop_waiting)
 
 
 class Session:
@@ -129,6 +136,7 @@ class Session:
         # An ordered set, so that simulations are deterministic.
         self._claims: dict[Claim, None] = {}
         self._closing: asyncio.Task[None] | None = None
+        self._lease_timeouts: Timeouts | None = None  # Created on the background loop.
         self._caller: CallerLoop | None = None  # Cached for the most recent caller.
 
     # Called on the application's event loops
@@ -182,67 +190,72 @@ class Session:
             claim.resolve(claim.settled, None)
             return
         self._claims[claim] = None
-        claim.task = asyncio.create_task(
-            self._run_claim(claim), name=f"lock {', '.join(claim.spec.names)}"
-        )
-        claim.task.add_done_callback(lambda task: self._on_settled(claim, task))
-
-    def _on_settled(self, claim: Claim, task: asyncio.Task[None]) -> None:
-        self._claims.pop(claim, None)
-        if not claim.abandoned:
-            self.unsettled.discard(claim)
-        error = None if task.cancelled() else task.exception()
-        if isinstance(error, Exception):
-            # This is a bug in the client. Do not leave the caller waiting forever.
-            log.error("unexpected error in the lock client", exc_info=error)
-            claim.fail(error)
-            claim.resolve(claim.lost, None)
-        claim.resolve(claim.settled, None)
+        claim.task = asyncio.get_running_loop().create_task(self._run_claim(claim))
 
     def _end(self, claim: Claim) -> None:
-        claim.ended.set()
+        claim.has_ended = True
+        if claim.end_waiter is not None:
+            _resolve(claim.end_waiter, None, None)
         if claim.is_acquiring and claim.task is not None:
             claim.is_acquiring = False
             claim.task.cancel()
+            # A task that is canceled before its first step runs none of its code.
+            claim.task.add_done_callback(lambda _: self._settle(claim))
+
+    def _settle(self, claim: Claim) -> None:
+        self._claims.pop(claim, None)
+        if not claim.abandoned:
+            self.unsettled.discard(claim)
+        claim.resolve(claim.settled, None)
 
     async def _run_claim(self, claim: Claim) -> None:
         """Acquire the locks of a claim, keep them until the claim ends, and release them."""
-        started_s = self._background.now()
+        names, wait_ms = claim.spec.names, claim.wait_ms
         try:
-            guard = await self._acquire_mutexes(claim)
+            if not claim.mutexes.try_acquire(names):
+                wait_ms = await self._wait_for_mutexes(claim)
             try:
-                wait_ms = claim.wait_ms
-                if wait_ms:
-                    # Do not let the remaining wait drop to 0, which would turn LockTimeout into
-                    # LockHeld.
-                    wait_ms = max(1, wait_ms - int((self._background.now() - started_s) * 1000))
                 lease = await self._acquire(claim, wait_ms)
                 claim.is_tracked = True
                 self._renewer.add(lease, partial(self._check_lease, claim, lease))
                 self._check_lease(claim, lease)
                 claim.resolve(claim.granted, lease)
-                await claim.ended.wait()
+                if not claim.has_ended:
+                    claim.end_waiter = asyncio.get_running_loop().create_future()
+                    await claim.end_waiter
                 self._untrack_lease(claim, lease)
                 await self._protocol.release(lease)
             finally:
-                guard.release()
+                claim.mutexes.release(names)
         except LockError as error:
             claim.fail(error)
+        except Exception as error:
+            # This is a bug in the client. Do not leave the caller waiting forever.
+            log.exception("unexpected error in the lock client")
+            claim.fail(error)
+            claim.resolve(claim.lost, None)
+        finally:
+            self._settle(claim)
 
-    async def _acquire_mutexes(self, claim: Claim) -> MutexGuard:
-        """Take the local mutexes for a claim, or switch a shareable claim to a new client ID."""
-        names = claim.spec.names
-        if claim.wait_ms == 0 and not claim.mutexes.are_free(names):
+    async def _wait_for_mutexes(self, claim: Claim) -> int | None:
+        """Take the local mutexes for a claim, or switch a shareable claim to a new client ID.
+
+        Returns:
+            The remaining part of the claim's wait.
+        """
+        names, wait_ms, started_s = claim.spec.names, claim.wait_ms, self._background.now()
+        if wait_ms == 0:
             await self._wait_for_releases(names)
         if claim.spec.is_shareable and not claim.mutexes.are_free(names):
             claim.client_id, claim.mutexes = derive_client_id(self.client_id), LocalMutexes()
         try:
-            timeout_s = None if claim.wait_ms is None else claim.wait_ms / 1000
-            return await claim.mutexes.acquire(names, timeout_s)
+            await claim.mutexes.acquire(names, None if wait_ms is None else wait_ms / 1000)
         except TimeoutError:
-            if not claim.wait_ms:
+            if not wait_ms:
                 raise LockHeld([]) from None
             raise LockTimeout(f"another task of this client holds {', '.join(names)}") from None
+        # Do not let the remaining wait drop to 0, which would turn LockTimeout into LockHeld.
+        return wait_ms and max(1, wait_ms - int((self._background.now() - started_s) * 1000))
 
     async def _wait_for_releases(self, names: tuple[str, ...]) -> None:
         """Let the releases of these locks finish, because their callers need not await them."""
@@ -250,7 +263,7 @@ class Session:
             claim.task
             for claim in self._claims
             if claim.task is not None
-            and claim.ended.is_set()
+            and claim.has_ended
             and any(name in claim.spec.types for name in names)
         ]
         if releases:
@@ -281,14 +294,17 @@ class Session:
                 self._end(claim)
         elif lease.expires_s < math.inf:
             remaining_s = max(lease.expires_s - self._background.now(), 0.001)
-            loop = asyncio.get_running_loop()
-            claim.timer = loop.call_later(remaining_s, self._check_lease, claim, lease)
+            if self._lease_timeouts is None:
+                self._lease_timeouts = Timeouts(asyncio.get_running_loop())
+            claim.on_timeout = partial(self._check_lease, claim, lease)
+            claim.timer = self._lease_timeouts.start(remaining_s, claim.on_timeout)
 
     def _untrack_lease(self, claim: Claim, lease: Lease) -> None:
         claim.is_tracked = False
         self._renewer.remove(lease)
-        if claim.timer is not None:
-            claim.timer.cancel()
+        if claim.timer is not None and claim.on_timeout is not None:
+            claim.timer.cancel(claim.on_timeout)
+        claim.on_timeout = None
 
     # Closing
 
@@ -312,14 +328,14 @@ class Session:
                 tasks, timeout=LOST_RELEASE_TIMEOUT_S if all_lost else RELEASE_TIMEOUT_S
             )
             for claim in self._claims:
-                claim.abandoned = claim.task in unfinished
-            for task in [task for task in tasks if task in unfinished]:
-                log.warning(
-                    "could not release %s before closing; it stays held until its lease, if "
-                    "any, expires",
-                    task.get_name(),
-                )
-                task.cancel()
+                if claim.task is not None and claim.task in unfinished:
+                    log.warning(
+                        "could not release lock %s before closing; it stays held until its lease, "
+                        "if any, expires",
+                        ", ".join(claim.spec.names),
+                    )
+                    claim.abandoned = True
+                    claim.task.cancel()
             await asyncio.wait(tasks)
         await self._renewer.close()
         await self._protocol.cluster.close()

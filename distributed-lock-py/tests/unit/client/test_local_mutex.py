@@ -14,11 +14,11 @@ from lock_manager.client.local_mutex import LocalMutexes
 @asynccontextmanager
 async def holding(mutexes: LocalMutexes, names: str, timeout_s: float) -> AsyncIterator[None]:
     """Hold the mutexes in `names`, a string in which each character is one name."""
-    guard = await mutexes.acquire(names, timeout_s)
+    await mutexes.acquire(names, timeout_s)
     try:
         yield
     finally:
-        guard.release()
+        mutexes.release(names)
 
 
 async def enter(mutexes: LocalMutexes, order: list[str], label: str, names: str = "a") -> None:
