@@ -26,9 +26,11 @@ class StepScheduler:
     Callbacks that are added outside a step run in the next event loop iteration.
     """
 
-    __slots__ = ("_callbacks", "_in_step", "_loop")
+    __slots__ = ("_callbacks", "_in_step", "_loop", "sender")
 
     def __init__(self) -> None:
+        self.sender: object = None
+        """The stream whose operations are being started, or None for any other operation."""
         self._callbacks: list[Callable[[], None]] = []
         self._in_step = False
         self._loop: asyncio.AbstractEventLoop | None = None

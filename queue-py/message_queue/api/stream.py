@@ -183,7 +183,12 @@ class Streams:
         """Send the collected acks to their leaders."""
         acks, self.acks = self.acks, []
         if acks:
-            settle(acks, self.service, self.metrics)
+            # The acks count as one client. `_begin` calls this while another sender is set.
+            sender, self.scheduler.sender = self.scheduler.sender, self.scheduler.sender or self
+            try:
+                settle(acks, self.service, self.metrics)
+            finally:
+                self.scheduler.sender = sender
 
     def set_defer_deadline(self, stream: _Stream) -> None:
         """Resume the stream's deferred deliveries after `MAX_DELIVERY_DEFER_S` at the latest."""
@@ -299,15 +304,19 @@ class _Stream:
         if opcode != TEXT:
             self._ws.close(WSCloseCode.UNSUPPORTED_DATA, "only text frames are supported")
             return
-        for item in frames.parse(payload):
-            self._metrics.requests += 1
-            if type(item) is InvalidItem:
-                self._fail(item.cid, item.error)
-                continue
-            try:
-                self._handle_item(item)
-            except ApiError as error:
-                self._fail(item.cid, error)
+        self._scheduler.sender = self
+        try:
+            for item in frames.parse(payload):
+                self._metrics.requests += 1
+                if type(item) is InvalidItem:
+                    self._fail(item.cid, item.error)
+                    continue
+                try:
+                    self._handle_item(item)
+                except ApiError as error:
+                    self._fail(item.cid, error)
+        finally:
+            self._scheduler.sender = None
 
     def _handle_item(self, item: Item) -> None:
         """Start processing an item. Raise `ApiError` if it is rejected immediately."""

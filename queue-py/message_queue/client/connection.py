@@ -29,6 +29,7 @@ from websockets.frames import CloseCode
 
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
+from message_queue.client.flushing import FlushScheduler
 from message_queue.client.items import PendingRequest, Reply
 from message_queue.client.link import Link
 from message_queue.vendor.nodekit.client import forking
@@ -109,6 +110,7 @@ class StreamConnection:
         self.closed = False
         self.has_connected = False
         self.failovers = 0
+        self.flush_scheduler = FlushScheduler()
         self._on_stray_delivery = on_stray_delivery
         self._loop = asyncio.get_running_loop()
         self._generation = forking.generation()

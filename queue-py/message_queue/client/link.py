@@ -1,9 +1,8 @@
 """One WebSocket connection to one node.
 
-Items (see `items.py`) are batched into frames. If no request is in flight, the items of the current
-event loop iteration are sent immediately. Otherwise, items accumulate until the next response
-arrives, or for at most `LINGER_S`. A caller that makes one request at a time has nothing to batch,
-so its requests do not even wait for the end of the iteration.
+Items (see `items.py`) are batched into frames, and `flushing.py` decides when they leave. A caller
+that makes one request at a time has nothing to batch, so its requests do not even wait for the end
+of the event loop iteration.
 
 A link that is in use pings its node whenever the node has been quiet. The link is *late* if the
 response takes much longer than the node's usual round trip. The `websockets` package implements the
@@ -28,6 +27,7 @@ from websockets.protocol import State
 from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
+from message_queue.client.flushing import FlushScheduler
 from message_queue.client.items import (
     PendingRequest,
     Reply,
@@ -45,8 +45,6 @@ log = logging.getLogger(__name__)
 
 SUBPROTOCOL = Subprotocol("message-queue.2")
 """Nodes that accept this subprotocol report the partitions' owners and support `revoke`."""
-LINGER_S = 0.002
-"""How long an item waits for more items to batch with, while other requests are in flight."""
 BUSY_PING_S = 0.25
 """How long a node may be quiet before it is pinged, while a request waits for its response."""
 IDLE_PING_S = 0.75
@@ -90,6 +88,8 @@ class CreditSource(Protocol):
 
 class LinkListener(Protocol):
     """The receiver of a link's events."""
+
+    flush_scheduler: FlushScheduler
 
     def next_cid(self) -> int:
         """Return a correlation ID that no other item has."""
@@ -140,7 +140,7 @@ class Link(asyncio.BufferedProtocol):
         """The produces of each batch that this link has built, by the batch's `cid`."""
         self._read_buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         self._fragments: list[bytes] = []
-        self._flush_handle: asyncio.Handle | None = None
+        self._flush_scheduler = listener.flush_scheduler
         self._is_sequential = False
         """Whether the last frame from the node completed the only pending request."""
         self._quiet_s = 0.0
@@ -166,9 +166,10 @@ class Link(asyncio.BufferedProtocol):
         """Disconnect without waiting for the node and without notifying the listener."""
         was_open = not self.is_lost and self._protocol.state is State.OPEN
         self.is_lost = True
-        if self._flush_handle is not None:
-            self._flush_handle.cancel()
-        if self._transport is None or self._is_inherited():
+        if self._is_inherited():
+            return
+        self._flush_scheduler.remove(self)
+        if self._transport is None:
             return
         if was_open:
             self._protocol.send_close(CloseCode.NORMAL_CLOSURE)
@@ -203,7 +204,8 @@ class Link(asyncio.BufferedProtocol):
             self._write()
         else:
             self._batched.append(request)
-            self.flush_soon()
+            if len(self._batched) == 1:
+                self.flush_soon()
 
     def _is_inherited(self) -> bool:
         """Return whether the link belongs to a parent process, which shares its socket."""
@@ -212,7 +214,7 @@ class Link(asyncio.BufferedProtocol):
     def _can_send_now(self) -> bool:
         """Return whether the link is usable and has no earlier item to send first."""
         return (
-            self._flush_handle is None
+            self._flush_scheduler.is_idle(self)
             and not self._is_inherited()
             and self._protocol.state is State.OPEN
         )
@@ -223,21 +225,17 @@ class Link(asyncio.BufferedProtocol):
         self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Schedule a flush: immediately if nothing is in flight, or else after `LINGER_S`."""
-        if self.is_lost or self._flush_handle is not None or self._is_inherited():
-            return
-        # A request that was sent immediately must not delay the others of the same iteration.
-        if len(self.pending) > len(self._batched) and not self._is_sequential:
-            self._flush_handle = self._loop.call_later(LINGER_S, self._flush)
-        else:
-            self._flush_handle = self._loop.call_soon(self._flush)
+        """Schedule a flush."""
+        if not (self.is_lost or self._is_inherited()):
+            self._flush_scheduler.add(self)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         """Send the batched items and the pending credit, in frames of limited size."""
-        self._flush_handle = None
         self._is_sequential = False
         if self._protocol.state is not State.OPEN:
             return
+        if requests := list(map(type, self._batched)).count(PendingRequest):
+            self._flush_scheduler.on_requests_sent(self, requests)
         items = [self._encode(entry) for entry in group_produces(self._batched)]
         self._batched = []
         for subscription in self.subscriptions.values():
@@ -375,7 +373,7 @@ class Link(asyncio.BufferedProtocol):
         other_items = []
         was_alone = len(self.pending) == 1
         for item in self._split_combined(items) if self._combined else items:
-            # Remove the request now instead of when its caller resumes. Otherwise, `flush_soon`
+            # Remove the request now instead of when its caller resumes. Otherwise, `send_request`
             # would count it as in flight and delay the next request.
             request = self.pending.pop(item.cid, None) if item.cid is not None else None
             if request is not None:
@@ -391,11 +389,9 @@ class Link(asyncio.BufferedProtocol):
                 other_items.append(item)
         # A consumer's requests share their frames with its credit, which follows them.
         self._is_sequential = was_alone and not (self.pending or self.subscriptions)
+        if len(other_items) < len(items):
+            self._flush_scheduler.on_response(self)
         self._listener.on_items(self, other_items)
-        if self._batched and not self.is_lost:  # These items were waiting for a response.
-            if self._flush_handle is not None:
-                self._flush_handle.cancel()
-            self._flush()
 
     def _split_combined(self, items: list[Reply]) -> list[Reply]:
         """Replace the response to each batch with the responses to its produces."""
@@ -410,6 +406,7 @@ class Link(asyncio.BufferedProtocol):
                 self._batched[:0] = [
                     request.item for request in group if request.cid in self.pending
                 ]
+                self.flush_soon()
         return result
 
     # --- Liveness ---------------------------------------------------------------------------------

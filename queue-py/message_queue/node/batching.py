@@ -29,8 +29,8 @@ Otherwise each operation would start a wave of its own, because its partition ha
 """
 MAX_WAVE_WAIT_S: Final = 0.01
 """How long a wave waits for its predecessor, whose partitions may have slow or failed replicas."""
-GATHERED_OPERATIONS: Final = range(3, 16)
-"""The sizes of a held wave for which its successor also waits for the clients' next operations.
+GATHERED_CLIENTS: Final = range(3, 16)
+"""The numbers of clients in a held wave for which its successor waits for their next operations.
 
 Fewer clients do not load the node, and a larger wave already shares its fixed costs well.
 """
@@ -107,10 +107,12 @@ class Proposer:
         self._hold: asyncio.TimerHandle | None = None
         """Set while a wave is in flight that holds back the next one."""
         self._holds_left = 0
-        self._wave_operations = 0
+        self._clients: set[object] = set()
+        """The senders of the next wave. An operation that came on no stream counts as a client."""
+        self._wave_clients = 0
         self._wave_started_s = 0.0
-        self._awaited_operations = 0
-        """The number of operations that the next wave is still gathering (see `on_commit`)."""
+        self._awaited_clients = 0
+        """The number of clients that the next wave is still gathering (see `on_commit`)."""
         self._is_scheduled = False
 
     def add(self, leader: PartitionLeader) -> None:
@@ -118,10 +120,13 @@ class Proposer:
 
         Call this for every new operation.
         """
-        if self._awaited_operations:
-            self._awaited_operations -= 1
-            if not self._awaited_operations:
-                self._release()
+        sender = self._node.scheduler.sender or object()
+        if sender not in self._clients:
+            self._clients.add(sender)
+            if self._awaited_clients:
+                self._awaited_clients -= 1
+                if not self._awaited_clients:
+                    self._release()
         if len(leader.batches) < MAX_BATCHES_IN_FLIGHT and not leader.flushing:
             leader.flushing = True
             self._leaders.append(leader)
@@ -134,21 +139,20 @@ class Proposer:
         With many partitions, the clients' next operations arrive one by one, and mostly through
         other nodes. They would miss a wave that started now, so the waves would stay small.
         """
-        if self._hold is None or self._awaited_operations:
+        if self._hold is None or self._awaited_clients:
             return
-        pending = sum([leader.machine.batched for leader in self._leaders])
-        awaited = min(self._wave_operations, GATHERED_OPERATIONS.stop - pending)
-        if self._wave_operations not in GATHERED_OPERATIONS or awaited <= 0:
+        awaited = min(self._wave_clients, GATHERED_CLIENTS.stop - len(self._clients))
+        if self._wave_clients not in GATHERED_CLIENTS or awaited <= 0:
             self._release()
             return
-        self._awaited_operations = awaited
+        self._awaited_clients = awaited
         self._hold.cancel()
         wait_s = min(MAX_GATHER_S, self._loop.time() - self._wave_started_s)
         self._hold = self._loop.call_later(wait_s, self._release)
 
     def _release(self) -> None:
         """Stop holding back the next wave."""
-        self._awaited_operations = 0
+        self._awaited_clients = 0
         if self._hold is not None:
             self._hold.cancel()
             self._hold = None
@@ -174,7 +178,8 @@ class Proposer:
         self._holds_left = HELD_WAVES if len(leaders) > 1 else max(0, self._holds_left - 1)
         if self._holds_left and size < LARGE_BATCH_BYTES:
             self._hold = self._loop.call_later(MAX_WAVE_WAIT_S, self._release)
-            self._wave_operations, self._wave_started_s = operations, self._loop.time()
+            self._wave_clients, self._wave_started_s = len(self._clients), self._loop.time()
+        self._clients.clear()
         self._propose(leaders)
 
     def _propose(self, leaders: list[PartitionLeader]) -> None:

@@ -23,7 +23,7 @@ from message_queue.client import (
     Refused,
     Unavailable,
     connection,
-    link,
+    flushing,
 )
 from queue_support.nodes import (
     MAIN,
@@ -166,7 +166,7 @@ async def test_single_request_does_not_linger(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request lingers when the client delays it so that other requests can share its frame."""
-    monkeypatch.setattr(link, "LINGER_S", 600.0)
+    monkeypatch.setattr(flushing, "LINGER_S", 600.0)
     async with asyncio.timeout(60):
         for n in range(3):
             await q.produce("lone", n)
@@ -180,7 +180,7 @@ async def test_requests_completed_together_do_not_linger(
     Otherwise, the client would delay that task's next request for `LINGER_S`.
     """
     await q.produce("rounds", 0)
-    monkeypatch.setattr(link, "LINGER_S", 600.0)
+    monkeypatch.setattr(flushing, "LINGER_S", 600.0)
 
     async def worker(number: int) -> None:
         for n in range(5):

@@ -124,6 +124,20 @@ async def test_wave_gathers_the_clients_of_its_predecessor(monkeypatch: pytest.M
     assert node.waves[1:] == [{2: 2, 0: 1, 1: 1}]
 
 
+async def test_operations_of_one_stream_count_as_one_client(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
+    monkeypatch.setattr("message_queue.node.batching.MAX_GATHER_S", 3600)
+    node = FakeNode()
+    node.scheduler.sender = object()
+    await node.submit(0, 1, 1)
+    node.proposer._wave_started_s -= 3600
+    node.proposer.on_commit()
+    await node.submit(2)
+    assert node.waves[1:] == [{2: 1}]
+
+
 async def test_wave_starts_if_the_clients_do_not_return(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
     node = FakeNode()

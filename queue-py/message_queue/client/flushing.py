@@ -1,0 +1,112 @@
+"""The timing of a client's frames, which lets concurrent requests share them.
+
+Each frame with requests costs the nodes its own peer messages and syncs, however many requests it
+holds. As in Nagle's algorithm, a link therefore *lingers* after such a frame: it collects further
+items until the node responds. If nothing is in flight, items leave in the same event loop
+iteration.
+
+Callers that use many queues move between the links. If each link kept its own pace, the least busy
+ones would send many small frames. While a frame with several requests is in flight, the other links
+therefore linger too, and all links then send together. A slow node does not delay the other links.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, Protocol
+
+LINGER_S: Final = 0.02
+"""How long after a frame its response is awaited. It exceeds the usual duration of a commit."""
+
+
+class Flushable(Protocol):
+    """The part of `Link` that the scheduler uses."""
+
+    def flush(self) -> None:
+        """Send the collected items."""
+
+
+class FlushScheduler:
+    """The scheduler that decides when each link of a client sends its collected items."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[Flushable, None] = {}
+        """An ordered set of the links that have items to send."""
+        self._deadlines: dict[Flushable, float] = {}
+        """Until when each link lingers that has had no response since its latest requests."""
+        self._shared_deadlines: dict[Flushable, float] = {}
+        """Those of `_deadlines` that apply to all links."""
+        self._slow: set[Flushable] = set()
+        """The links whose node has missed a deadline and has not met one since."""
+        self._handle: asyncio.Handle | None = None
+        self._due_s = 0.0
+        """When `_handle` runs, or 0 if it runs in the next event loop iteration."""
+
+    def is_idle(self, link: Flushable) -> bool:
+        """Return whether a link has no items to send, and no other link makes it linger."""
+        return link not in self._waiting and not self._shared_deadlines
+
+    def add(self, link: Flushable) -> None:
+        """Flush a link as soon as it need not linger."""
+        if link not in self._waiting:
+            self._waiting[link] = None
+            self._schedule()
+
+    def remove(self, link: Flushable) -> None:
+        """Forget a closed link."""
+        self._waiting.pop(link, None)
+        self.on_response(link)
+        self._slow.discard(link)
+
+    def on_requests_sent(self, link: Flushable, count: int) -> None:
+        """Start lingering, because a link has sent requests."""
+        if link in self._deadlines:
+            self._slow.add(link)
+            self._shared_deadlines.pop(link, None)
+        self._deadlines[link] = self._loop.time() + LINGER_S
+        if count > 1 and link not in self._slow:
+            self._shared_deadlines[link] = self._deadlines[link]
+
+    def on_response(self, link: Flushable) -> None:
+        """Stop lingering for a link.
+
+        Call this after the callers' futures are resolved. The callers then resume before the flush,
+        and their next requests join it.
+        """
+        deadline_s = self._deadlines.pop(link, None)
+        if deadline_s is None:
+            return
+        self._shared_deadlines.pop(link, None)
+        if self._loop.time() < deadline_s:
+            self._slow.discard(link)
+        else:
+            self._slow.add(link)
+        self._schedule()
+
+    def _linger_until_s(self, link: Flushable) -> float:
+        return max([self._deadlines.get(link, 0.0), *self._shared_deadlines.values()])
+
+    def _schedule(self) -> None:
+        """Make `_run` run when the first waiting link is due."""
+        due_s = min(map(self._linger_until_s, self._waiting), default=None)
+        if self._handle is not None:
+            if due_s == self._due_s:
+                return
+            self._handle.cancel()
+            self._handle = None
+        if due_s is None:
+            return
+        self._due_s = due_s
+        if due_s > self._loop.time():
+            self._handle = self._loop.call_at(due_s, self._run)
+        else:
+            self._handle = self._loop.call_soon(self._run)
+
+    def _run(self) -> None:
+        self._handle = None
+        now_s = max(self._due_s, self._loop.time())  # A timer can run slightly early.
+        for link in [link for link in self._waiting if self._linger_until_s(link) <= now_s]:
+            del self._waiting[link]
+            link.flush()
+        self._schedule()
