@@ -1,110 +1,159 @@
-"""The dedupe window, which remembers the dedupe IDs produced in the last five minutes."""
+"""The dedupe window, which remembers the dedupe IDs produced in the last five minutes.
+
+The clients give every message an ID, so a busy partition has millions of them. The window therefore
+keeps only a 128-bit digest of each ID, and one object for all IDs of a batch.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from hashlib import blake2b
+from operator import attrgetter
+from typing import Final
 
 from msgspec import Struct
 
-from message_queue.core.operations import (
-    Produce,
-)
+from message_queue.core.delivery.digest_table import DIGEST_BYTES, DigestTable
+from message_queue.core.operations import Produce
 
-DedupeKey = tuple[str, str, bool]
-"""The queue, the dedupe ID, and whether the service created the ID to move a message."""
+ID_BYTES: Final = 36
+"""The measured memory use of one ID in the window."""
+GROUP_BYTES: Final = 350
+"""The measured memory use of one `MarkGroup`."""
 
 
-class Mark(Struct, eq=False, gc=False):
-    """The in-memory record of a dedupe ID that is in use. `DedupeMark` is its stored form."""
+class MarkGroup(Struct, eq=False, gc=False):
+    """The dedupe IDs that one put stores, as a `DedupeMark` or as `DedupeMarks`."""
 
-    message_lsn: int
-    """The log sequence number (LSN) of the message.
-
-    This field and `mark_lsn`, the LSN of the stored mark, are 0 until the message has been proposed
-    for replication.
-    """
-    mark_lsn: int
+    number: int
+    """The group's key in its window, which is never reused."""
+    queue: str
     until_ms: int
-    """The cluster time at which the dedupe ID may be used again."""
+    """The cluster time at which the dedupe IDs may be used again."""
+    ids: int = 0
+    """The number of dedupe IDs."""
+    base_lsn: int = 0
+    """The log sequence number (LSN) from which the offsets of the IDs' messages count."""
+    lsn: int = 0
+    """The LSN of the put. Both LSNs are 0 until the put has been proposed for replication."""
+
+
+class Mark(Struct, frozen=True, gc=False):
+    """A reference to the message that has used a dedupe ID."""
+
+    group: MarkGroup
+    offset: int
+
+    @property
+    def message_lsn(self) -> int:
+        """The LSN of the message, once it has been proposed."""
+        return self.group.base_lsn + self.offset
+
+
+def dedupe_key(queue: str, dedupe_id: str, moved: bool) -> bytes:
+    """Return the digest of a dedupe ID. `moved` is whether the service created it for a move."""
+    text = f"{'m' if moved else 'c'}{len(queue)}:{queue}{dedupe_id}"
+    return blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
 
 
 class DedupeWindow:
-    """The dedupe IDs in use in one partition.
-
-    `_order` lists every mark, sorted by `until_ms`. Appending keeps it sorted, to within the few
-    milliseconds for which a batch is open, because every window has the same length. A new leader
-    restores marks out of order and then calls `sort`.
-    """
+    """The dedupe IDs in use in one partition."""
 
     def __init__(self) -> None:
-        self._marks: dict[DedupeKey, Mark] = {}
-        self._order: deque[tuple[int, DedupeKey]] = deque()
+        self._groups: dict[int, MarkGroup] = {}
+        """The groups that were neither expired nor removed, by number."""
+        self._order: deque[MarkGroup] = deque()
+        """Those groups and the removed ones, sorted by `until_ms`.
 
-    def find(self, key: DedupeKey, now_ms: int) -> Mark | None:
-        """Return the mark of a dedupe ID, or None if there is none or it has expired."""
-        mark = self._marks.get(key)
-        return mark if mark is not None and mark.until_ms > now_ms else None
+        Appending keeps it sorted, because every window has the same length. A new leader restores
+        groups out of order and then calls `sort`.
+        """
+        self._table = DigestTable(self._groups)
+        """The group's number and the message's offset for each `dedupe_key`."""
+        self._last_number = 0
+        self._ids = 0
 
-    def add(self, key: DedupeKey, mark: Mark) -> None:
-        """Record that a dedupe ID is in use."""
-        self._marks[key] = mark
-        self._order.append((mark.until_ms, key))
+    def find(self, key: bytes, now_ms: int) -> Mark | None:
+        """Return the mark of a `dedupe_key`, or None if there is none or it has expired."""
+        record = self._table.find(key)
+        if record is None:
+            return None
+        group = self._groups[record[0]]
+        return Mark(group, record[1]) if group.until_ms > now_ms else None
+
+    def start_group(self, queue: str, until_ms: int) -> MarkGroup:
+        """Add an empty group and return it."""
+        self._last_number += 1
+        group = self._groups[self._last_number] = MarkGroup(self._last_number, queue, until_ms)
+        self._order.append(group)
+        return group
+
+    def add(self, key: bytes, group: MarkGroup, offset: int) -> None:
+        """Record that the message at `offset` from the group's `base_lsn` uses a `dedupe_key`."""
+        if group.number in self._groups:
+            self._table.add(key, group.number, offset)
+            group.ids += 1
+            self._ids += 1
 
     def sort(self) -> None:
-        """Restore the expiry order after marks were added out of order."""
-        self._order = deque(sorted(self._order))
+        """Restore the expiry order after groups were added out of order."""
+        self._order = deque(sorted(self._order, key=attrgetter("until_ms")))
 
     def postpone(self, by_ms: int) -> None:
-        """Extend all windows after a jump in cluster time. O(marks).
+        """Extend all windows after a jump in cluster time. O(groups).
 
         Clients could not use the skipped time to retry their requests.
         """
-        for mark in self._marks.values():
-            mark.until_ms += by_ms
-        self._order = deque(sorted((mark.until_ms, key) for key, mark in self._marks.items()))
+        for group in self._order:
+            group.until_ms += by_ms
 
     def next_ms(self) -> int | None:
-        """Return when the next mark may expire, or None if there are no marks. O(1)."""
-        return self._order[0][0] if self._order else None
+        """Return when the next group may expire, or None if there are no groups. O(1)."""
+        return self._order[0].until_ms if self._order else None
 
     def expire(self, now_ms: int) -> list[int]:
         """Forget expired IDs and return the LSNs of their marks, which the caller must ack."""
-        mark_lsns = []
-        while self._order and self._order[0][0] <= now_ms:
-            until_ms, key = self._order.popleft()
-            mark = self._marks.get(key)
-            if mark is not None and mark.until_ms == until_ms:
-                del self._marks[key]
-                mark_lsns.append(mark.mark_lsn)
-        return mark_lsns
+        expired = []
+        while self._order and self._order[0].until_ms <= now_ms:
+            expired.append(self._order.popleft())
+        return self.remove(expired)
 
-    def keys(self) -> list[DedupeKey]:
-        """Return the keys of all marks, oldest first."""
-        return list(self._marks)
-
-    def purge(self, keys: list[DedupeKey], queue: str, upto: int) -> list[int]:
-        """Forget those of `keys` that belong to messages of `queue` with an LSN up to `upto`.
-
-        Return the LSNs of their marks.
-        """
-        marks = self._marks
+    def groups_of(self, queue: str, upto: int) -> list[MarkGroup]:
+        """Return the groups of a queue that are stored with LSNs up to `upto`. O(groups)."""
         return [
-            marks.pop(key).mark_lsn
-            for key in keys
-            if key[0] == queue and key in marks and 0 < marks[key].message_lsn <= upto
+            group
+            for group in self._groups.values()
+            if group.queue == queue and 0 < group.lsn <= upto
         ]
 
+    def remove(self, groups: list[MarkGroup]) -> list[int]:
+        """Forget groups and return the LSNs of their marks, which the caller must ack."""
+        mark_lsns = []
+        for group in groups:
+            if self._groups.pop(group.number, None) is not None:
+                self._ids -= group.ids
+                if group.lsn:
+                    mark_lsns.append(group.lsn)
+        if groups and not self._groups:  # Only insertions reclaim the table's memory.
+            self._table = DigestTable(self._groups)
+        return mark_lsns
+
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate memory used by the window. O(1)."""
+        return ID_BYTES * self._ids + GROUP_BYTES * len(self._groups)
+
     def __len__(self) -> int:
-        return len(self._marks)
+        return self._ids
 
 
 def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
     """Count the messages in a request that duplicate neither a stored message nor each other."""
-    seen_keys: set[DedupeKey] = set()
+    seen_keys: set[bytes] = set()
     new_count = 0
     for message in op.messages:
         if message.dedupe_id is not None:
-            key = (op.queue, message.dedupe_id, message.moved)
+            key = dedupe_key(op.queue, message.dedupe_id, message.moved)
             if key in seen_keys or window.find(key, now_ms) is not None:
                 continue
             seen_keys.add(key)

@@ -28,7 +28,7 @@ import msgspec
 
 from message_queue.core.delivery.acks import AckHandler, verdict_response
 from message_queue.core.delivery.backlog import IndexChunk, IndexView
-from message_queue.core.delivery.dedupe import DedupeWindow, Mark, count_new
+from message_queue.core.delivery.dedupe import DedupeWindow, count_new, dedupe_key
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
@@ -83,10 +83,8 @@ MAX_PRODUCE_BATCH_BYTES = 64 * 1024
 
 A replication batch never splits a `ProduceBatch`.
 """
-MARK_BYTES = 500
-"""The measured memory use of one ID in the dedupe window."""
 MARKS_PER_ENTRY = 2
-"""Purging this many dedupe IDs takes about as long as purging one entry."""
+"""Purging this many groups of dedupe marks takes about as long as purging one entry."""
 _CREATED = b'{"id":"%b","queue":%b,"status":"created"%b}'
 _OUTCOME_UNKNOWN = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
@@ -248,8 +246,10 @@ class PartitionMachine:
         # window.
         if until_ms <= now_ms:
             until_ms = now_ms + DEDUPE_WINDOW_MS
+        group = self.dedupe_window.start_group(queue, until_ms)
+        group.base_lsn = group.lsn = lsn
         for dedupe_id, distance, moved in marks:
-            self.dedupe_window.add((queue, dedupe_id, moved), Mark(lsn - distance, lsn, until_ms))
+            self.dedupe_window.add(dedupe_key(queue, dedupe_id, moved), group, -distance)
 
     def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
         """Restore one chunk of the index, adding plain messages to the backlog in bulk."""
@@ -393,7 +393,8 @@ class PartitionMachine:
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
         """Start removing a queue's messages and dedupe IDs, and its settings if `op.delete`."""
         self.queues.begin_purge(op.queue)
-        progress = PurgeProgress(token, op, self.committed_lsn, self.dedupe_window.keys())
+        groups = self.dedupe_window.groups_of(op.queue, self.committed_lsn)
+        progress = PurgeProgress(token, op, self.committed_lsn, groups)
         self._purge_slice(progress, now_ms)
 
     @property
@@ -406,18 +407,18 @@ class PartitionMachine:
 
     def _purge_slice(self, progress: PurgeProgress, now_ms: int) -> None:
         """Batch the next slice of a purge. The last slice also carries the response."""
-        token, queue, keys = progress.token, progress.op.queue, progress.keys
+        token, queue, groups = progress.token, progress.op.queue, progress.groups
         spans, backlog, budget = self.queues.purge(queue, progress.upto, SLICE_SIZE)
         count = sum([last + 1 - first for first, last in spans])
         count += backlog.messages if backlog is not None else 0
         progress.messages += count
         if budget > 0:
-            key_range = slice(-MARKS_PER_ENTRY * budget, None)
-            spans += single_spans(self.dedupe_window.purge(keys[key_range], queue, progress.upto))
-            del keys[key_range]
+            group_range = slice(-MARKS_PER_ENTRY * budget, None)
+            spans += single_spans(self.dedupe_window.remove(groups[group_range]))
+            del groups[group_range]
         removal = RemovalBatch(spans, purged=backlog, purged_count=(queue, count))
         self._add(removal)
-        if budget <= 0 or keys:
+        if budget <= 0 or groups:
             removal.purging = progress
             return
         self.queues.end_purge(queue, now_ms)
@@ -499,8 +500,7 @@ class PartitionMachine:
         if sum([len(item.expired) for item in pending if type(item) is RemovalBatch]) < SLICE_SIZE:
             self.queues.tick(now_ms)
         self.collect()
-        expired_marks = [lsn for lsn in self.dedupe_window.expire(now_ms) if lsn]
-        if expired_marks:
+        if expired_marks := self.dedupe_window.expire(now_ms):
             self._add_removal(0, single_spans(expired_marks), None)
 
     def is_due(self, now_ms: int) -> bool:
@@ -525,7 +525,7 @@ class PartitionMachine:
     @property
     def memory_bytes(self) -> int:
         """The approximate memory used by messages and dedupe IDs. O(1)."""
-        return self.queues.memory_bytes + MARK_BYTES * len(self.dedupe_window)
+        return self.queues.memory_bytes + self.dedupe_window.memory_bytes
 
     @property
     def last_lsn(self) -> int:
@@ -600,8 +600,7 @@ class PartitionMachine:
         for item in batched:
             if type(item) is ProduceBatch:
                 self._release_storing(item)
-                for _, _, mark in item.marks:
-                    mark.until_ms = 0  # Expire the mark so that the ID can be used again.
+                self.dedupe_window.remove(item.groups)  # The IDs can be used again.
             elif type(item) is RemovalBatch:
                 self.queues.unsettle_all(item.spans, now_ms)
                 if item.purged is not None:

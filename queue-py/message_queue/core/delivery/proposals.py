@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from message_queue.core.delivery.backlog import PurgedBacklog
-from message_queue.core.delivery.dedupe import DedupeKey, DedupeWindow, Mark
+from message_queue.core.delivery.dedupe import DedupeWindow, Mark, MarkGroup, dedupe_key
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
     DedupeMark,
@@ -113,8 +113,10 @@ class ProduceBatch(Struct, eq=False):
     """Whether all dedupe marks are stored in one put, which every replica must be able to read."""
     requests: list[ProduceRequest] = []
     runs: list[NewRun] = []
-    marks: list[tuple[int, DedupeKey, Mark]] = []
-    """The new dedupe marks, each with the index of its message within the batch."""
+    marks: list[tuple[int, str, bool]] = []
+    """For each new dedupe ID, the index of its message within the batch, the ID, and `moved`."""
+    groups: list[MarkGroup] = []
+    """One group for all of `marks` if they are combined, and otherwise one for each."""
     messages: int = 0
     body_bytes: int = 0
     first_lsn: int = 0
@@ -140,17 +142,15 @@ class ProduceBatch(Struct, eq=False):
         template: NewMessage | None = None
         for message in op.messages:
             if message.dedupe_id is not None:
-                key = (queue, message.dedupe_id, message.moved)
+                key = dedupe_key(queue, message.dedupe_id, message.moved)
                 mark = window.find(key, now_ms)
                 if mark is not None:
                     duplicates[count - offset + len(duplicates)] = mark
                     continue
-                # Marks that share a put must expire together.
-                is_shared = self.combines_marks and self.marks
-                until_ms = self.marks[0][2].until_ms if is_shared else now_ms + DEDUPE_WINDOW_MS
-                mark = Mark(0, 0, until_ms)
-                window.add(key, mark)
-                self.marks.append((count, key, mark))
+                if not (self.combines_marks and self.groups):
+                    self.groups.append(window.start_group(queue, now_ms + DEDUPE_WINDOW_MS))
+                window.add(key, self.groups[-1], count)
+                self.marks.append((count, message.dedupe_id, message.moved))
             if template is None or not have_same_meta(template, message):
                 template = message
                 meta, encoded = metas.meta_for(queue, message, now_ms, wall_ms)
@@ -173,27 +173,24 @@ class ProduceBatch(Struct, eq=False):
         if self.combines_marks and len(self.marks) > 1:
             marks = [
                 (dedupe_id, self.messages - offset, moved)
-                for offset, (_, dedupe_id, moved), _ in self.marks
+                for offset, dedupe_id, moved in self.marks
             ]
-            combined = DedupeMarks(self.queue, tuple(marks), self.marks[0][2].until_ms)
+            combined = DedupeMarks(self.queue, tuple(marks), self.groups[0].until_ms)
             return [*drafts, PutDraft(encode_meta(combined), b"")]
-        for index, (offset, (queue, dedupe_id, moved), mark) in enumerate(
-            self.marks, self.messages
-        ):
-            meta = DedupeMark(queue, dedupe_id, index - offset, mark.until_ms, moved)
+        for index, (offset, dedupe_id, moved) in enumerate(self.marks):
+            distance = self.messages + index - offset
+            meta = DedupeMark(self.queue, dedupe_id, distance, self.groups[index].until_ms, moved)
             drafts.append(PutDraft(encode_meta(meta), b""))
         return drafts
 
     def assign_lsns(self, first: int) -> int:
         """Assign consecutive LSNs, starting at `first`, and return the number of LSNs used."""
         self.first_lsn = first
-        if not self.marks:
-            return self.messages
-        mark_lsn = first + self.messages
-        for offset, _, mark in self.marks:
-            mark.message_lsn, mark.mark_lsn = first + offset, mark_lsn
-            mark_lsn += not self.combines_marks
-        return self.messages + (1 if self.combines_marks else len(self.marks))
+        count = self.messages
+        for group in self.groups:
+            group.base_lsn, group.lsn = first, first + count
+            count += 1
+        return count
 
 
 class PurgeProgress(Struct, eq=False):
@@ -207,8 +204,8 @@ class PurgeProgress(Struct, eq=False):
     op: Purge
     upto: int
     """The last committed LSN when the purge began. Later messages and their marks are kept."""
-    keys: list[DedupeKey]
-    """The dedupe keys that have not been examined yet."""
+    groups: list[MarkGroup]
+    """The queue's dedupe IDs that have not been removed yet."""
     messages: int = 0
     """The number of messages that the purge has removed so far."""
 
