@@ -736,7 +736,12 @@ class QueueNode:
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background. If it raises an exception, the node halts."""
-        task = asyncio.create_task(coroutine)
+        try:
+            task = asyncio.create_task(coroutine)
+        except RuntimeError:
+            # The garbage collector runs the `finally` blocks of an abandoned event loop's tasks.
+            coroutine.close()
+            raise
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
