@@ -37,7 +37,8 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	security shell docs test sim mutations teeth exercise story bench windows start stop demo pictures check
+	security shell docs test sim mutations teeth exercise story bench bench-environment figures \
+	windows start stop demo pictures check
 
 help: ## Show this list.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -103,6 +104,19 @@ story: ## Replay a scenario step by step: make story figure-8 [HTML=page.html]; 
 
 bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
 	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python $$directory/bench/run.py $(ARGS); done
+
+# A slow disk does not affect reads, so its table has only the workloads that write.
+SLOW_DISK_WORKLOADS := lock queue cache-set store-set store-vault-set
+BENCH_PYTHON ?= .run/bench/bin/python
+UPDATE_FIGURES = $(BENCH_PYTHON) -m testkit.bench --update docs/speed.md
+
+bench-environment:
+	@set -euo pipefail; . scripts/lib.sh; prepare .run/bench $(REQUIREMENTS) testkit/bench/requirements.txt
+
+figures: $(if $(filter .run/bench/%,$(BENCH_PYTHON)),bench-environment) ## Measure the tables of docs/speed.md again, in about 35 minutes.
+	$(UPDATE_FIGURES) $(ARGS)
+	$(UPDATE_FIGURES) --sync_delay_ms 2 $(ARGS) $(SLOW_DISK_WORKLOADS)
+	$(UPDATE_FIGURES) --sustained 0.7 $(ARGS)
 
 windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k recovery"]
 	@command -v windows >/dev/null || { echo "error: the 'windows' command, which runs Windows programs, is not installed"; exit 1; }

@@ -146,6 +146,7 @@ nav:
           - Metrics: reference/secure/metrics.md
           - Speed: secure-app-py/docs/speed.md
           - ASVS checklist: secure-app-py/docs/asvs.md
+      - Speed: docs/speed.md
       - pytest fixtures: reference/fixtures.md
       - Glossary: docs/glossary.md
       - Changelog: CHANGELOG.md
@@ -162,4 +163,3 @@ nav:
 # Notes for contributors, which other pages link to.
 not_in_nav: |
   tests/
-  bench/

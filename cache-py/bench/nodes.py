@@ -1,4 +1,4 @@
-"""Context managers that run cache nodes and a baseline server, and helpers for requests."""
+"""A local cache cluster for scripts that do not use asyncio."""
 
 from __future__ import annotations
 
@@ -13,27 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import import_paths  # noqa: F401
-
-from mesi_cache.core.placement import Placement
-from testkit.bench.lean_client import LeanClient
-
 MAIN = Path(__file__).resolve().parents[1] / "main.py"
-FLOOR_SERVER_SCRIPT = """
-import sys
-from aiohttp import web
-try:
-    import uvloop; uvloop.install()
-except ImportError: pass
-BODY = b'{"key":"k","value":"x","state":"M","hit":true}'
-async def hello(request):
-    await request.read()
-    return web.Response(body=BODY, content_type="application/json")
-app = web.Application()
-app.router.add_get("/read", hello)
-app.router.add_post("/write", hello)
-web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]), access_log=None, print=None)
-"""
 
 
 def free_ports(count: int) -> list[int]:
@@ -62,27 +42,12 @@ class ProcessGroup:
             child.wait()
 
 
-class Floor(ProcessGroup):
-    """The baseline: an aiohttp server with a constant response, which shows aiohttp's own cost."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        (port,) = free_ports(1)
-        self.address = f"127.0.0.1:{port}"
-        self.start([sys.executable, "-c", FLOOR_SERVER_SCRIPT, str(port)])
-
-    def __enter__(self) -> Floor:
-        wait_until(lambda: _get(self.address, "/read") is not None, "the floor server")
-        return self
-
-
 class CacheCluster(ProcessGroup):
     """A local cache cluster with the durable default settings."""
 
     def __init__(self, root: Path, count: int = 3, flags: Sequence[str] = ()) -> None:
         super().__init__()
         self.addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
-        self.members = [f"http://{address}" for address in self.addresses]
         for number, address in enumerate(self.addresses):
             others = ",".join(f"http://{other}" for other in self.addresses if other != address)
             self.start(
@@ -110,17 +75,6 @@ class CacheCluster(ProcessGroup):
             return False
         return bool(status["ready"]) and status["backups"]["state"] in ("in_sync", "off")
 
-    def keys_with_home(self, node: int, count: int, prefix: str) -> list[str]:
-        """Return `count` keys whose home is the node with index `node`."""
-        placement, keys = Placement(self.members), list[str]()
-        number = 0
-        while len(keys) < count:
-            key = f"{prefix}{number}"
-            if placement.home(key) == self.members[node]:
-                keys.append(key)
-            number += 1
-        return keys
-
 
 def _get(address: str, path: str) -> dict[str, Any] | None:
     with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as response:
@@ -137,23 +91,3 @@ def wait_until(condition: Callable[[], bool], description: str) -> None:
                 return
         time.sleep(0.05)
     raise SystemExit(f"{description} did not start within 30 s")
-
-
-async def connect(address: str, count: int) -> list[LeanClient]:
-    """Open `count` connections to a node."""
-    return [await LeanClient.connect(address) for _ in range(count)]
-
-
-async def write(client: LeanClient, key: str, value: str = "x" * 64) -> None:
-    """Write a key, and exit if that fails."""
-    body = b'{"key":"%b","value":"%b"}' % (key.encode(), value.encode())
-    status, response_body = await client.post(b"/write", body)
-    if status != 200:
-        raise SystemExit(f"write: {status} {response_body!r}")
-
-
-async def read(client: LeanClient, key: str) -> None:
-    """Read a key, and exit if that fails."""
-    status, response_body = await client.get(b"/read?key=" + key.encode())
-    if status != 200:
-        raise SystemExit(f"read: {status} {response_body!r}")

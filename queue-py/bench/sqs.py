@@ -264,7 +264,7 @@ async def measure(target: Target, operation: Operation, clients: int, seconds: f
 
 async def run(root: Path, args: argparse.Namespace) -> None:
     """Start the servers, and run and print the selected workloads."""
-    cluster, moto = QueueCluster(root, http=True, port=args.port), Moto(root, args.port + 9)
+    cluster, moto = QueueCluster(root, port=args.port), Moto(root, args.port + 9)
 
     async def connect_sqs() -> SqsSession:
         return SqsSession(cluster.owner)

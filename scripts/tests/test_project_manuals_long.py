@@ -74,11 +74,14 @@ def test_http_server_benchmark(checkout):
     assert "aiohttp" in checkout.run_examples("nodekit/README.md", "Performance")
 
 
-def test_lock_benchmarks(checkout):
-    change_directory, *benchmarks = shell_lines("distributed-lock-py/docs/speed.md")
-    short_run = "--seconds 0.3 --runs 1 --kills 1 --peer_kills 1 --held 1000 --nodes 3"
-    for benchmark in benchmarks:
-        assert "pairs/s" in checkout.shell(f"{change_directory} && {benchmark} {short_run}")
+def test_benchmark_harness(checkout):
+    (line,) = shell_lines("docs/speed.md")
+    assert "Lock and release" in checkout.shell(f"{line} --seconds 0.2")
+
+
+def test_make_bench_runs_every_service(checkout):
+    output = checkout.shell('make bench ARGS="--quick --no_peers"')
+    assert all(title in output for title in ("Lock and release", "Produce", "Cache", "Store"))
 
 
 def test_lock_test_command(checkout):

@@ -45,21 +45,18 @@ def test_store_test_commands(checkout):
 
 
 def test_cache_benchmark(checkout):
-    clients, bench = shell_lines("cache-py/docs/speed.md")
-    assert "RedisCache" in checkout.shell(f"{clients} {SHORT_RUN}")
-    assert "floor" in checkout.shell(f"{bench} {SHORT_RUN}")
+    (clearing,) = shell_lines("cache-py/docs/speed.md")
+    assert "1,000 keys" in checkout.shell(f"{clearing} --keys 1000")
 
 
 def test_store_benchmark(checkout):
-    (bench,) = shell_lines("secure-app-py/docs/speed.md")
-    assert "floor" in checkout.shell(f"{bench} {SHORT_RUN}")
+    (failover,) = shell_lines("secure-app-py/docs/speed.md")
+    assert "slowest other set" in checkout.shell(f"{failover} --rounds 1")
 
 
 def test_queue_benchmarks(checkout):
-    comparison, depth, growth, rebalancing = shell_lines("queue-py/docs/speed.md")
-    assert "produce" in checkout.shell(f"{comparison} {SHORT_RUN}")
+    depth, rebalancing = shell_lines("queue-py/docs/speed.md")
     assert "kill -9" in checkout.shell(f"{depth} --messages 20000")
-    assert "256" in checkout.shell(f"{growth} {SHORT_RUN}")
     assert "join" in checkout.shell(f"{rebalancing} --messages 1000")
 
 

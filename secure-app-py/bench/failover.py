@@ -10,55 +10,93 @@ client keeps writing small values. The script needs Linux or macOS.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import base64
 import json
 import logging
 import os
-import signal
 import ssl
 import statistics
-import tempfile
+import sys
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from multiprocessing import get_context
 from pathlib import Path
 
-import import_paths  # noqa: F401
-from contenders import SecureStore, WitnessedStore, create_certificate
-from run import print_results, run_rounds
+from import_paths import SERVICE_DIR
 
-from secure_store.blocking import SecureClient, Trust
+import secure_store.blocking
+from secure_store.blocking import SecureClient
+from testkit.bench.drivers import store
+from testkit.bench.load import VALUE, Target, compare
+from testkit.bench.servers import Testbed
+from testkit.cluster import Cluster, NodeView, Reply, until
+from testkit.fixtures.services import LAYOUTS, TOKEN
 
-TOKEN = "token-admin-123"  # noqa: S105 - the public demo token
 STATE_BYTES = 32 << 20
+WITNESS = 2  # The index of the witness, after the primary and the replica.
+LAYOUT = LAYOUTS["secure"]
+TESTBED = Testbed()
 
 
-@contextmanager
-def running(store: SecureStore) -> Iterator[SecureClient]:
-    """Start a store, and yield a client with default settings."""
-    try:
-        store.start()
-        trust = Trust(cert=store.directory / "server.crt")
-        with SecureClient(store.urls, TOKEN, tls=trust) as client:
-            yield client
-    finally:
-        store.stop()
+def build_command(view: NodeView) -> list[str]:
+    """Return the command line of a node or of the witness."""
+    main = [sys.executable, str(SERVICE_DIR / "main.py")]
+    if view.index == WITNESS:
+        return [*main, "witness", f"--addr={view.bind()}", f"--data_dir={view.data_dir}"]
+    flags = LAYOUT.flags(LAYOUT.nodes[view.index], view)
+    return [*main, *flags, f"--witness=https://{view.real(WITNESS)}"]
 
 
-def measure_outage_s(store: SecureStore, operation: Callable[[SecureClient], object]) -> float:
+@asynccontextmanager
+async def run_with_witness() -> AsyncIterator[Cluster]:
+    """Run a primary, a replica and a witness that are ready for a failover."""
+    with TESTBED.prepare_cluster(
+        build_command, 3, scheme="https", ready_path="/healthz"
+    ) as cluster:
+        await cluster.start_all()
+        async with cluster.client(1, {"Authorization": f"Bearer {TOKEN}"}) as replica:
+
+            async def is_ready() -> bool:
+                reply = await replica.get("/status")
+                return isinstance(reply, Reply) and reply.json()["witness"]["failover_ready"]
+
+            await until(is_ready, "the replica can take over")
+        await asyncio.sleep(TESTBED.settle_s)
+        yield cluster
+
+
+def connect(cluster: Cluster) -> SecureClient:
+    """Return a blocking client with the default settings."""
+    return LAYOUT.client(secure_store.blocking, cluster.urls[:WITNESS], cluster.root)
+
+
+async def measure_witness_cost(rounds: int) -> None:
+    """Print the rate of sets with a witness, relative to the rate without one."""
+    async with (
+        store.set_key(TESTBED) as baseline,
+        run_with_witness() as cluster,
+        LAYOUT.client(secure_store, cluster.urls[:WITNESS], cluster.root) as client,
+    ):
+        target = Target(cluster, lambda caller: client.set(f"key{caller}", VALUE))
+        samples = await compare([target, baseline], callers=32, seconds=5, rounds=rounds)
+    print(f"rate of sets with a witness / without one: {samples[0].rate / samples[1].rate:.2f}")
+
+
+async def measure_outage_s(
+    servers: AbstractAsyncContextManager[Cluster], operation: Callable[[SecureClient], object]
+) -> float:
     """Return how long an operation takes if the primary has just stopped responding."""
-    with running(store) as client:
-        client.set("key", 1)
-        primary = store.processes[0]
-        primary.send_signal(signal.SIGSTOP)
-        try:
+    async with servers as cluster:
+        with connect(cluster) as client:
+            await asyncio.to_thread(client.set, "key", 1)
+            cluster.pause(0)
             started_s = time.monotonic()
-            operation(client)
+            await asyncio.to_thread(operation, client)
             return time.monotonic() - started_s
-        finally:
-            primary.kill()
 
 
 def transfer_state(url: str, certificate: Path) -> float:
@@ -76,11 +114,10 @@ def transfer_state(url: str, certificate: Path) -> float:
     return time.monotonic() - started_s
 
 
-def measure_large_state(directory: Path) -> None:
+def measure_large_state(cluster: Cluster) -> None:
     """Print how much a large state delays other writes, and whether it causes a failover."""
-    store = WitnessedStore(directory)
-    with running(store) as client, ProcessPoolExecutor(1) as executor:
-        transfer = executor.submit(transfer_state, store.urls[1], directory / "server.crt")
+    with connect(cluster) as client, ProcessPoolExecutor(1, get_context("spawn")) as executor:
+        transfer = executor.submit(transfer_state, cluster.url(1), cluster.root / "server.crt")
         latencies_s = []
         while not transfer.done():
             started_s = time.monotonic()
@@ -94,32 +131,33 @@ def measure_large_state(directory: Path) -> None:
         print(f"  slowest other set: {max(latencies_s) * 1000:.0f} ms, failovers: {failovers}")
 
 
-def main() -> None:
+async def run(rounds: int) -> None:
     """Run all measurements and print their results."""
+    await measure_witness_cost(rounds)
+    print("\nseconds until an operation completes after the primary has frozen")
+    for label, start, operation in (
+        ("set, with a witness", run_with_witness, lambda client: client.set("key", 2)),
+        (
+            "get, without a witness",
+            lambda: TESTBED.run_service("secure"),
+            lambda client: client.get("key"),
+        ),
+    ):
+        times_s = [await measure_outage_s(start(), operation) for _ in range(rounds)]
+        print(f"  {label:24} median {statistics.median(times_s):.2f}  max {max(times_s):.2f}")
+    async with run_with_witness() as cluster:
+        await asyncio.to_thread(measure_large_state, cluster)
+
+
+def main() -> None:
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=3, help="Number of rounds.")
     rounds = parser.parse_args().rounds
     logging.disable(logging.WARNING)  # The client warns about reads from the replica.
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        create_certificate(directory)
-        stores = [SecureStore(directory), WitnessedStore(directory)]
-        with running(stores[0]), running(stores[1]):
-            table = run_rounds([*stores], ["set, 32 clients", "set, 1 client"], rounds, 1.0)
-        for workload, row in table.items():
-            print_results(workload, row, SecureStore.name)
-
-        print("\nseconds until an operation completes after the primary has frozen")
-        outages: list[tuple[str, type[SecureStore], Callable[[SecureClient], object]]] = [
-            ("set, with a witness", WitnessedStore, lambda client: client.set("key", 2)),
-            ("get, without a witness", SecureStore, lambda client: client.get("key")),
-        ]
-        for label, store_class, operation in outages:
-            times_s = [measure_outage_s(store_class(directory), operation) for _ in range(rounds)]
-            print(f"  {label:24} median {statistics.median(times_s):.2f}  max {max(times_s):.2f}")
-        measure_large_state(directory)
+    asyncio.run(run(rounds))
 
 
 if __name__ == "__main__":

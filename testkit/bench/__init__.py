@@ -1,1 +1,1 @@
-"""Load generation and measurement helpers that the services' benchmarks share."""
+"""The benchmark harness, which compares the services with their peers. See docs/speed.md."""

@@ -1,0 +1,52 @@
+"""One Redis server without persistence, and redis-py's asyncio client."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from importlib import import_module
+from typing import Any
+
+from testkit.bench.drivers.cache import KEYS
+from testkit.bench.load import VALUE, Target
+from testkit.bench.servers import Testbed
+from testkit.cluster import Cluster, NodeView
+
+
+def _command(view: NodeView) -> list[str]:
+    host, port = view.bind().split(":")
+    return ["redis-server", "--bind", host, "--port", port, "--save", ""]
+
+
+@asynccontextmanager
+async def run_server(testbed: Testbed) -> AsyncIterator[Cluster]:
+    """Run the server, whose URL is `cluster.url(0)`."""
+    with testbed.prepare_cluster(_command, 1, scheme="redis") as cluster:
+        cluster.start(0)
+        await cluster.nodes[0].wait_log("Ready to accept connections")
+        yield cluster
+
+
+@asynccontextmanager
+async def _connect(testbed: Testbed) -> AsyncIterator[tuple[Cluster, Any]]:
+    create_client = import_module("redis.asyncio").from_url
+    async with run_server(testbed) as cluster, create_client(cluster.url(0)) as client:
+        yield cluster, client
+
+
+@asynccontextmanager
+async def set_key(testbed: Testbed) -> AsyncIterator[Target]:
+    """Set the next key."""
+    keys = itertools.cycle(KEYS)
+    async with _connect(testbed) as (cluster, client):
+        yield Target(cluster, lambda _: client.set(next(keys), VALUE))
+
+
+@asynccontextmanager
+async def get_key(testbed: Testbed) -> AsyncIterator[Target]:
+    """Get the next key, which is always a hit."""
+    keys = itertools.cycle(KEYS)
+    async with _connect(testbed) as (cluster, client):
+        await client.mset(dict.fromkeys(KEYS, VALUE))
+        yield Target(cluster, lambda _: client.get(next(keys)))

@@ -1,0 +1,42 @@
+"""The secure store with `SecureClient`. TLS, encryption and the audit log are always on."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from testkit.bench.load import VALUE, Target
+from testkit.bench.servers import Testbed, create_client
+
+
+@asynccontextmanager
+async def set_key(testbed: Testbed) -> AsyncIterator[Target]:
+    """Set the caller's own key."""
+    async with testbed.run_service("secure") as cluster, create_client("secure", cluster) as client:
+        yield Target(cluster, lambda caller: client.set(f"key{caller}", VALUE))
+
+
+@asynccontextmanager
+async def get_key(testbed: Testbed) -> AsyncIterator[Target]:
+    """Get a key that all callers share."""
+    async with testbed.run_service("secure") as cluster, create_client("secure", cluster) as client:
+        await client.set("key", VALUE)
+        yield Target(cluster, lambda _: client.get("key"))
+
+
+@asynccontextmanager
+async def set_key_blocking(testbed: Testbed) -> AsyncIterator[Target]:
+    """Set the caller's own key with the blocking client."""
+    async with testbed.run_service("secure") as cluster:
+        with create_client("secure", cluster, blocking=True) as client:
+            yield Target(cluster, lambda caller: client.set(f"key{caller}", VALUE), blocking=True)
+
+
+@asynccontextmanager
+async def get_key_blocking(testbed: Testbed) -> AsyncIterator[Target]:
+    """Get a key that all callers share with the blocking client."""
+    async with testbed.run_service("secure") as cluster:
+        with create_client("secure", cluster, blocking=True) as client:
+            await asyncio.to_thread(client.set, "key", VALUE)
+            yield Target(cluster, lambda _: client.get("key"), blocking=True)

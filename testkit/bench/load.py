@@ -1,0 +1,110 @@
+"""Load generation at full speed, and the figures that it yields."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from array import array
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeAlias
+
+from testkit.bench.servers import Testbed, read_cpu_s
+from testkit.cluster import Cluster
+
+VALUE: Final = "x" * 256
+WARM_UP_S: Final = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A running system with a connected client.
+
+    Attributes:
+        cluster: The servers, or None if the system runs inside the benchmark's process.
+        call: Performs one operation, given the number of the caller.
+        blocking: Whether the callers are threads. Otherwise they are tasks that await `call`.
+    """
+
+    cluster: Cluster | None
+    call: Callable[[int], Any]
+    blocking: bool = False
+
+
+# Starts a system for one kind of operation, and stops it on exit.
+Driver: TypeAlias = Callable[[Testbed], AbstractAsyncContextManager[Target]]
+
+
+@dataclass(slots=True)
+class Sample:
+    """The totals over all periods in which one target was measured."""
+
+    latencies_s: array[float] = field(default_factory=lambda: array("d"))
+    elapsed_s: float = 0
+    client_cpu_s: float = 0
+    server_cpu_s: float = 0
+
+    @property
+    def rate(self) -> float:
+        """Operations per second."""
+        return len(self.latencies_s) / self.elapsed_s
+
+
+def percentile(values: Sequence[float], percent: int) -> float:
+    """Return the smallest value that is at least as large as `percent` percent of the values."""
+    return sorted(values)[math.ceil(len(values) * percent / 100) - 1]
+
+
+async def measure(target: Target, callers: int, seconds: float, sample: Sample) -> None:
+    """Call the target at full speed for at least `seconds`, and add the results to `sample`."""
+    call, record, clock = target.call, sample.latencies_s.append, time.perf_counter
+
+    async def run_task(caller: int) -> None:
+        while True:
+            call_start_s = clock()
+            await call(caller)
+            record((now_s := clock()) - call_start_s)
+            if now_s >= deadline_s:
+                return
+
+    def run_thread(caller: int) -> None:
+        while True:
+            call_start_s = clock()
+            call(caller)
+            record((now_s := clock()) - call_start_s)
+            if now_s >= deadline_s:
+                return
+
+    server_start_s = read_cpu_s(target.cluster) if target.cluster else 0
+    client_start_s, start_s = time.process_time(), clock()
+    deadline_s = start_s + seconds
+    if target.blocking:
+        loop = asyncio.get_running_loop()
+        with ThreadPoolExecutor(callers) as pool:
+            await asyncio.gather(
+                *(loop.run_in_executor(pool, run_thread, n) for n in range(callers))
+            )
+    else:
+        await asyncio.gather(*map(run_task, range(callers)))
+    sample.elapsed_s += clock() - start_s
+    sample.client_cpu_s += time.process_time() - client_start_s
+    if target.cluster:
+        sample.server_cpu_s += read_cpu_s(target.cluster) - server_start_s
+
+
+async def compare(
+    targets: Sequence[Target], callers: int, seconds: float, rounds: int
+) -> list[Sample]:
+    """Measure each target for `seconds` in total, in alternating turns after a warm-up."""
+    for target in targets:
+        await measure(target, callers, min(seconds, WARM_UP_S), Sample())
+    samples = [Sample() for _ in targets]
+    order = list(zip(targets, samples, strict=True))
+    for _ in range(rounds):
+        for target, sample in order:
+            await measure(target, callers, seconds / rounds, sample)
+        order.reverse()  # A machine that gets faster or slower then favors neither side.
+    return samples

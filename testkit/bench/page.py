@@ -1,0 +1,53 @@
+"""Storage of results in the tables of docs/speed.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from testkit.bench.report import format_header, format_row
+
+END_MARKER: Final = "<!-- end of results -->"
+
+
+@dataclass(frozen=True, slots=True)
+class PageTable:
+    """A generated table in a Markdown page, between `<!-- results: NAME -->` and `END_MARKER`.
+
+    Attributes:
+        path: The page.
+        name: The name in the opening marker.
+        columns: The column titles.
+        key_size: The number of leading cells that identify a row.
+    """
+
+    path: Path
+    name: str
+    columns: Sequence[str]
+    key_size: int
+
+    @property
+    def marker(self) -> str:
+        """The comment that opens the table."""
+        return f"<!-- results: {self.name} -->"
+
+    def exists(self) -> bool:
+        """Return whether the page has both markers."""
+        return self.path.is_file() and END_MARKER in self._read().partition(self.marker)[2]
+
+    def store(self, caption: str, cells: Sequence[str]) -> None:
+        """Replace the caption and the row with the same key. Append the row if it is new."""
+        before, _, rest = self._read().partition(self.marker)
+        table, _, after = rest.partition(END_MARKER)
+        lines = [line for line in table.splitlines() if line.startswith("|")][2:]
+        rows = {
+            tuple(line.split(" | ")[: self.key_size]): line for line in [*lines, format_row(cells)]
+        }
+        table = "\n".join([caption, "", format_header(self.columns), *rows.values()])
+        text = f"{before}{self.marker}\n\n{table}\n\n{END_MARKER}{after}"
+        self.path.write_text(text, encoding="utf-8")
+
+    def _read(self) -> str:
+        return self.path.read_text(encoding="utf-8")

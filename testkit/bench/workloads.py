@@ -1,0 +1,138 @@
+"""The rows that the benchmark can measure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from testkit.bench.drivers import cache, django, etcd, lock, queue, rabbitmq, redis, store, vault
+from testkit.bench.load import Driver
+from testkit.bench.peers import DJANGO_REDIS, ETCD, RABBITMQ, REDIS, VAULT, Peer
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """One operation on a service, and the baseline that it is compared with.
+
+    Attributes:
+        name: The name on the command line.
+        title: The name in the table.
+        callers: The number of tasks or threads that share one client.
+        service: Performs the operation on the service.
+        baseline: Performs the operation that the service is compared with.
+        peer: The system that `baseline` runs, or a title if `baseline` runs the service itself.
+        blocking: Whether the callers are threads.
+    """
+
+    name: str
+    title: str
+    callers: int
+    service: Driver
+    baseline: Driver
+    peer: Peer | str
+    blocking: bool
+
+
+def _define(
+    name: str,
+    title: str,
+    service: Driver,
+    baseline: Driver,
+    peer: Peer | str,
+    counts: tuple[int, ...] = (1, 32),
+    *,
+    blocking: bool = False,
+) -> list[Workload]:
+    """Return one workload for each number of callers."""
+    unit = "thread" if blocking else "task"
+    return [
+        Workload(
+            f"{name}-{count}",
+            f"{title}, {count} {unit}{'s' if count > 1 else ''}",
+            count,
+            service,
+            baseline,
+            peer,
+            blocking,
+        )
+        for count in counts
+    ]
+
+
+def _define_queue_workloads() -> Iterator[Workload]:
+    for name, title, service, baseline in (
+        ("produce", "Produce", queue.produce, rabbitmq.produce),
+        ("cycle", "Produce, consume, ack", queue.produce_and_consume, rabbitmq.produce_and_consume),
+    ):
+        for queues, label, counts in ((1, "1 queue", (1, 32)), (16, "16 queues", (32,))):
+            yield from _define(
+                f"queue-{name}-{queues}q",
+                f"{title}, {label}",
+                partial(service, queues=queues),
+                partial(baseline, queues=queues),
+                RABBITMQ,
+                counts,
+            )
+    for queues in (16, 256):
+        yield from _define(
+            f"queue-spread-{queues}q",
+            f"Produce, {queues} queues",
+            partial(queue.produce, queues=queues),
+            partial(queue.produce, queues=1),
+            "Our 1 queue",
+            (32,),
+        )
+
+
+def _define_cache_workloads() -> Iterator[Workload]:
+    yield from _define("cache-set", "Cache `set`", cache.set_key, redis.set_key, REDIS)
+    yield from _define("cache-get", "Cache `get`", cache.get_key, redis.get_key, REDIS)
+    one_copy = partial(cache.set_key, flags=["--copies=1"])
+    yield from _define("cache-backups", "Cache `set`", cache.set_key, one_copy, "Our 1 copy")
+    for name, backend in (("client", django.client_cache), ("embedded", django.embedded_cache)):
+        for operation in ("set", "get"):
+            yield from _define(
+                f"cache-django-{name}-{operation}",
+                f"Django `{name.title()}Cache.{operation}`",
+                partial(backend, operation=operation),
+                partial(django.redis_cache, operation=operation),
+                DJANGO_REDIS,
+                (1,),
+                blocking=True,
+            )
+
+
+def _define_store_workloads() -> Iterator[Workload]:
+    yield from _define("store-set", "Store `set`", store.set_key, etcd.put_key, ETCD)
+    yield from _define("store-get", "Store `get`", store.get_key, etcd.get_key, ETCD)
+    for name, service, baseline in (
+        ("set", store.set_key_blocking, vault.set_key),
+        ("get", store.get_key_blocking, vault.get_key),
+    ):
+        # hvac is a blocking client, and its default pool holds ten connections.
+        yield from _define(
+            f"store-vault-{name}",
+            f"Store `{name}`",
+            service,
+            baseline,
+            VAULT,
+            (1, 8),
+            blocking=True,
+        )
+
+
+WORKLOADS: Final = (
+    *_define("lock", "Lock and release", lock.lock_and_release, etcd.lock_and_release, ETCD),
+    *_define_queue_workloads(),
+    *_define_cache_workloads(),
+    *_define_store_workloads(),
+)
+# The default workloads of a sustained run. Each keeps the amount of live data constant.
+SUSTAINED_NAMES: Final = ("lock-32", "queue-cycle-16q-32", "cache-set-32", "store-set-32")
+
+
+def select_workloads(prefix: str) -> list[Workload]:
+    """Return the workload with this name, or those whose names continue it after a hyphen."""
+    return [workload for workload in WORKLOADS if f"{workload.name}-".startswith(f"{prefix}-")]
