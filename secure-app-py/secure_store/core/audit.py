@@ -25,6 +25,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from secure_store.core.keyed_hash import Hmac
+
 FIRST_MAC = bytes(32)
 BOM = b"\xef\xbb\xbf"
 
@@ -117,24 +119,15 @@ def compute_mac(key: bytes, previous: bytes, body: bytes) -> bytes:
 
 
 class LineEncoder:
-    """An encoder that turns entries into chained lines.
-
-    It computes the same MAC as `compute_mac`, but caches the inner and outer hash states (RFC 2104,
-    section 4). OpenSSL 3 takes longer to set up a key than to hash a line.
-    """
+    """An encoder that turns entries into chained lines, with the same MAC as `compute_mac`."""
 
     def __init__(self, key: bytes) -> None:
-        block = (key if len(key) <= 64 else hashlib.sha256(key).digest()).ljust(64, b"\0")
-        self._inner = hashlib.sha256(bytes(b ^ 0x36 for b in block))
-        self._outer = hashlib.sha256(bytes(b ^ 0x5C for b in block))
+        self._hmac = Hmac(key)
 
     def encode(self, previous: bytes, entry: AuditEntry) -> tuple[bytes, bytes]:
         """Return the encoded line, including the newline, and its MAC."""
         body = _encode(entry)
-        inner, outer = self._inner.copy(), self._outer.copy()
-        inner.update(previous + body)
-        outer.update(inner.digest())
-        mac = outer.digest()
+        mac = self._hmac.digest(previous + body)
         return b'%s,"mac":"%s"}\n' % (body[:-1], mac.hex().encode()), mac
 
 

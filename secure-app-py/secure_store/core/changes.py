@@ -160,6 +160,7 @@ class Genesis(msgspec.Struct, frozen=True, array_like=True, tag="genesis"):
     token_key: bytes
 
 
+TokenChange = PutToken | RevokeToken | UseToken
 Change = (
     PutValue
     | MarkDeleted

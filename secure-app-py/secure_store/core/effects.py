@@ -15,8 +15,6 @@ operator.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-
 import msgspec
 
 from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
@@ -101,8 +99,7 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
         return self.repair is not None and self.repair.resigned_epoch == self.epoch
 
 
-@dataclass(frozen=True, slots=True)
-class DiskCondition:
+class DiskCondition(msgspec.Struct, frozen=True):
     """The health of a node's own disk. The defaults describe a healthy one."""
 
     # Why the node cannot serve properly at this moment, or "". A primary then offers its role.
@@ -124,24 +121,21 @@ class DiskCondition:
 # Persist operations
 
 
-@dataclass(frozen=True, slots=True)
-class AppendLog:
+class AppendLog(msgspec.Struct, frozen=True):
     """Append records to the log."""
 
     number: int
     records: tuple[Record, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class SaveState:
+class SaveState(msgspec.Struct, frozen=True):
     """Replace the durable state."""
 
     number: int
     state: DurableState
 
 
-@dataclass(frozen=True, slots=True)
-class StageRows:
+class StageRows(msgspec.Struct, frozen=True):
     """Add rows of an incoming snapshot to the staging table."""
 
     number: int
@@ -149,8 +143,7 @@ class StageRows:
     first: bool  # Whether to discard previously staged rows.
 
 
-@dataclass(frozen=True, slots=True)
-class InstallSnapshot:
+class InstallSnapshot(msgspec.Struct, frozen=True):
     """Atomically replace the log and data with the staged rows, and save `state`.
 
     If `begin.set_aside` is true, the old database is quarantined first.
@@ -167,32 +160,28 @@ PersistOp = AppendLog | SaveState | StageRows | InstallSnapshot
 # Events
 
 
-@dataclass(frozen=True, slots=True)
-class WritesArrived:
+class WritesArrived(msgspec.Struct, frozen=True):
     """Client writes have arrived. The node plans them only after they are admitted."""
 
     requests: tuple[int, ...]
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class WritesPlanned:
+class WritesPlanned(msgspec.Struct, frozen=True):
     """Admitted writes have been planned. `entries` contains (request, payload) pairs, in order."""
 
     entries: tuple[tuple[int, bytes], ...]
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Persisted:
+class Persisted(msgspec.Struct, frozen=True):
     """All persist operations up to `number` are durable."""
 
     number: int
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class LinkUp:
+class LinkUp(msgspec.Struct, frozen=True):
     """A peer connection is open. If `dialed`, this node opened it and sends the first message."""
 
     link: int
@@ -200,16 +189,14 @@ class LinkUp:
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class LinkDown:
+class LinkDown(msgspec.Struct, frozen=True):
     """A peer connection has closed."""
 
     link: int
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(msgspec.Struct, frozen=True):
     """A message has arrived from the peer."""
 
     link: int
@@ -217,30 +204,26 @@ class Received:
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class VerdictReceived:
+class VerdictReceived(msgspec.Struct, frozen=True):
     """The witness has responded to a request from this run of the node."""
 
     verdict: Verdict
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(msgspec.Struct, frozen=True):
     """A periodic timer has fired."""
 
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class DiskChanged:
+class DiskChanged(msgspec.Struct, frozen=True):
     """The condition of the node's disk has changed."""
 
     condition: DiskCondition
 
 
-@dataclass(frozen=True, slots=True)
-class Fetched:
+class Fetched(msgspec.Struct, frozen=True):
     """The result of a `Fetch`. `records` is None if they have been trimmed from the log."""
 
     link: int
@@ -249,8 +232,7 @@ class Fetched:
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class LookedUp:
+class LookedUp(msgspec.Struct, frozen=True):
     """The result of a `LookUp`. `position` is None if the record has been trimmed from the log."""
 
     link: int
@@ -259,8 +241,7 @@ class LookedUp:
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotSent:
+class SnapshotSent(msgspec.Struct, frozen=True):
     """The node has sent a complete snapshot of the state at `position`."""
 
     link: int
@@ -268,8 +249,7 @@ class SnapshotSent:
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Promote:
+class Promote(msgspec.Struct, frozen=True):
     """An operator has requested the promotion of this node."""
 
     request: int
@@ -277,8 +257,7 @@ class Promote:
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Shutdown:
+class Shutdown(msgspec.Struct, frozen=True):
     """The node is stopping. A primary first hands over to its replica, if that is in step."""
 
     request: int
@@ -306,8 +285,7 @@ Event = (
 # Effects
 
 
-@dataclass(frozen=True, slots=True)
-class Fetch:
+class Fetch(msgspec.Struct, frozen=True):
     """Read a range of durable records from the log, then feed back `Fetched`."""
 
     link: int
@@ -315,16 +293,14 @@ class Fetch:
     up_to_seq: int
 
 
-@dataclass(frozen=True, slots=True)
-class LookUp:
+class LookUp(msgspec.Struct, frozen=True):
     """Read the position of record `seq` from the log, then feed back `LookedUp`."""
 
     link: int
     seq: int
 
 
-@dataclass(frozen=True, slots=True)
-class SendSnapshot:
+class SendSnapshot(msgspec.Struct, frozen=True):
     """Stream a snapshot to the peer, then feed back `SnapshotSent`.
 
     The stream consists of `SnapshotBegin`, any number of `SnapshotRows`, and `SnapshotEnd`. If
@@ -335,8 +311,7 @@ class SendSnapshot:
     set_aside: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Rejected:
+class Rejected(msgspec.Struct, frozen=True):
     """A write that was rejected before it started, so a retry is safe.
 
     The HTTP status is 421 if `not_primary` is true, and 503 otherwise.
@@ -347,8 +322,7 @@ class Rejected:
     not_primary: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Decided:
+class Decided(msgspec.Struct, frozen=True):
     """A write that has been decided. If `degraded`, only this node has stored it."""
 
     request: int
@@ -356,8 +330,7 @@ class Decided:
     degraded: bool
 
 
-@dataclass(frozen=True, slots=True)
-class PromotionResult:
+class PromotionResult(msgspec.Struct, frozen=True):
     """The outcome of a promotion request."""
 
     request: int
@@ -369,26 +342,26 @@ class PromotionResult:
     forced: bool
 
 
-@dataclass(slots=True)
-class Effects:
+class Effects(msgspec.Struct):
     """Everything that the node must do after one step of the state machine."""
 
-    persist: list[PersistOp] = field(default_factory=list)
-    send: list[tuple[int, Message]] = field(default_factory=list)  # (link, message)
-    close: list[tuple[int, str]] = field(default_factory=list)  # (link, reason)
-    witness: list[WitnessRequest] = field(default_factory=list)  # These may be lost.
-    fetch: list[Fetch] = field(default_factory=list)
-    look_up: list[LookUp] = field(default_factory=list)
-    snapshot: list[SendSnapshot] = field(default_factory=list)
+    # msgspec gives each instance its own lists.
+    persist: list[PersistOp] = []
+    send: list[tuple[int, Message]] = []  # (link, message)
+    close: list[tuple[int, str]] = []  # (link, reason)
+    witness: list[WitnessRequest] = []  # These may be lost.
+    fetch: list[Fetch] = []
+    look_up: list[LookUp] = []
+    snapshot: list[SendSnapshot] = []
     visible: int | None = None  # Reads may now see all records up to this sequence number.
     reset: bool = False  # A snapshot has replaced the data, so all caches must be cleared.
-    admit: list[int] = field(default_factory=list)
-    reject: list[Rejected] = field(default_factory=list)
-    done: list[Decided] = field(default_factory=list)
+    admit: list[int] = []
+    reject: list[Rejected] = []
+    done: list[Decided] = []
     # Started writes whose outcome is unknown, as (request, reason).
-    unknown: list[tuple[int, str]] = field(default_factory=list)
-    promotions: list[PromotionResult] = field(default_factory=list)
+    unknown: list[tuple[int, str]] = []
+    promotions: list[PromotionResult] = []
     # Shutdown requests that may now proceed.
-    shutdown_ready: list[int] = field(default_factory=list)
+    shutdown_ready: list[int] = []
     # (event, details) pairs for the log and the audit log.
-    notes: list[tuple[str, str]] = field(default_factory=list)
+    notes: list[tuple[str, str]] = []

@@ -56,13 +56,13 @@ class KeyState(msgspec.Struct, frozen=True, array_like=True):
     @property
     def due_ms(self) -> int:
         """The earliest expiry time of any remaining value, or 0 if none expires."""
-        return min(
-            (v.expires_ms for v in self.versions if v.expires_ms and not v.destroyed), default=0
-        )
+        times_ms = [v.expires_ms for v in self.versions if v.expires_ms and not v.destroyed]
+        return min(times_ms, default=0)
 
     def current(self, now_ms: int) -> int:
         """Return the number of the current version, or 0 if there is none."""
-        return self.newest.number if self.newest.is_readable(now_ms) else 0
+        newest = self.versions[-1]
+        return newest.number if newest.is_readable(now_ms) else 0
 
 
 class CorruptDataError(Exception):
@@ -83,8 +83,10 @@ class MissingError(Exception):
 
 def check_version(state: KeyState | None, expected: int | None, now_ms: int) -> None:
     """Raise `VersionConflictError` unless `expected` is None or equals the current version."""
+    if expected is None:
+        return
     current = state.current(now_ms) if state is not None else 0
-    if expected is not None and expected != current:
+    if expected != current:
         raise VersionConflictError(current)
 
 
@@ -193,17 +195,9 @@ def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
     A primary of an earlier release repeats a version number if damage has hidden the key from it.
     That write was acknowledged, so it replaces the versions from its number on.
     """
+    if isinstance(change, PutValue):
+        return _add_version(state, Version(change.version, change.created_ms, change.expires_ms))
     match change:
-        case PutValue(_, number, _, created_ms, expires_ms):
-            version = Version(number, created_ms, expires_ms)
-            if state is None:
-                return KeyState((version,))
-            max_versions = (state.settings or DEFAULT_SETTINGS).max_versions or DEFAULT_MAX_VERSIONS
-            previous = state.versions if state.versions[0].number else ()
-            if number <= state.newest.number:
-                previous = tuple(v for v in previous if v.number < number)
-            retained = previous[max(0, len(previous) + 1 - max_versions) :]
-            return KeyState((*retained, version), state.settings)
         case MarkDeleted(_, _, at_ms, KeySettings() as settings):  # Only the settings change.
             never_written = Version(0, at_ms, destroyed=True)
             return KeyState(state.versions if state is not None else (never_written,), settings)
@@ -213,6 +207,16 @@ def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
             return None
         case Destroy(_, number):
             return _update_version(state, number, destroyed=True)
+
+
+def _add_version(state: KeyState | None, version: Version) -> KeyState:
+    if state is None:
+        return KeyState((version,))
+    max_versions = (state.settings or DEFAULT_SETTINGS).max_versions or DEFAULT_MAX_VERSIONS
+    previous = state.versions if state.versions[0].number else ()
+    if version.number <= state.versions[-1].number:
+        previous = tuple(v for v in previous if v.number < version.number)
+    return KeyState((*previous, version)[-max_versions:], state.settings)
 
 
 def _update_version(state: KeyState | None, number: int, **fields: object) -> KeyState | None:

@@ -166,7 +166,9 @@ def _restore_visibility(state: PairState) -> None:
 def step(state: PairState, event: Event) -> Effects:
     """Apply one event to `state`, and return the effects that the node must carry out."""
     effects = Effects()
-    match event:
+    match event:  # The events of a write come first, because the cases are tried in order.
+        case Received(link, message, now_ms):
+            _on_message(state, effects, link, message, now_ms)
         case WritesArrived(requests, now_ms):
             _on_writes_arrived(state, effects, requests, now_ms)
         case WritesPlanned(entries, now_ms):
@@ -177,8 +179,6 @@ def step(state: PairState, event: Event) -> Effects:
             _on_link_up(state, effects, link, dialed, now_ms)
         case LinkDown(link, now_ms):
             _on_link_down(state, effects, link, now_ms)
-        case Received(link, message, now_ms):
-            _on_message(state, effects, link, message, now_ms)
         case VerdictReceived(verdict, now_ms):
             failover.on_verdict(state, effects, verdict, now_ms)
         case Tick(now_ms):
@@ -241,7 +241,8 @@ def _on_persisted(state: PairState, effects: Effects, number: int, now_ms: int) 
     elif state.desired.role is Role.REPLICA:
         replica.on_durable(state, effects, now_ms)
         step_down.finish_probe(state, effects, number, now_ms)
-    _send_deferred(state, effects, number, now_ms)
+    if state.after_persist:
+        _send_deferred(state, effects, number, now_ms)
     if state.durable is not previous:
         failover.contact_witness(state, effects, now_ms)
 
@@ -344,6 +345,8 @@ def _on_message_as_primary(
     state: PairState, effects: Effects, message: Message, now_ms: int
 ) -> None:
     match message:
+        case Ack():
+            log_shipping.on_ack(state, effects, message, now_ms)
         case Welcome():
             handshake.on_welcome(state, effects, message, now_ms)
         case Reject(reason, epoch):
@@ -352,8 +355,6 @@ def _on_message_as_primary(
                 end_session(state, effects, "replaced")
             else:
                 handshake.mark_incompatible(state, effects, reason)
-        case Ack():
-            log_shipping.on_ack(state, effects, message, now_ms)
         case LeaseGrant():
             failover.on_lease_grant(state, effects, message)
         case Tail(records):

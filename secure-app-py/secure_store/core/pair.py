@@ -149,8 +149,7 @@ class Session:
     probe: DiskProbe | None = None
 
 
-@dataclass(slots=True)
-class PendingWrite:
+class PendingWrite(msgspec.Struct):
     """A write that has been appended but is not decided yet."""
 
     request: int

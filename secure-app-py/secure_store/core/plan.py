@@ -8,7 +8,6 @@ operation fails, the whole write fails.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
@@ -32,8 +31,7 @@ from secure_store.core.tokens import FILE_PREFIX, Adoption, TokenSet, is_static
 MAX_TXN_OPS = 1024  # Limit on the operations in a client's transaction.
 
 
-@dataclass(frozen=True, slots=True)
-class SetOp:
+class SetOp(msgspec.Struct, frozen=True):
     """Store a new version of a key."""
 
     key: str
@@ -43,8 +41,7 @@ class SetOp:
     newest: int | None = None  # The required number of the newest version. See `kv.plan_set`.
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteOp:
+class DeleteOp(msgspec.Struct, frozen=True):
     """Soft-delete a version of a key."""
 
     key: str
@@ -52,48 +49,42 @@ class DeleteOp:
     version: int | None = None  # None selects the current version.
 
 
-@dataclass(frozen=True, slots=True)
-class CheckOp:
+class CheckOp(msgspec.Struct, frozen=True):
     """Fail the write unless the key's current version is `expected`."""
 
     key: str
     expected: int
 
 
-@dataclass(frozen=True, slots=True)
-class UndeleteOp:
+class UndeleteOp(msgspec.Struct, frozen=True):
     """Restore a soft-deleted version."""
 
     key: str
     version: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class DestroyOp:
+class DestroyOp(msgspec.Struct, frozen=True):
     """Permanently remove one version, or the whole key if `version` is None."""
 
     key: str
     version: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class ExpireOp:
+class ExpireOp(msgspec.Struct, frozen=True):
     """Destroy a version if it has expired, and do nothing otherwise."""
 
     key: str
     version: int
 
 
-@dataclass(frozen=True, slots=True)
-class SettingsOp:
+class SettingsOp(msgspec.Struct, frozen=True):
     """Update a key's settings. `change` maps the current settings to the new ones."""
 
     key: str
     change: Callable[[KeySettings], KeySettings]
 
 
-@dataclass(frozen=True, slots=True)
-class ConsumeOp:
+class ConsumeOp(msgspec.Struct, frozen=True):
     """Count one use of a key, and destroy the key on its last use.
 
     Each use stores `value` again, so the key's version number is its number of uses plus one.
@@ -105,38 +96,33 @@ class ConsumeOp:
     max_uses: int
 
 
-@dataclass(frozen=True, slots=True)
-class RenewOp:
+class RenewOp(msgspec.Struct, frozen=True):
     """Make a renewable token expire `ttl_ms` from now, as far as its limits allow."""
 
     accessor: str
     ttl_ms: int | None = None  # None selects the token's default.
 
 
-@dataclass(frozen=True, slots=True)
-class RevokeOp:
+class RevokeOp(msgspec.Struct, frozen=True):
     """Revoke a token and its descendants."""
 
     accessor: str
 
 
-@dataclass(frozen=True, slots=True)
-class AdoptOp:
+class AdoptOp(msgspec.Struct, frozen=True):
     """Apply an adoption to a token. Do nothing if the token no longer exists."""
 
     accessor: str
     adoption: Adoption
 
 
-@dataclass(frozen=True, slots=True)
-class UseTokenOp:
+class UseTokenOp(msgspec.Struct, frozen=True):
     """Consume one use of a token that has a use limit."""
 
     accessor: str
 
 
-@dataclass(frozen=True, slots=True)
-class AddOp:
+class AddOp(msgspec.Struct, frozen=True):
     """Add a token or a policy that has already been validated."""
 
     change: PutToken | PutPolicy
@@ -147,8 +133,7 @@ AccessOp = RenewOp | RevokeOp | AdoptOp | UseTokenOp | AddOp
 Op = KeyOp | AccessOp
 
 
-@dataclass(frozen=True, slots=True)
-class Idempotency:
+class Idempotency(msgspec.Struct, frozen=True):
     """The data that identifies a retry.
 
     `scope_hash` covers the principal and the idempotency key. `request_hash` covers the request.
@@ -159,8 +144,7 @@ class Idempotency:
     expires_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Condition:
+class Condition(msgspec.Struct, frozen=True):
     """A precondition on a key's current version, from `If-Match` or `If-None-Match`.
 
     The version must be in `versions`. An empty set matches any existing version. If `negated` is
@@ -177,8 +161,7 @@ class Condition:
         return is_match is not self.negated
 
 
-@dataclass(frozen=True, slots=True)
-class Write:
+class Write(msgspec.Struct, frozen=True):
     """A client's write. `render` builds the response body from the version of each operation."""
 
     ops: tuple[Op, ...]
@@ -191,8 +174,7 @@ class Write:
     authorize: Callable[[], None] = lambda: None
 
 
-@dataclass(frozen=True, slots=True)
-class WritePlan:
+class WritePlan(msgspec.Struct, frozen=True):
     """The changes to append, and the response to send once they are decided."""
 
     changes: tuple[Change, ...]
@@ -201,8 +183,7 @@ class WritePlan:
     replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class WriteResult:
+class WriteResult(msgspec.Struct, frozen=True):
     """The result of a decided write."""
 
     body: bytes
@@ -393,9 +374,6 @@ def _plan_key_op(
     """
     state = updated_states[op.key] if op.key in updated_states else view.head_state(op.key)
     match op:
-        case CheckOp(_, expected):
-            kv.check_version(state, expected, now_ms)
-            return None, expected
         case SetOp(key, value, expected, ttl_ms, newest):
             put = kv.plan_set(
                 state,
@@ -409,6 +387,9 @@ def _plan_key_op(
             )
             updated_states[key] = kv.apply(state, put)
             return put, put.version
+        case CheckOp(_, expected):
+            kv.check_version(state, expected, now_ms)
+            return None, expected
         case DeleteOp(key, expected, version):
             mark = kv.plan_delete(state, key, expected=expected, now_ms=now_ms, version=version)
             updated_states[key] = kv.apply(state, mark)

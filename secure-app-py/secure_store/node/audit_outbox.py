@@ -78,12 +78,12 @@ class AuditOutbox:
         if seq <= self._visible_seq:
             return 0
         self._visible_seq = seq
-        existing = self._existing.pop(seq, set())
+        existing = self._existing.pop(seq, None)
         entry_seq = 0
         info = self._own_info(changes)
         if info and (epoch, seq) > self._replaced_end and not self._has_entry(info, existing):
             entry_seq = self._write(info, "allowed", detail, seq, epoch)
-        last_entry_seq = self._audit.last_seq
+        last_entry_seq = entry_seq or self._audit.last_seq
         # Recovery scans only the lines after the watermark. While entries from the previous run
         # still wait for their record, the watermark's line must therefore stay where it is.
         watermark = AuditWatermark(seq, self._watermark.line if self._existing else last_entry_seq)
@@ -101,7 +101,9 @@ class AuditOutbox:
         info = changes[-1] if changes else None
         return info if isinstance(info, AuditInfo) and info.node == self._node_id else None
 
-    def _has_entry(self, info: AuditInfo, existing: set[tuple[str, str]]) -> bool:
+    def _has_entry(self, info: AuditInfo, existing: set[tuple[str, str]] | None) -> bool:
+        if existing is None:
+            return False
         return (info.request_id, self._audit.format_timestamp(info.at_ms)) in existing
 
     def _write(self, info: AuditInfo, outcome: str, detail: str, seq: int, epoch: int) -> int:
@@ -116,7 +118,7 @@ class AuditOutbox:
             key=info.key,
             name=info.name,
             roles=info.roles,
-            detail="; ".join(filter(None, (info.detail, detail))),
+            detail=f"{info.detail}; {detail}" if info.detail and detail else info.detail or detail,
             record=seq,
             epoch=epoch,
             at_ms=info.at_ms,
@@ -147,7 +149,7 @@ class AuditOutbox:
             info = self._own_info(changes)
             if info is None or record.seq > self._previous_run_seq:
                 continue
-            if self._has_entry(info, self._existing.get(record.seq, set())):
+            if self._has_entry(info, self._existing.get(record.seq)):
                 self._replaced_end = max(self._replaced_end, (record.epoch, record.seq))
             else:
                 self._write(info, "unknown", REPLACED_DETAIL, 0, 0)

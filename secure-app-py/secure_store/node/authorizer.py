@@ -75,4 +75,7 @@ class Authorizer:
 
 def _grants(policies: PolicySet, role_sets: RoleSets, verb: Verb, key: str) -> bool:
     """Return whether the token's own roles and those of all its ancestors allow the request."""
-    return all(policies.allows(roles, verb, key) for roles in role_sets)
+    for roles in role_sets:  # noqa: SIM110 - `all` with a generator takes twice as long
+        if not policies.allows(roles, verb, key):
+            return False
+    return True

@@ -66,6 +66,8 @@ log = logging.getLogger(__name__)
 WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
 ) | {"failover", "failover_unready", "repairing", "repaired"}
+# A renewal is a `PutToken`, and may shorten the lifetime of a cached token.
+_REVALIDATING_CHANGES = frozenset({RevokeToken, PutToken})
 
 
 class StoreNode:
@@ -285,8 +287,7 @@ class StoreNode:
         audit_seq = self.outbox.on_decided(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
         self.dashboard.on_decided(changes)
-        # A renewal is a `PutToken`, and may shorten the lifetime of a cached token.
-        if any(isinstance(change, (RevokeToken, PutToken)) for change in changes):
+        if not _REVALIDATING_CHANGES.isdisjoint(map(type, changes)):
             self._revalidate_tokens()
         return audit_seq
 

@@ -7,21 +7,20 @@ import time
 from collections import deque
 from typing import NamedTuple
 
+import msgspec
+
 from secure_store.core import plan
 from secure_store.core.effects import Effects, PromotionResult
 
 BARRIER_TIMEOUT_S = 1.5
 
 
-class _InFlightWrite:
+class _InFlightWrite(msgspec.Struct):
     """A write, its future and, once it is admitted, its plan."""
 
-    __slots__ = ("future", "write", "write_plan")
-
-    def __init__(self, write: plan.Write, future: asyncio.Future[plan.WriteResult]) -> None:
-        self.write = write
-        self.future = future
-        self.write_plan: plan.WritePlan | None = None
+    write: plan.Write
+    future: asyncio.Future[plan.WriteResult]
+    write_plan: plan.WritePlan | None = None
 
 
 class _Barrier(NamedTuple):

@@ -15,12 +15,14 @@ from secure_store.core.changes import PutValue, RevokeToken
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import DecidedRecord
 
-# The backlog is applied as soon as it reaches any of these three limits.
+# After this delay, the whole backlog is applied. At either of the other two limits, only its oldest
+# batch is. The view then keeps the keys that are written often, and need not read them again.
 MAX_DELAY_S = 0.5
-MAX_RECORDS = 1_024
+MAX_RECORDS = 512
 MAX_BYTES = 8 << 20
-BATCH_RECORDS = 128
+BATCH_RECORDS = 256
 BATCH_BYTES = 512 << 10
+MAX_INLINE_REVOCATIONS = 128
 _ENTRY_BYTES = 300  # Estimated write-ahead log usage per changed row.
 
 
@@ -49,24 +51,27 @@ class Backlog:
             if not self._queue:
                 self._since_s = time.monotonic()
             for record in decided:
-                size = sum(len(c.value) for c in record.changes if isinstance(c, PutValue))
+                size = 0
+                for change in record.changes:
+                    if isinstance(change, PutValue):
+                        size += len(change.value)
                 self._queue.append((record, size))
                 self._bytes += size
 
     def due_in_s(self) -> float | None:
         """Return the seconds until the next batch is due, or None if the queue is empty.
 
-        Once a limit is reached, all records queued at that moment are due. Later records wait for
-        the next limit.
+        Once the delay is over, all records queued at that moment are due. While the queue is full,
+        its oldest batch is due.
         """
         with self._lock:
             if not self._queue:
                 return None
             remaining_s = self._since_s + MAX_DELAY_S - time.monotonic()
             is_full = len(self._queue) >= MAX_RECORDS or self._bytes >= MAX_BYTES
-            if self._due_count == 0 and (remaining_s <= 0 or is_full):
+            if self._due_count == 0 and remaining_s <= 0:
                 self._due_count = len(self._queue)
-            return 0.0 if self._due_count else remaining_s
+            return 0.0 if self._due_count or is_full else remaining_s
 
     def may_remove_many_tokens(self) -> bool:
         """Return whether the next batch could block the event loop although its records are small.
@@ -76,7 +81,7 @@ class Backlog:
         with self._lock:
             records = [record for record, _ in islice(self._queue, BATCH_RECORDS)]
         revoked = [c.accessor for r in records for c in r.changes if isinstance(c, RevokeToken)]
-        return len(revoked) > BATCH_RECORDS or any(map(self._tokens.has_children, revoked))
+        return len(revoked) > MAX_INLINE_REVOCATIONS or any(map(self._tokens.has_children, revoked))
 
     def apply_batch(self) -> int:
         """Apply the next batch in the caller's transaction, and estimate the bytes written.

@@ -29,6 +29,7 @@ import hmac
 import itertools
 import logging
 import os
+import struct
 import threading
 from collections import deque
 from pathlib import Path
@@ -57,6 +58,7 @@ KEY_BYTES = 32
 NONCE_BYTES = 12
 ID_BYTES = 4
 NONCE_POOL_SIZE = 256  # How many nonces to fetch from the OS at once.
+_NONCE_POOL = struct.Struct(f"{NONCE_BYTES}s" * NONCE_POOL_SIZE)
 TAG_BYTES = 16
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + TAG_BYTES
 _ERRORS_WITHOUT_DAMAGE = frozenset({errno.EACCES, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
@@ -113,9 +115,7 @@ class Keyring:
             try:
                 return self._nonces.popleft()
             except IndexError:
-                random_bytes = os.urandom(NONCE_POOL_SIZE * NONCE_BYTES)
-                starts = range(0, len(random_bytes), NONCE_BYTES)
-                self._nonces.extend(random_bytes[start : start + NONCE_BYTES] for start in starts)
+                self._nonces.extend(_NONCE_POOL.unpack(os.urandom(_NONCE_POOL.size)))
 
     def decrypt(self, aad: bytes, ciphertext: bytes) -> bytes:
         """Decrypt data that was encrypted with the same `aad`, or raise `CorruptDataError`."""

@@ -96,9 +96,13 @@ class RowIndex:
         else:
             self._added_keys.remove(key)
 
-    def add_response(self, name: str) -> None:
-        """Record a new cached response."""
-        self._added_responses.add(_response_member(name))
+    def add_response(self, name: str) -> bool:
+        """Record a cached response. Return False if one with this name may be stored already."""
+        member = _response_member(name)
+        if member in self._added_responses or self._responses.has(member):
+            return False
+        self._added_responses.add(member)
+        return True
 
     def remove_response(self, name: str) -> None:
         """Record that a cached response was deleted."""

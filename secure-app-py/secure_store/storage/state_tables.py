@@ -7,7 +7,6 @@ position. The replication log may contain later records. `connection.py` defines
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import msgspec
 
@@ -18,11 +17,11 @@ from secure_store.core.changes import (
     Change,
     Destroy,
     Genesis,
-    MarkDeleted,
     PutPolicy,
     PutToken,
     PutValue,
     RevokeToken,
+    TokenChange,
     UseToken,
     decode_changes,
 )
@@ -41,7 +40,7 @@ from secure_store.storage.connection import (
 )
 from secure_store.storage.row_index import RowIndex
 
-OtherChange = PutToken | RevokeToken | UseToken | PutPolicy | CacheResponse | AuditInfo | Genesis
+OtherChange = TokenChange | PutPolicy | Genesis
 STATE_TABLES = ("keys", "vals", "tokens", "policies", "remembered", "due")
 
 _decode_state = msgspec.msgpack.Decoder(KeyState).decode
@@ -78,7 +77,7 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True):
     payload: bytes
 
 
-class DecidedRecord(NamedTuple):
+class DecidedRecord(msgspec.Struct, frozen=True):
     """The decoded changes and the position of a decided record."""
 
     changes: tuple[Change, ...]
@@ -100,22 +99,19 @@ class _KeyUpdate:
 
     def add(self, change: kv.KeyChange) -> None:
         previous, self.state = self.state, kv.apply(self.state, change)
-        match change:
-            case PutValue(_, version, value):
-                if previous is not None and version <= previous.newest.number:  # See `kv.apply`.
-                    for number in range(version, previous.newest.number + 1):
-                        self.values.pop(number, None)
-                        self.destroyed.append(number)
-                self.values[version] = value
-            case Destroy(_, 0):  # Version 0 stands for the whole key.
+        if isinstance(change, PutValue):
+            if previous is not None:  # The range is normally empty. See `kv.apply`.
+                for number in range(change.version, previous.versions[-1].number + 1):
+                    self.values.pop(number, None)
+                    self.destroyed.append(number)
+            self.values[change.version] = change.value
+        elif isinstance(change, Destroy):
+            if change.version == 0:  # Version 0 stands for the whole key.
                 self.values.clear()
                 self.destroyed.clear()
                 self.was_destroyed = True
-            case Destroy(_, version):
-                if self.values.pop(version, None) is None:
-                    self.destroyed.append(version)
-            case MarkDeleted():
-                pass
+            elif self.values.pop(change.version, None) is None:
+                self.destroyed.append(change.version)
 
 
 class StateTables(Connection):
@@ -184,15 +180,19 @@ class StateTables(Connection):
         return [key for (key,) in rows]
 
     def cached_response(self, scope_hash: bytes) -> StoredResponse | None:
-        """Return the cached response for an idempotency scope, or None."""
-        row = self.read_current(
-            "SELECT sealed FROM remembered WHERE name = ?",
-            (scope_hash.hex(),),
-            RowIndex.has_response,
-        )
+        """Return the cached response for an idempotency scope, or None.
+
+        Most scopes are new, and the row index shows that without a query. It lists a response just
+        after the commit, which is before the view drops its own copy.
+        """
+        name, index = scope_hash.hex(), self.row_index
+        if index is not None and not (index.has_response(name) or index.is_replacing):
+            return None
+        sql = "SELECT sealed FROM remembered WHERE name = ?"
+        row = self.read_current(sql, (name,), RowIndex.has_response)
         if row is None:
             return None
-        plaintext = self.keyring.decrypt(named_row_aad("remembered", scope_hash.hex()), row)
+        plaintext = self.keyring.decrypt(named_row_aad("remembered", name), row)
         return msgspec.msgpack.decode(plaintext, type=StoredResponse)
 
     def load_tokens(self) -> TokenSet:
@@ -232,18 +232,21 @@ class StateTables(Connection):
             now_ms: The agreed time, which determines the cached responses to drop.
         """
         keys: dict[str, _KeyUpdate] = {}
+        responses: dict[str, tuple[int, bytes]] = {}
         for record in decided:
             for change in record.changes:
-                match change:
-                    case PutValue() | MarkDeleted() | Destroy():
-                        update = keys.get(change.key)
-                        if update is None:
-                            update = keys[change.key] = _KeyUpdate(*self._key_row(change.key))
-                        update.add(change)
-                    case _:
-                        self._apply_change(change, tokens)
-        for key, update in keys.items():
-            self._write_key_update(key, update)
+                if isinstance(change, kv.KeyChange):
+                    update = keys.get(change.key)
+                    if update is None:
+                        update = keys[change.key] = _KeyUpdate(*self._key_row(change.key))
+                    update.add(change)
+                elif isinstance(change, CacheResponse):
+                    encoded = encode(StoredResponse.from_change(change))
+                    responses[change.scope_hash.hex()] = change.expires_ms, encoded
+                elif not isinstance(change, AuditInfo):  # See node/audit_outbox.py.
+                    self._apply_change(change, tokens)
+        self._write_key_updates(keys)
+        self._put_cached_responses(responses)
         if decided:
             self.put_meta("applied", encode(decided[-1].position))
             self.put_meta("agreed", encode(now_ms))
@@ -259,13 +262,8 @@ class StateTables(Connection):
                     self._put_named("tokens", change.accessor, token)
             case PutPolicy(role):
                 self._put_named("policies", role, encode(change))
-            case CacheResponse(scope_hash):
-                encoded = encode(StoredResponse.from_change(change))
-                self._put_cached_response(scope_hash.hex(), change.expires_ms, encoded)
             case Genesis(token_key):
                 self.put_meta("token_key", token_key)
-            case AuditInfo():
-                pass  # Handled by node/audit_outbox.py.
 
     def _key_row(self, key: str) -> tuple[KeyState | None, bytes]:
         """Return a key's state and ciphertext, or `(None, b"")` if the key does not exist."""
@@ -274,7 +272,20 @@ class StateTables(Connection):
             return None, b""
         return _decode_state(self.keyring.decrypt(key_aad(key), row)), row
 
-    def _write_key_update(self, key: str, update: _KeyUpdate) -> None:
+    def _write_key_updates(self, updates: dict[str, _KeyUpdate]) -> None:
+        states: list[tuple[str, KeyState]] = []
+        values: list[tuple[str, int, bytes]] = []
+        for key, update in updates.items():
+            self._drop_replaced_rows(key, update)
+            if update.state is not None:
+                states.append((key, update.state))
+                oldest = update.state.versions[0].number
+                values += [(key, n, value) for n, value in update.values.items() if n >= oldest]
+        self._put_keys(states)
+        self._put_values(values)
+
+    def _drop_replaced_rows(self, key: str, update: _KeyUpdate) -> None:
+        """Delete the rows that an update makes obsolete, and update both indexes of the key."""
         before, after = update.before, update.state
         if update.row:
             self.track_delete(key_aad(key), update.row)
@@ -286,16 +297,12 @@ class StateTables(Connection):
         if after is None:
             self.db.execute("DELETE FROM keys WHERE key = ?", (key,))
             return
-        self._put_key(key, after)
         oldest = after.versions[0].number
         if before is not None and not update.was_destroyed:
             if before.versions[0].number < oldest:
                 self._drop_values(key, "version < ?", oldest)
             for version in update.destroyed:
                 self._drop_values(key, "version = ?", version)
-        for version, value in update.values.items():
-            if version >= oldest:
-                self._put_value(key, version, value)
 
     def _put_due(self, key: str, before: KeyState | None, after: KeyState | None) -> None:
         """Update the expiry index after a key's state has changed."""
@@ -310,19 +317,24 @@ class StateTables(Connection):
             self.db.execute("INSERT INTO due VALUES (?, ?)", (due_ms, key))
             self.track_insert(due_row_id(key, due_ms), b"")
 
-    def _put_key(self, key: str, state: KeyState) -> None:
-        """Write a key's row. If it replaces a row, the caller must call `track_delete` first."""
-        ciphertext = self.keyring.encrypt(key_aad(key), encode(state))
-        self.db.execute("INSERT OR REPLACE INTO keys VALUES (?, ?)", (key, ciphertext))
-        self.track_insert(key_aad(key), ciphertext)
+    def _put_keys(self, states: Sequence[tuple[str, KeyState]]) -> None:
+        """Write the rows of keys. The caller must call `track_delete` for those it replaces."""
+        rows = [(key, self._encrypt_row(key_aad(key), encode(state))) for key, state in states]
+        self.db.executemany("INSERT OR REPLACE INTO keys VALUES (?, ?)", rows)
 
-    def _put_value(self, key: str, version: int, value: bytes) -> None:
-        """Insert a value. The row must not exist yet."""
-        ciphertext = self.keyring.encrypt(value_aad(key, version), value)
-        self.db.execute(
-            "INSERT INTO vals (key, version, sealed) VALUES (?, ?, ?)", (key, version, ciphertext)
-        )
-        self.track_insert(value_aad(key, version), ciphertext)
+    def _put_values(self, values: Sequence[tuple[str, int, bytes]]) -> None:
+        """Insert (key, version, value) rows. They must not exist yet."""
+        rows = [
+            (key, version, self._encrypt_row(value_aad(key, version), value))
+            for key, version, value in values
+        ]
+        self.db.executemany("INSERT INTO vals (key, version, sealed) VALUES (?, ?, ?)", rows)
+
+    def _encrypt_row(self, aad: bytes, plaintext: bytes) -> bytes:
+        """Encrypt a new row, and add it to the integrity summary."""
+        ciphertext = self.keyring.encrypt(aad, plaintext)
+        self.track_insert(aad, ciphertext)
+        return ciphertext
 
     def _drop_values(self, key: str, condition: str, version: int) -> None:
         rows = self.db.execute(
@@ -337,9 +349,8 @@ class StateTables(Connection):
     def _put_named(self, table: str, name: str, plaintext: bytes) -> None:
         """Insert or replace a row in `tokens` or `policies`."""
         self._drop_named(table, name)
-        ciphertext = self.keyring.encrypt(named_row_aad(table, name), plaintext)
+        ciphertext = self._encrypt_row(named_row_aad(table, name), plaintext)
         self.db.execute(f"INSERT INTO {table} VALUES (?, ?)", (name, ciphertext))  # noqa: S608 - constant
-        self.track_insert(named_row_aad(table, name), ciphertext)
 
     def _drop_named(self, table: str, name: str) -> None:
         old = self.db.execute(
@@ -350,20 +361,21 @@ class StateTables(Connection):
             self.track_delete(named_row_aad(table, name), old[0])
             self.db.execute(f"DELETE FROM {table} WHERE name = ?", (name,))  # noqa: S608 - constant
 
-    def _put_cached_response(self, name: str, expires_ms: int, plaintext: bytes) -> None:
-        old = self.db.execute(
-            f"SELECT expires_ms, {HEADER_SQL} FROM remembered WHERE name = ?",  # noqa: S608 - constant
-            (name,),
-        ).fetchone()
-        if old is not None:
-            self.track_delete(response_row_id(name, old[0]), old[1])
-        elif self.row_index is not None:
-            self.row_index.add_response(name)
-        ciphertext = self.keyring.encrypt(named_row_aad("remembered", name), plaintext)
-        self.db.execute(
-            "INSERT OR REPLACE INTO remembered VALUES (?, ?, ?)", (name, expires_ms, ciphertext)
-        )
-        self.track_insert(response_row_id(name, expires_ms), ciphertext)
+    def _put_cached_responses(self, responses: dict[str, tuple[int, bytes]]) -> None:
+        """Insert or replace cached responses, given the expiry time and plaintext of each name."""
+        rows: list[tuple[str, int, bytes]] = []
+        for name, (expires_ms, plaintext) in responses.items():
+            if self.row_index is None or not self.row_index.add_response(name):
+                old = self.db.execute(
+                    f"SELECT expires_ms, {HEADER_SQL} FROM remembered WHERE name = ?",  # noqa: S608 - constant
+                    (name,),
+                ).fetchone()
+                if old is not None:
+                    self.track_delete(response_row_id(name, old[0]), old[1])
+            ciphertext = self.keyring.encrypt(named_row_aad("remembered", name), plaintext)
+            self.track_insert(response_row_id(name, expires_ms), ciphertext)
+            rows.append((name, expires_ms, ciphertext))
+        self.db.executemany("INSERT OR REPLACE INTO remembered VALUES (?, ?, ?)", rows)
 
     def _drop_expired_responses(self, now_ms: int) -> None:
         rows = self.db.execute(
@@ -384,15 +396,15 @@ class StateTables(Connection):
                 self.put_meta("token_key", row.payload)
             case "keys":
                 state = _decode_state(row.payload)
-                self._put_key(row.name, state)
+                self._put_keys([(row.name, state)])
                 if self.row_index is not None:
                     self.row_index.add_key(row.name)
                 self._put_due(row.name, None, state)
             case "vals":
-                self._put_value(row.name, row.number, row.payload)
+                self._put_values([(row.name, row.number, row.payload)])
             case "tokens" | "policies":
                 self._put_named(row.table, row.name, row.payload)
             case "remembered":
-                self._put_cached_response(row.name, row.number, row.payload)
+                self._put_cached_responses({row.name: (row.number, row.payload)})
             case _:
                 raise CorruptDataError("a snapshot row refers to an unknown table")

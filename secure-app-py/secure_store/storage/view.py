@@ -22,26 +22,23 @@ from secure_store.core.changes import (
     AuditInfo,
     CacheResponse,
     Change,
-    Destroy,
-    MarkDeleted,
     PutPolicy,
-    PutToken,
     PutValue,
-    RevokeToken,
-    UseToken,
+    TokenChange,
     decode_changes,
 )
 from secure_store.core.internal_keys import FIRST_VALID_KEY
 from secure_store.core.kv import KeyState
+from secure_store.core.plan import CachedResponse
 from secure_store.core.policy import PolicySet, Rule
 from secure_store.core.records import Position
 from secure_store.storage.database import Database
-from secure_store.storage.state_tables import StoredResponse
 
 CACHE_BYTES = 64 << 20
 MAX_REPLAY_RECORDS = 1024
 MAX_REPLAY_BYTES = 4 << 20
 _ENTRY_BYTES = 300  # Estimated overhead of a cache entry, excluding the key and value.
+_INVISIBLE_CHANGES = (CacheResponse, AuditInfo)  # These do not affect reads.
 
 
 class _Overlay:
@@ -83,7 +80,7 @@ class StoreView:
         # Decided values that are not in the tables yet: (key, version) -> (JSON text, record seq).
         self._values: dict[tuple[str, int], tuple[bytes, int]] = {}
         self._values_order: deque[tuple[int, tuple[str, int]]] = deque()
-        self._responses: dict[bytes, StoredResponse] = {}
+        self._responses: dict[bytes, CacheResponse] = {}
         self._responses_order: deque[tuple[int, bytes]] = deque()
         self._cache: OrderedDict[str, tuple[KeyState | None, bytes | None]] = OrderedDict()
         self._cache_bytes = 0
@@ -121,25 +118,22 @@ class StoreView:
                 expired += [(key, v.number) for v in state.versions if v.is_due(now_ms)]
         return expired
 
-    def head_cached_response(self, scope_hash: bytes) -> StoredResponse | None:
+    def head_cached_response(self, scope_hash: bytes) -> CachedResponse | None:
         """Return the cached response for an idempotency scope, decided or not."""
         return self._responses.get(scope_hash) or self._database.cached_response(scope_hash)
 
     def append(self, changes: tuple[Change, ...], seq: int) -> None:
         """Apply an appended record to the head overlay."""
         for change in changes:
-            match change:
-                case PutValue() | MarkDeleted() | Destroy():
-                    self._head.put(change.key, kv.apply(self.head_state(change.key), change), seq)
-                case PutToken() | RevokeToken() | UseToken():
-                    self.head_tokens.apply(change)
-                case CacheResponse():
-                    self._responses[change.scope_hash] = StoredResponse.from_change(change)
-                    self._responses_order.append((seq, change.scope_hash))
-                case PutPolicy(role):
-                    self.head_policies.put(role, change.to_rules())
-                case _:
-                    pass
+            if isinstance(change, kv.KeyChange):
+                self._head.put(change.key, kv.apply(self.head_state(change.key), change), seq)
+            elif isinstance(change, CacheResponse):
+                self._responses[change.scope_hash] = change
+                self._responses_order.append((seq, change.scope_hash))
+            elif isinstance(change, TokenChange):
+                self.head_tokens.apply(change)
+            elif isinstance(change, PutPolicy):
+                self.head_policies.put(change.role, change.to_rules())
 
     def has_undecided(self, key: str, visible_seq: int) -> bool:
         """Return whether an undecided record changes this key."""
@@ -177,27 +171,31 @@ class StoreView:
     def make_visible(self, changes: tuple[Change, ...], seq: int) -> None:
         """Apply a decided record to the visible overlay."""
         for change in changes:
-            match change:
-                case PutValue() | MarkDeleted() | Destroy():
-                    head_entry = self._head.states.get(change.key)
-                    if head_entry is not None and head_entry[1] == seq:
-                        state = head_entry[0]  # This is the newest record for the key.
-                    else:
-                        state = kv.apply(self.state(change.key), change)
-                    self._visible.put(change.key, state, seq)
-                    self._drop_cached(change.key)
-                    if isinstance(change, PutValue):
-                        value_id = (change.key, change.version)
-                        self._values[value_id] = (change.value, seq)
-                        self._values_order.append((seq, value_id))
-                case PutToken() | RevokeToken() | UseToken():
-                    self.tokens.apply(change)
-                case PutPolicy(role):
-                    self.policies.put(role, change.to_rules())
-                case CacheResponse() | AuditInfo():
-                    pass
-                case _:  # Genesis, the first record of a cluster.
-                    self.token_key = change.token_key
+            if isinstance(change, _INVISIBLE_CHANGES):
+                continue
+            if isinstance(change, kv.KeyChange):
+                self._make_key_visible(change, seq)
+            elif isinstance(change, TokenChange):
+                self.tokens.apply(change)
+            elif isinstance(change, PutPolicy):
+                self.policies.put(change.role, change.to_rules())
+            else:  # Genesis, the first record of a cluster.
+                self.token_key = change.token_key
+
+    def _make_key_visible(self, change: kv.KeyChange, seq: int) -> None:
+        key = change.key
+        head_entry = self._head.states.get(key)
+        if head_entry is not None and head_entry[1] == seq:
+            state = head_entry[0]  # This is the newest record for the key.
+        else:
+            state = kv.apply(self.state(key), change)
+        self._visible.put(key, state, seq)
+        if key in self._cache:
+            self._drop_cached(key)
+        if isinstance(change, PutValue):
+            value_id = (key, change.version)
+            self._values[value_id] = (change.value, seq)
+            self._values_order.append((seq, value_id))
 
     def on_applied(self, seq: int) -> None:
         """Drop overlay entries up to record `seq`, which the tables now contain."""
@@ -271,9 +269,8 @@ class StoreView:
             self._drop_cached(next(iter(self._cache)))
 
     def _drop_cached(self, key: str) -> None:
-        dropped = self._cache.pop(key, None)
-        if dropped is not None:
-            self._cache_bytes -= len(key) + len(dropped[1] or b"") + _ENTRY_BYTES
+        _, text = self._cache.pop(key)
+        self._cache_bytes -= len(key) + len(text or b"") + _ENTRY_BYTES
 
     def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
         """Iterate over the keys with this prefix after `after`, including deleted ones.
