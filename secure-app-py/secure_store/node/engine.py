@@ -59,6 +59,7 @@ from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
 from secure_store.core.safety import SafetyMonitor
 from secure_store.core.witness import Verdict
+from secure_store.metrics import Metrics
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.pending import PendingRequests
@@ -107,6 +108,7 @@ class EngineOwner(Protocol):
     checkpoints: CheckpointExchange
     clock: ClusterClock
     explainer: Explainer
+    metrics: Metrics
     on_fatal: Callable[[str], None]
     request_repair: Callable[[str], None]
 
@@ -169,10 +171,14 @@ class Engine:
         self._slow_motion = SlowMotion(CLASSROOM_DELAY_S) if slow_motion else None
         self._events: deque[Event] = deque()
         self._new_requests: list[int] = []
+        self._request_count = 0  # The number of HTTP requests before the latest commit.
         self._is_stepping = False
         # True after a violated invariant, or if damaged data has interrupted a step. The state
         # machine then receives no further event.
         self._is_halted = False
+        # The parts of the state that determine the dial target and the commit marker, as of their
+        # latest update.
+        self._link_state: tuple[object, ...] = ()
         self.pending = PendingRequests()
         self._undecided: deque[tuple[Record, tuple[Change, ...]]] = deque()
         # The (sequence number, changes) of writes that are planned but not appended yet.
@@ -353,19 +359,24 @@ class Engine:
         finally:
             self._is_stepping = False
         self.links.flush()
-        self._update_dial_target()
-        self._update_commit_marker()
+        state = self.state
+        phase = state.session.phase if state.session is not None else None
+        if (
+            link_state := (state.desired, state.durable, state.wants_replica, phase)
+        ) != self._link_state:
+            self._link_state = link_state
+            self._update_dial_target()
+            self._update_commit_marker(phase)
 
     def _halt(self) -> None:
         self._is_halted = True
         self.pending.abandon_writes(HALTED)
 
-    def _update_commit_marker(self) -> None:
+    def _update_commit_marker(self, phase: Phase | None) -> None:
         """Record whether the replica has every acknowledged write.
 
         That stays true after the link is lost, until the primary clears its in-step flag.
         """
-        phase = self.state.session.phase if self.state.session is not None else None
         if phase is Phase.LIVE:
             self.writer.set_replicated(is_replicated=True)
         elif phase in (Phase.SNAPSHOT, Phase.CATCHUP) or not self.state.in_step:
@@ -377,6 +388,10 @@ class Engine:
             self._persist(effects)
         if effects.send:
             self._send(effects.send)
+            # The peer can use an `Ack` while this node publishes the records. No read is served
+            # in between, because both happen in this call.
+            if effects.visible is not None:
+                self.links.flush()
         if self.witness_link is not None:
             for witness_request in effects.witness:
                 self.witness_link.send(witness_request)
@@ -425,7 +440,8 @@ class Engine:
                 self._node.outbox.before_snapshot(self._decided, self._undecided)
                 self._undecided.clear()
                 self._head_seq = op.begin.position.seq
-        self.writer.persist(effects.persist, is_primary=self.state.is_primary)
+        previous_count, self._request_count = self._request_count, self._node.metrics.requests
+        self.writer.persist(effects.persist, is_busy=self._request_count - previous_count > 1)
 
     def _track_undecided(self, records: tuple[Record, ...]) -> None:
         """Hold appended records until they are decided, and apply them to the head view.
@@ -478,9 +494,10 @@ class Engine:
         has_audit_entries = False
         while self._undecided and self._undecided[0][0].seq <= seq:
             record, changes = self._undecided.popleft()
-            decided.append(DecidedRecord(changes, record.position))
+            position = record.position
+            decided.append(DecidedRecord(changes, position))
             self.view.make_visible(changes, record.seq)
-            audit_seqs[record.seq] = audit_seq = self._node.on_decided(changes, record.position)
+            audit_seqs[record.seq] = audit_seq = self._node.on_decided(changes, position)
             has_audit_entries = has_audit_entries or audit_seq > 0
         if decided:
             self.writer.apply(decided)

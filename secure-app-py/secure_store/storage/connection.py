@@ -107,7 +107,7 @@ def named_row_aad(table: str, name: str) -> bytes:
 
 def response_row_id(name: str, expires_ms: int) -> bytes:
     """Return the identity to hash for a cached response. It includes the expiry time."""
-    return named_row_aad("remembered", name) + b"\0%d" % expires_ms
+    return b"remembered\0%s\0%d" % (name.encode(), expires_ms)
 
 
 def due_row_id(key: str, due_ms: int) -> bytes:
@@ -225,14 +225,18 @@ class Connection:
         """End a read transaction."""
         self.db.execute("ROLLBACK")
 
-    def commit(self) -> None:
-        """Store the updated summary and commit. By default, the commit is durable on return."""
+    def write_summary(self) -> None:
+        """Store the summary in the open transaction, if it has changed."""
         if self._changed:
             set_hash = self._set_hash.to_bytes(ROW_HASH_BYTES, "big")
             summary = IntegritySummary(set_hash, self._rows, self._log_end, self._log_rows)
             ciphertext = self.keyring.encrypt(meta_aad(SUMMARY_ROW), encode(summary))
             self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (SUMMARY_ROW, ciphertext))
             self._changed = False
+
+    def commit(self) -> None:
+        """Store the updated summary and commit. By default, the commit is durable on return."""
+        self.write_summary()
         self.db.execute("COMMIT")
         if self.row_index is not None:
             self.row_index.commit()

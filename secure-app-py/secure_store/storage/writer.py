@@ -2,11 +2,13 @@
 
 Batching needs no timer: the operations that arrive during one commit form the next one.
 
-**Which thread commits.** The event loop commits inline if the batch is small and the disk is fast.
-A fast disk commits in 0.2 ms, which is less than it costs to wake a thread, pass the GIL around
-each SQLite call and wake the loop again. The writer thread handles slow work (snapshots,
-checkpoints and background jobs), and all commits while the disk is slow. An inline commit runs one
-loop iteration after the records were sent to the peer, so both disks work in parallel.
+**Which thread commits.** Each SQLite call releases the GIL, so a thread that runs many of them next
+to a busy event loop mostly waits for it. The event loop therefore writes small batches *inline*,
+one iteration after the records were sent to the peer, so that both disks work in parallel. It also
+waits for the sync, which is faster than waking a thread and being woken again. Only if other
+requests would have to wait noticeably does it pass the open transaction to the writer thread. That
+thread also handles long work (snapshots, checkpoints and background jobs), and everything while the
+disk is slow.
 
 **Applying records.** Records are already durable in the log, so applying them to the state tables
 is not urgent and needs no fsync. They are applied in batches, which writes a frequently changed key
@@ -28,6 +30,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -55,11 +58,11 @@ log = logging.getLogger(__name__)
 
 # The largest batch that the event loop commits inline.
 MAX_INLINE_BYTES = 256 << 10
-# If the average inline commit takes longer than this, the writer thread handles the next commits.
-# The event loop then tries inline commits again. The primary's limit is lower, because it must also
-# accept requests.
-SLOW_COMMIT_PRIMARY_S = 0.0007
-SLOW_COMMIT_REPLICA_S = 0.003
+# If the average commit takes longer than this, a busy node leaves the sync to the writer thread.
+FAST_COMMIT_S = 0.0007
+# If it takes longer than this, the writer thread does all the work of the next commits. The event
+# loop then tries inline commits again.
+SLOW_COMMIT_S = 0.005
 THREAD_COMMITS_AFTER_SLOW = 100
 _EWMA_WEIGHT = 1 / 16  # Weight of the latest commit in the moving average.
 JOB_PAUSE_S = 0.02
@@ -81,6 +84,18 @@ class _Job(NamedTuple):
     step: Callable[[Database], bool]
     on_done: Callable[[], None] | None
     undo: Callable[[], None]
+
+
+# What a rollback must restore: the log's first record, count and size, and the saved watermark.
+_Counters = tuple[int, int, int, AuditWatermark]
+
+
+class _OpenCommit(NamedTuple):
+    """A transaction that the event loop has written, and that the thread must commit."""
+
+    ops: list[PersistOp]
+    transaction: ExitStack  # Closing it commits.
+    counters: _Counters  # The values before the transaction.
 
 
 class Writer:
@@ -132,12 +147,13 @@ class Writer:
         # The next inline commit and its size.
         self._inline_ops: list[PersistOp] = []
         self._inline_bytes = 0
-        self._slow_commit_s = SLOW_COMMIT_PRIMARY_S
+        self._is_busy = False  # See `persist`.
         self._mean_commit_s = 0.0
         self._thread_commits_left = 0  # Nonzero after the disk was slow.
         self._unreported = 0  # Submissions that the thread has not reported back yet.
         # Shared with the thread and guarded by `_condition`. Work is done in submission order.
         self._condition = threading.Condition()
+        self._open_commit: _OpenCommit | None = None  # It precedes everything in `_queue`.
         self._queue: list[PersistOp] = []
         self._tasks: list[Callable[[], None]] = []
         self._submissions = 0
@@ -156,7 +172,7 @@ class Writer:
         self.inline_commits = 0
         self._apply_handle: asyncio.Handle | None = None
         self._apply_is_immediate = False
-        self._thread_is_applying = False
+        self._apply_awaits_thread = False  # The next batch is considered when the thread is idle.
         self._thread = threading.Thread(target=self._run, name="writer", daemon=True)
 
     def start(self) -> None:
@@ -166,30 +182,34 @@ class Writer:
 
     # Public interface
 
-    def persist(self, ops: Sequence[PersistOp], *, is_primary: bool = True) -> None:
+    def persist(self, ops: Sequence[PersistOp], *, is_busy: bool = False) -> None:
         """Queue persist operations. They are committed in order.
+
+        `is_busy` means that other requests are likely to arrive during the commit.
 
         Raises:
             InvariantViolation: The records do not continue the log. Nothing has been queued.
         """
         if self._failed:
             return
-        self._slow_commit_s = SLOW_COMMIT_PRIMARY_S if is_primary else SLOW_COMMIT_REPLICA_S
+        self._is_busy = is_busy
+        is_long = False
         for op in ops:
             if isinstance(op, AppendLog):
                 seqs = op.records[0].seq, op.records[-1].seq
                 _check_contiguous("appended", self._appended_seq, *seqs, len(op.records))
                 self._appended_seq = seqs[1]
+                for record in op.records:
+                    self._inline_bytes += len(record.payload)
             elif isinstance(op, InstallSnapshot):
                 self._appended_seq = self._decided_seq = op.begin.position.seq
-                self._has_staged_rows = False
+                self._has_staged_rows, is_long = False, True
             elif isinstance(op, StageRows):
-                self._has_staged_rows = True
+                self._has_staged_rows = is_long = True
                 self._snapshots_begun += op.first
-            self._inline_bytes += _payload_size(op)
         is_first = not self._inline_ops
         self._inline_ops.extend(ops)
-        if not self._can_commit_inline(ops):
+        if is_long or self._inline_bytes > MAX_INLINE_BYTES or not self._works_inline():
             self._submit()
         elif is_first:
             self._loop.call_soon(self._commit_inline)
@@ -304,25 +324,21 @@ class Writer:
 
     # Code that runs on the event loop
 
-    def _loop_owns_database(self) -> bool:
-        """Return whether the thread is idle, so that the event loop may use the database."""
-        return not (self._unreported or self._job is not None or self._stopping)
+    def _works_inline(self) -> bool:
+        """Return whether the event loop does the small work, whenever the thread is idle."""
+        return not (self._thread_commits_left or self._job is not None or self._stopping)
 
-    def _can_commit_inline(self, ops: Sequence[PersistOp]) -> bool:
-        return (
-            self._loop_owns_database()
-            and not self._thread_commits_left
-            and self._inline_bytes <= MAX_INLINE_BYTES
-            and all(isinstance(op, AppendLog | SaveState) for op in ops)
-        )
+    def _syncs_in_thread(self) -> bool:
+        return self._is_busy and self._mean_commit_s > FAST_COMMIT_S
 
-    def _submit(self, *tasks: Callable[[], None]) -> None:
+    def _submit(self, *tasks: Callable[[], None], open_commit: _OpenCommit | None = None) -> None:
         """Submit the pending inline operations and `tasks` to the thread."""
         ops, self._inline_ops, self._inline_bytes = self._inline_ops, [], 0
-        if self._failed or not (ops or tasks):
+        if self._failed or not (ops or tasks or open_commit):
             return
         self._unreported += 1
         with self._condition:
+            self._open_commit = open_commit or self._open_commit
             self._queue.extend(ops)
             self._tasks.extend(tasks)
             self._submissions += 1
@@ -340,14 +356,23 @@ class Writer:
             self._submit(run)
 
     def _commit_inline(self) -> None:
+        """Commit the pending operations, unless they have to wait for `_on_thread_progress`."""
         if not self._inline_ops or self._failed:
             return  # The batch was submitted to the thread, or the disk has failed.
+        if not self._works_inline():
+            self._submit()
+        if self._unreported:
+            return
         ops, self._inline_ops, self._inline_bytes = self._inline_ops, [], 0
+        syncs_in_thread = self._syncs_in_thread() and all(isinstance(op, AppendLog) for op in ops)
+        write = self._begin_commit if syncs_in_thread else self._write
         started_s = time.perf_counter()
         try:
-            if not self._try_transaction(partial(self._write, ops)):
+            if not self._try_transaction(partial(write, ops)):
                 self._inline_ops = ops
                 self._submit()
+                return
+            if syncs_in_thread:
                 return
             self._update_marker(ops)
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
@@ -356,29 +381,45 @@ class Writer:
         self.inline_commits += 1
         elapsed_s = time.perf_counter() - started_s
         self.timer.record_inline(elapsed_s)
-        self._mean_commit_s += (elapsed_s - self._mean_commit_s) * _EWMA_WEIGHT
-        if self._mean_commit_s > self._slow_commit_s:
-            self._thread_commits_left = THREAD_COMMITS_AFTER_SLOW
-            self._mean_commit_s = self._slow_commit_s / 2
+        self._record_commit_time(elapsed_s)
         self._on_durable(ops[-1].number, self._backlog.applied_seq)
         self._checkpoint_if_needed()
+
+    def _begin_commit(self, ops: list[PersistOp]) -> None:
+        """Write the operations, and pass their open transaction to the thread."""
+        counters = self._counters()
+        with ExitStack() as transaction:
+            transaction.enter_context(self._database.transaction())
+            for op in ops:
+                self._persist(op)
+            self._database.write_summary()
+            open_commit = _OpenCommit(ops, transaction.pop_all(), counters)
+        self._submit(open_commit=open_commit)
+
+    def _record_commit_time(self, elapsed_s: float) -> None:
+        self._mean_commit_s += (elapsed_s - self._mean_commit_s) * _EWMA_WEIGHT
+        if self._mean_commit_s > SLOW_COMMIT_S:
+            self._thread_commits_left = THREAD_COMMITS_AFTER_SLOW
+            self._mean_commit_s = SLOW_COMMIT_S / 2
 
     def _apply_inline(self) -> None:
         """Apply one batch of the backlog, and schedule the next one."""
         self._apply_handle = None
-        if self._inline_ops:
+        if not self._syncs_in_thread():  # Otherwise the database might never be free.
             self._commit_inline()  # Commits take priority, because clients wait for them.
-        if self._failed or self._backlog.due_in_s() != 0:
+        if self._failed or self._stopping or self._backlog.due_in_s() != 0:
             self._schedule_apply()
+            return
+        if self._unreported and self._works_inline():
+            self._apply_awaits_thread = True
             return
         try:
             if (
-                not self._loop_owns_database()
-                or self._thread_commits_left
+                not self._works_inline()
                 or self._backlog.may_remove_many_tokens()
                 or not self._try_transaction(self._apply_batch)
             ):
-                self._thread_is_applying = True
+                self._apply_awaits_thread = True
                 self._submit(self._apply_batch)
                 return
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
@@ -390,7 +431,7 @@ class Writer:
 
     def _schedule_apply(self) -> None:
         """Schedule the next batch of the backlog for the time when it is due."""
-        if self._failed or self._thread_is_applying or self._stopping:
+        if self._failed or self._apply_awaits_thread or self._stopping:
             return
         delay_s = self._backlog.due_in_s()
         if self._apply_handle is not None:
@@ -418,23 +459,34 @@ class Writer:
             else:
                 self._on_failed(f"cannot write to the database: {error}")
 
-    def _on_thread_progress(self, submissions: int, number: int, applied_seq: int) -> None:
-        """Handle a report of completed submissions and of commits up to operation `number`."""
+    def _on_thread_progress(
+        self, submissions: int, number: int, applied_seq: int, sync_s: float | None = None
+    ) -> None:
+        """Handle a report of completed submissions and of commits up to operation `number`.
+
+        `sync_s` is the time that an open commit has taken.
+        """
         self._unreported -= submissions
-        self._on_durable(number, applied_seq)
-        if number:
+        if sync_s is not None:
+            self._record_commit_time(sync_s)
+        elif number:
             self._thread_commits_left = max(0, self._thread_commits_left - 1)
+        self._on_durable(number, applied_seq)
         self._checkpoint_if_needed()
-        if not self._unreported:
-            self._thread_is_applying = False
-            self._schedule_apply()
+        if self._apply_awaits_thread and not self._unreported:
+            self._apply_awaits_thread = False
+            self._apply_inline()
+        self._commit_inline()
 
     # Code that runs on the writer thread
 
     def _run(self) -> None:
         try:
             while (work := self._wait_for_work()) is not None:
-                ops, tasks, submissions = work
+                open_commit, ops, tasks, submissions = work
+                if open_commit is not None:
+                    self._finish_commit(open_commit)
+                    submissions -= 1
                 for op in ops:
                     if isinstance(op, InstallSnapshot):
                         self._retry_until_space(partial(self._quarantine, op.begin), is_long=True)
@@ -463,6 +515,18 @@ class Writer:
                 self._apply_batch()
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._call_on_loop(self._fail, e)
+
+    def _finish_commit(self, open_commit: _OpenCommit) -> None:
+        """Commit the event loop's transaction, and report it as one submission."""
+        ops, started_s = open_commit.ops, time.perf_counter()
+        self.timer.is_running = True
+        if self._try_transaction(open_commit.transaction.close, open_commit.counters):
+            self.commits += 1
+            self._retry_until_space(partial(self._update_marker, ops))
+        else:
+            self._write_in_parts(ops)
+        sync_s, applied_seq = time.perf_counter() - started_s, self._backlog.applied_seq
+        self._call_on_loop(self._on_thread_progress, 1, ops[-1].number, applied_seq, sync_s)
 
     def _write_in_parts(self, ops: Sequence[PersistOp]) -> None:
         """Commit the operations. A snapshot's rows are checkpointed as they are written.
@@ -521,10 +585,12 @@ class Writer:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(callback, *arguments)
 
-    def _wait_for_work(self) -> tuple[list[PersistOp], list[Callable[[], None]], int] | None:
-        """Wait for work. Return (operations, tasks, number of submissions), or None to stop.
+    def _wait_for_work(
+        self,
+    ) -> tuple[_OpenCommit | None, list[PersistOp], list[Callable[[], None]], int] | None:
+        """Wait for work. Return it with its number of submissions, or return None to stop.
 
-        The lists are empty if only the background job is due.
+        There is no submission if only the background job is due.
         """
         with self._condition:
             while not (self._submissions or self._stopping):
@@ -536,8 +602,8 @@ class Writer:
                 self._condition.wait(wait_s)
             if self._stopping and not self._submissions:
                 return None
-            work = self._queue, self._tasks, self._submissions
-            self._queue, self._tasks, self._submissions = [], [], 0
+            work = self._open_commit, self._queue, self._tasks, self._submissions
+            self._open_commit, self._queue, self._tasks, self._submissions = None, [], [], 0
             return work
 
     def _run_job_step(self, job: _Job) -> None:
@@ -557,9 +623,15 @@ class Writer:
 
     # Code that runs on whichever thread owns the database
 
-    def _try_transaction(self, work: Callable[[], None]) -> bool:
-        """Run a transaction. Return False, with nothing changed, if the disk is full."""
-        saved = self._log_first, self._log_count, self._log_bytes, self._watermark
+    def _counters(self) -> _Counters:
+        return self._log_first, self._log_count, self._log_bytes, self._watermark
+
+    def _try_transaction(self, work: Callable[[], None], saved: _Counters | None = None) -> bool:
+        """Run a transaction. Return False, with nothing changed, if the disk is full.
+
+        If the transaction is already open, `saved` has the counters from before it.
+        """
+        saved = saved or self._counters()
         try:
             work()
         except (sqlite3.Error, OSError) as e:
@@ -584,10 +656,15 @@ class Writer:
 
     def _update_marker(self, ops: Sequence[PersistOp]) -> None:
         """Record the committed operations in the commit marker."""
-        if any(isinstance(op, SaveState | InstallSnapshot) for op in ops):
-            self.marker_file.record_state(self._database)
-        elif appends := [op for op in ops if isinstance(op, AppendLog)]:
-            self.marker_file.record_append(appends[-1].records[-1].seq, self._watermark)
+        last_seq = 0
+        for op in ops:
+            if isinstance(op, AppendLog):
+                last_seq = op.records[-1].seq
+            elif not isinstance(op, StageRows):
+                self.marker_file.record_state(self._database)
+                return
+        if last_seq:
+            self.marker_file.record_append(last_seq, self._watermark)
 
     def _probe_disk(self) -> None:
         """Write and sync, because the sync of an unchanged file need not reach the disk."""
@@ -682,7 +759,3 @@ def _check_contiguous(verb: str, end_seq: int, first_seq: int, last_seq: int, co
         raise InvariantViolation(
             f"{count} records from {first_seq} to {last_seq} are {verb} after record {end_seq}"
         )
-
-
-def _payload_size(op: PersistOp) -> int:
-    return sum(len(r.payload) for r in op.records) if isinstance(op, AppendLog) else 0

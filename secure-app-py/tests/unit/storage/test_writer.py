@@ -72,11 +72,11 @@ class WriterHarness:
         self.reports.append((number, applied_seq))
         self.on_durable(number, applied_seq)
 
-    def append(self, *changes: Change) -> tuple[Record, ...]:
+    def append(self, *changes: Change, is_busy: bool = False) -> tuple[Record, ...]:
         records = make_records(*changes, start=self.last)
         self.last = records[-1].position
         self.last_op_number += 1
-        self.writer.persist([AppendLog(self.last_op_number, records)])
+        self.writer.persist([AppendLog(self.last_op_number, records)], is_busy=is_busy)
         return records
 
     async def wait_until(self, predicate: Callable[[], bool]) -> None:
@@ -93,7 +93,7 @@ def put(key: str, version: int, value: bytes = b"1") -> PutValue:
 
 
 async def test_small_write_is_committed_inline_in_next_iteration(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
     harness = WriterHarness(tmp_path)
     harness.append(put("a", 1))
     harness.append(put("b", 1))
@@ -106,7 +106,7 @@ async def test_small_write_is_committed_inline_in_next_iteration(tmp_path, monke
 
 
 async def test_order_is_kept_when_loop_and_thread_alternate(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
     monkeypatch.setattr(writer, "MAX_INLINE_BYTES", 1_000)
     harness = WriterHarness(tmp_path)
     rng = random.Random(3)
@@ -132,7 +132,7 @@ async def test_order_is_kept_when_loop_and_thread_alternate(tmp_path, monkeypatc
 
 
 async def test_thread_takes_over_temporarily_on_slow_disk(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 0.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 0.0)
     monkeypatch.setattr(writer, "THREAD_COMMITS_AFTER_SLOW", 3)
     harness = WriterHarness(tmp_path)
     for version in range(1, 6):
@@ -143,8 +143,66 @@ async def test_thread_takes_over_temporarily_on_slow_disk(tmp_path, monkeypatch)
     await harness.writer.stop()
 
 
+async def start_busy_writer(path: Path, monkeypatch: pytest.MonkeyPatch) -> WriterHarness:
+    """Return a writer that has committed one record, and that leaves busy syncs to its thread."""
+    monkeypatch.setattr(writer, "FAST_COMMIT_S", 0.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
+    harness = WriterHarness(path)
+    harness.append(put("first", 1))
+    await harness.wait_until(lambda: harness.committed_ops() == [1])
+    return harness
+
+
+async def test_busy_writer_syncs_in_thread_and_batches_later_writes(tmp_path, monkeypatch) -> None:
+    harness = await start_busy_writer(tmp_path, monkeypatch)
+    commit, is_syncing, may_finish = harness.database.commit, threading.Event(), threading.Event()
+
+    def held_commit() -> None:
+        assert threading.current_thread().name == "writer"
+        is_syncing.set()
+        assert may_finish.wait(30)
+        commit()
+
+    monkeypatch.setattr(harness.database, "commit", held_commit)
+    harness.append(put("a", 1), is_busy=True)
+    await harness.wait_until(is_syncing.is_set)
+    for key in "bc":
+        harness.append(put(key, 1), is_busy=True)
+        await asyncio.sleep(0)
+    assert (harness.committed_ops(), harness.open_reader().last().seq) == ([1], 1)
+    may_finish.set()
+    await harness.wait_until(lambda: harness.committed_ops() == [1, 2, 4])
+    assert harness.writer.marker_file.marker.progress.last_seq == 4
+    await harness.writer.stop()
+    harness.open_reader().check_rows()
+
+
+@pytest.mark.parametrize("error_number", [errno.ENOSPC, errno.EIO])
+async def test_failed_sync_in_thread_is_retried_only_if_disk_is_full(
+    tmp_path, monkeypatch, error_number
+) -> None:
+    harness = await start_busy_writer(tmp_path, monkeypatch)
+    commit = harness.database.commit
+
+    def fail_once() -> None:
+        monkeypatch.setattr(harness.database, "commit", commit)
+        raise OSError(error_number, os.strerror(error_number))
+
+    monkeypatch.setattr(harness.database, "commit", fail_once)
+    harness.append(put("a", 1), is_busy=True)
+    await harness.wait_until(lambda: bool(harness.failures) or 2 in harness.committed_ops())
+    await harness.writer.stop()
+    reader = harness.open_reader()
+    reader.check_rows()
+    if error_number == errno.ENOSPC:
+        assert (harness.committed_ops(), harness.failures) == ([1, 2], [])
+        assert harness.writer.log_bytes == reader.log_size()[2]
+    else:
+        assert (harness.committed_ops(), reader.last().seq) == ([1], 1)
+
+
 async def test_failed_commit_stops_all_further_writes(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
     harness = WriterHarness(tmp_path)
     original_commit = harness.database.commit
 
@@ -226,7 +284,7 @@ async def test_reencryption_retries_after_disk_full(tmp_path, monkeypatch) -> No
 
 
 async def test_background_job_has_exclusive_database_access(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
     monkeypatch.setattr(writer, "JOB_PAUSE_S", 0.0)
     harness = WriterHarness(tmp_path)
     thread_names: list[str] = []
@@ -258,7 +316,7 @@ async def test_background_job_has_exclusive_database_access(tmp_path, monkeypatc
 async def test_decided_records_are_applied_in_batches_without_fsync(
     tmp_path, monkeypatch, slow
 ) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 0.0 if slow else 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 0.0 if slow else 60.0)
     monkeypatch.setattr(backlog, "MAX_DELAY_S", 0.05)
     monkeypatch.setattr(backlog, "BATCH_RECORDS", 10)
     harness = WriterHarness(tmp_path)
