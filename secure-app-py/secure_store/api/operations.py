@@ -237,7 +237,11 @@ async def submit_write(
     service = context.service
     conditions = parse_conditions(context, key)
     access.require_primary(service)
-    idempotency = await _parse_idempotency(context) if cache_response else None
+    idempotency = None
+    if cache_response and (idempotency_key := _read_idempotency_key(context)):
+        if service.view.token_key is None:  # The scope hash needs that key.
+            await service.writes.ensure_bootstrapped()
+        idempotency = _build_idempotency(context, idempotency_key, has_conditions=bool(conditions))
     try:
         result = await service.writes.write(
             Write(
@@ -263,20 +267,25 @@ async def submit_write(
     return result, headers
 
 
-async def _parse_idempotency(context: RequestContext) -> Idempotency | None:
+def _read_idempotency_key(context: RequestContext) -> str | None:
     key = context.headers.get("Idempotency-Key")
-    if key is None:
-        return None
-    if not (0 < len(key) <= 128 and key.isascii() and key.isprintable()):
+    if key is not None and not (0 < len(key) <= 128 and key.isascii() and key.isprintable()):
         raise ApiError(400, "Invalid field", field="Idempotency-Key", detail="1 to 128 characters")
-    condition_headers = [context.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH)]
-    condition_bytes = "\0".join(condition_headers).encode() if any(condition_headers) else b""
+    return key
+
+
+def _build_idempotency(context: RequestContext, key: str, *, has_conditions: bool) -> Idempotency:
+    service, condition_bytes = context.service, b""
+    if has_conditions:
+        headers = [context.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH)]
+        condition_bytes = "\0".join(headers).encode()
     path = unquote_utf8(context.target.partition("?")[0])
     request_hash = hashlib.sha256(path.encode() + b"\0" + context.body + condition_bytes).digest()
-    # The scope hash needs the cluster's token key.
-    await context.service.writes.ensure_bootstrapped()
-    scope = context.service.authenticator.scope_hash(context.principal, key)
-    return Idempotency(scope, request_hash, context.service.clock.now_ms() + IDEMPOTENCY_TTL_MS)
+    expires_ms = service.clock.now_ms() + IDEMPOTENCY_TTL_MS
+    plain, grouped = service.authenticator.scope_hashes(context.principal, key)
+    if service.writes.may_group_responses():
+        return Idempotency(grouped, request_hash, expires_ms, plain)
+    return Idempotency(plain, request_hash, expires_ms, grouped)
 
 
 async def list_keys(context: RequestContext) -> Response:

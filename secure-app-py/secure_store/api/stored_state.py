@@ -15,6 +15,7 @@ class StoredState(Protocol):
 
     tokens: TokenSet
     policies: PolicySet
+    token_key: bytes | None  # None until the cluster is bootstrapped.
 
     def state(self, key: str) -> KeyState | None:
         """Return a key's versions and settings, or None if it was never written."""

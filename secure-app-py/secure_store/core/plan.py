@@ -136,12 +136,13 @@ Op = KeyOp | AccessOp
 class Idempotency(msgspec.Struct, frozen=True):
     """The data that identifies a retry.
 
-    `scope_hash` covers the principal and the idempotency key. `request_hash` covers the request.
+    See `core/idempotency.py` for the two forms of a scope hash.
     """
 
-    scope_hash: bytes
+    scope_hash: bytes  # Covers the principal and the idempotency key. The response is stored here.
     request_hash: bytes
     expires_ms: int
+    other_scope_hash: bytes = b""  # The other form, which an earlier attempt may have used.
 
 
 class Condition(msgspec.Struct, frozen=True):
@@ -274,7 +275,7 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     """
     idempotency = write.idempotency
     if idempotency is not None:
-        cached = view.head_cached_response(idempotency.scope_hash)
+        cached = find_cached_response(idempotency, view)
         if cached is not None and now_ms < cached.expires_ms:
             if cached.request_hash != idempotency.request_hash:
                 raise IdempotencyKeyReusedError
@@ -315,6 +316,15 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     if write.audit_info is not None and changes:
         changes.append(write.audit_info)
     return WritePlan(tuple(changes), body, version)
+
+
+def find_cached_response(idempotency: Idempotency, view: HeadView) -> CachedResponse | None:
+    """Return the latest response that is cached under either scope hash. It may have expired."""
+    cached = view.head_cached_response(idempotency.scope_hash)
+    other = view.head_cached_response(idempotency.other_scope_hash)
+    if cached is None or (other is not None and other.expires_ms > cached.expires_ms):
+        return other
+    return cached
 
 
 def _plan_op(

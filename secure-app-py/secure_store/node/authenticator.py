@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 
+from secure_store.core.idempotency import ScopeHasher, ScopeHashes
 from secure_store.core.pair import PairState
 from secure_store.core.tokens import Principal, plain_hash, token_hash
 from secure_store.storage.static_access import AccessFiles
@@ -24,6 +25,7 @@ class Authenticator:
         self._clock = clock
         self._access_files = access_files
         self._token_cache: dict[bytes, Principal] = {}  # By token hash.
+        self._scope_hasher = ScopeHasher(b"")
 
     def authenticate(self, token: str) -> Principal | None:
         """Return the principal for a token, or None if the token is not valid.
@@ -75,11 +77,11 @@ class Authenticator:
         """Return the hash under which a token is stored."""
         return token_hash(self._view.token_key or b"", token)
 
-    def scope_hash(self, principal: Principal, idempotency_key: str) -> bytes:
-        """Return the hash that scopes an idempotency key to a principal."""
-        key = self._view.token_key or b""
-        scope = principal.name.encode() + b"\0" + idempotency_key.encode()
-        return hmac.digest(key, b"idempotency\0" + scope, "sha256")
+    def scope_hashes(self, principal: Principal, idempotency_key: str) -> ScopeHashes:
+        """Return the hashes that scope an idempotency key to a principal."""
+        if (key := self._view.token_key or b"") != self._scope_hasher.token_key:
+            self._scope_hasher = ScopeHasher(key)
+        return self._scope_hasher.hash(principal.name, idempotency_key)
 
     def forwarding_mac(self, address: str) -> str | None:
         """Return the MAC that vouches for a caller's address, or None without the cluster's key."""

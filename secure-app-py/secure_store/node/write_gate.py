@@ -14,6 +14,7 @@ from secure_store.node.engine import Engine
 from secure_store.node.routing import Routing
 from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.disk_reserve import DiskReserve
+from secure_store.transport.link import GROUPED_SCOPES_VERSION
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class WriteGate:
     def _reject_unless_retry(self, write: plan.Write) -> None:
         """Reject a write because the disk is full, unless it retries a committed write."""
         idempotency = write.idempotency
-        if idempotency is None or self._view.head_cached_response(idempotency.scope_hash) is None:
+        if idempotency is None or plan.find_cached_response(idempotency, self._view) is None:
             raise plan.WriteRejectedError(DISK_FULL, not_primary=False)
 
     async def ensure_bootstrapped(self) -> None:
@@ -81,6 +82,10 @@ class WriteGate:
         if self._view.token_key is None:
             # Released `error` value: the cluster has not been bootstrapped.
             raise plan.WriteRejectedError("The store is not founded yet", not_primary=False)
+
+    def may_group_responses(self) -> bool:
+        """Return whether the other node is connected and looks up grouped scope hashes too."""
+        return self._engine.links.version >= GROUPED_SCOPES_VERSION
 
     def is_disk_full(self) -> bool:
         """Return whether only the disk reserve is left, or a commit lacks space."""

@@ -51,6 +51,7 @@ log = logging.getLogger(__name__)
 PEER_PATH = "/peer/stream"
 LEASE_VERSION = 2  # The protocol version that added `LeaseRequest` and `LeaseGrant`.
 STEP_DOWN_VERSION = 3  # The protocol version that added `TakeoverOffer` and `Resign`.
+GROUPED_SCOPES_VERSION = 4  # The protocol version that added grouped scope hashes.
 _MIN_VERSIONS: dict[type, int] = {
     LeaseRequest: LEASE_VERSION,
     TakeoverOffer: STEP_DOWN_VERSION,
@@ -146,7 +147,7 @@ class ReplicationLinks:
                 key_of=lambda incarnation: incarnation.name,
                 admit=self._admit,
                 client_ssl=lambda: tls.client,
-                versions=(1, STEP_DOWN_VERSION),
+                versions=(1, GROUPED_SCOPES_VERSION),
                 on_up=self._on_link_up,
                 on_down=self._on_link_down,
                 on_batch=self._on_batch,
@@ -163,6 +164,7 @@ class ReplicationLinks:
         self._target: str | None = None
         self._is_stopped = False
         self.opened_count = 0  # Also the number of the newest link.
+        self.version = 0  # The lowest protocol version of the open links, or 0 without a link.
 
     # Interface for the engine
 
@@ -249,6 +251,7 @@ class ReplicationLinks:
         peer_location = self._target if link.is_outgoing else peer and peer[0]
         self.opened_count += 1
         self._open[link] = _LinkInfo(self.opened_count, peer_location or "")
+        self.version = min(other.version for other in self._open)
         self._usable[self.opened_count] = link
         self._on_up(self.opened_count, link.is_outgoing)
 
@@ -271,6 +274,7 @@ class ReplicationLinks:
 
     def _on_link_down(self, link: _Link) -> None:
         info = self._open.pop(link)
+        self.version = min((other.version for other in self._open), default=0)
         self._usable.pop(info.number, None)
         self._monitor.set_reason(info.close_reason or f"the link with {info.peer} has ended")
         self._on_down(info.number)

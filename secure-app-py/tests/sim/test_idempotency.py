@@ -1,0 +1,66 @@
+"""Retries of writes whose responses are cached under either scope hash, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+
+import pytest
+
+from secure_store.core.idempotency import GROUP_BYTES, ScopeHasher
+from secure_store.node.write_gate import WriteGate
+from secure_store.storage.backlog import MAX_DELAY_S
+from secure_store.transport import link
+from store_support.simulated_pair import SimulatedPair, simulated
+
+pytestmark = pytest.mark.sim
+
+RETRY = {"Idempotency-Key": "0a1b2c3d-one"}
+
+
+def test_hashes_are_stable_and_groups_share_a_prefix() -> None:
+    hasher = ScopeHasher(b"k" * 32)
+    first, other, second = (hasher.hash("me", key) for key in ("12345678a", "x", "12345678b"))
+    assert first.plain == hmac.digest(b"k" * 32, b"idempotency\0me\x0012345678a", "sha256")
+    # Stored responses must still be found after an upgrade, so neither hash may ever change.
+    group = hmac.digest(b"k" * 32, b"idempotency group\x0012345678", "sha256")
+    assert first.grouped == group[:8] + first.plain[8:]
+    assert first.grouped[:GROUP_BYTES] == second.grouped[:GROUP_BYTES]
+    assert first.grouped[:GROUP_BYTES] != other.grouped[:GROUP_BYTES]
+    assert len({first.grouped, second.grouped, hasher.hash("you", "12345678a").grouped}) == 3
+
+
+@pytest.mark.parametrize("delay_s", [0, 2 * MAX_DELAY_S], ids=["in_memory", "in_table"])
+@pytest.mark.parametrize("is_grouped", [False, True])
+@simulated()
+async def test_retry_finds_response_under_other_hash(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, is_grouped: bool, delay_s: float
+) -> None:
+    a, b = pair.nodes
+    monkeypatch.setattr(WriteGate, "may_group_responses", lambda _: is_grouped)
+    assert (await pair.set(a, "k", 1, RETRY)).status == 200
+    await asyncio.sleep(delay_s)
+    monkeypatch.setattr(WriteGate, "may_group_responses", lambda _: not is_grouped)
+    assert (await pair.set(a, "k", 1, RETRY)).headers["Idempotent-Replay"] == "true"
+    assert (await pair.set(a, "k", 2, RETRY)).status == 422
+    assert (await pair.promote(b)).status == 200
+    await pair.until_ready()
+    retry = await pair.set(b, "k", 1, RETRY)
+    assert (retry.headers["Idempotent-Replay"], retry.headers["ETag"]) == ("true", '"1"')
+
+
+@simulated(is_started=False)
+async def test_replica_of_earlier_release_finds_response(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = pair.nodes
+    monkeypatch.setattr(link, "GROUPED_SCOPES_VERSION", link.STEP_DOWN_VERSION)
+    await pair.start()
+    assert (await pair.set(a, "k", 1, RETRY)).status == 200
+    assert (await pair.promote(b)).status == 200
+    await pair.until_ready()
+    hash_scope = ScopeHasher.hash
+    monkeypatch.setattr(  # The earlier release looks up only the plain hash.
+        ScopeHasher, "hash", lambda *arguments: hash_scope(*arguments)._replace(grouped=b"")
+    )
+    assert (await pair.set(b, "k", 1, RETRY)).headers["Idempotent-Replay"] == "true"
