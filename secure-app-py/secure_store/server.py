@@ -42,6 +42,7 @@ from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
 from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.storage.database import Database
+from secure_store.storage.disk_reserve import explaining_full_disk
 from secure_store.storage.keyring import (
     Keyring,
     make_master_key,
@@ -80,7 +81,8 @@ def main(argv: Sequence[str]) -> int:
     def configure_and_run() -> int:
         config = parse(argv)
         logs.configure(config.node_id, config.log_format, config.log_level)
-        return run(config)
+        with explaining_full_disk(config.data_dir):
+            return run(config)
 
     return process.run_main(configure_and_run)
 

@@ -11,15 +11,20 @@ from __future__ import annotations
 import errno
 import logging
 import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 from shutil import disk_usage
+
+from secure_store.config import ConfigError
 
 log = logging.getLogger(__name__)
 
 RESERVE_BYTES = 128 << 20  # At most a quarter of the disk.
 SPARE_FACTOR = 1.5  # With this multiple of the reserve, a node has space to spare.
 CHECK_INTERVAL_S = 0.05
+STARTUP_BYTES = 8 << 20  # Enough for the write-ahead log and the small files that a start writes.
 
 
 class DiskReserve:
@@ -66,6 +71,24 @@ class DiskReserve:
             log.warning(
                 "%s has %d MiB free: new values are %s", self._directory, free >> 20, action
             )
+
+
+@contextmanager
+def explaining_full_disk(data_dir: Path) -> Iterator[None]:
+    """Add the cause and the remedy to an error at startup, if the disk is full.
+
+    The error alone is not enough, because SQLite reports only "disk I/O error" for some files.
+    """
+    try:
+        yield
+    except (ConfigError, OSError, sqlite3.Error) as e:
+        if not data_dir.is_dir() or (free_bytes := disk_usage(data_dir).free) >= STARTUP_BYTES:
+            raise
+        raise ConfigError(
+            f"{str(e).removesuffix('.')}. The disk of {data_dir} is full ({free_bytes >> 10} KiB "
+            f"free): free at least {STARTUP_BYTES >> 20} MiB outside that directory, or see "
+            "'Freeing disk space' in docs/operating.md"
+        ) from None
 
 
 def is_disk_full_error(error: Exception) -> bool:

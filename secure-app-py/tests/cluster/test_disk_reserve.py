@@ -1,4 +1,4 @@
-"""Tests of real nodes with a simulated full disk.
+"""Tests of real nodes with a full disk, which most of them simulate.
 
 A marker file in the data directory controls the simulation. With `nearly_full`, free space is below
 the reserve, the minimum that a node needs to accept new values. With `no_space`, commits fail.
@@ -6,13 +6,18 @@ the reserve, the minimum that a node needs to accept new values. With `no_space`
 
 from __future__ import annotations
 
+import asyncio
+import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from store_support.cluster import ADMIN, MAIN, Pair, eventually, http_get, http_request, set_value
 from testkit.cluster import Cluster, HttpClient, NodeView
+from testkit.cluster.disks import fill_file_system, small_file_system
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -99,3 +104,44 @@ async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
         assert await pair.terminate_all() == [0, 0]
     lines = (tmp_path / "data/b/audit/audit.log").read_text().splitlines()
     assert any('"peer/stream"' in line and '"status":101' in line for line in lines)
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    """A file system of 32 MiB."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(small_file_system(tmp_path / "data", 32 << 20))
+        except (OSError, subprocess.CalledProcessError):
+            pytest.skip("needs Linux and permission to mount a tmpfs")
+        yield tmp_path / "data"
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+async def test_start_on_full_disk_names_cause_and_remedy(
+    tmp_path: Path, small_disk: Path, was_killed: bool
+) -> None:
+    command: list[str] = []
+
+    def argv(view: NodeView) -> list[str]:
+        command[:] = sys.executable, str(MAIN), "--id=a", f"--addr={view.bind()}"
+        return command
+
+    cluster = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
+    async with cluster:
+        async with cluster.client(0) as admin:
+            assert (await set_value(admin, "a", 1)).status == 200
+        if was_killed:
+            cluster.kill(0)
+        else:
+            await cluster.terminate_all()
+        fill_file_system(small_disk / "filler")
+        refusal = await asyncio.to_thread(
+            subprocess.run, command, cwd=tmp_path, capture_output=True, text=True, timeout=60
+        )
+        assert refusal.returncode == 2
+        assert "is full (0 KiB free): free at least 8 MiB" in refusal.stderr
+        (small_disk / "filler").unlink()
+        await cluster.start_all()
+        async with cluster.client(0) as admin:
+            assert (await http_get(admin, "/get?key=a")).json["value"] == 1
