@@ -24,7 +24,7 @@ from secure_store.storage.damage import is_damage_error
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.rescue import OpenFiles
 from secure_store.storage.row_index import RowIndex
-from secure_store.storage.scan import Scan
+from secure_store.storage.scan import Scan, is_unreadable
 from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 
 log = logging.getLogger(__name__)
@@ -178,6 +178,10 @@ class DiskMonitor:
         if not self.damage:
             log.error("%s. %s", damage, self._describe_remedy())
         self.damage = damage
+
+    def is_unreadable(self, keyring: Keyring) -> bool:
+        """Return whether known damage makes the whole database unreadable."""
+        return bool(self.damage) and is_unreadable(self._path, keyring)
 
     def can_repair(self) -> bool:
         """Return whether the other node is connected and has every write."""

@@ -73,7 +73,7 @@ class Health:
             return DISK_FULL
         if self._disk.rejects_links():
             return DISK_SLOW
-        if self._engine.state.desired.repair is not None:
+        if self._engine.state.desired.repair is not None or self._disk.is_unreadable(self._keyring):
             return self._disk.problem()
         reason = status.not_ready_reason(self._engine.state, self._audit.unavailable_reason())
         return reason or (DISK_FULL if self._writes.is_disk_full() else None)

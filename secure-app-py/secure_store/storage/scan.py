@@ -52,9 +52,9 @@ class Scan:
                     database.row_index = self._row_index
                     self._look_up_keys(database, max_rows, max_bytes)
         except (ConfigError, *DATABASE_ERRORS) as e:
-            cause = e.__cause__ if isinstance(e, ConfigError) else e
-            if not (is_damage_error(cause) or isinstance(cause, UnicodeDecodeError)):
+            if not _shows_damage(e):
                 raise
+            cause = e.__cause__ if isinstance(e, ConfigError) else e
             self.is_finished, self.damage = True, str(cause)
 
     def _verify_rows(self, database: Database, rows_left: int, bytes_left: int) -> None:
@@ -100,6 +100,36 @@ def _verify_row(database: Database, table: Table, identity: list[Any], ciphertex
     # Corruption can change the SQLite type of a column.
     except (CorruptDataError, TypeError, AttributeError) as e:
         raise CorruptDataError(f"row {identity} of the table {table.name!r}: {e}") from None
+
+
+def is_unreadable(path: Path, keyring: Keyring) -> bool:
+    """Return whether damage affects the whole file or a whole table, rather than some rows."""
+    if not path.is_file():
+        return False  # The node saves a deleted database from its open files. See `rescue.py`.
+    # Apart from the table's root, the paths to its first row and to its last row share no page.
+    return any(
+        all(
+            _query_fails(path, keyring, f"SELECT 1 FROM {table} ORDER BY {column} {order} LIMIT 1")  # noqa: S608 - constants
+            for order in ("ASC", "DESC")
+        )
+        for table, column in (("keys", "key"), ("vals", "key"), ("vals", "id"))
+    )
+
+
+def _query_fails(path: Path, keyring: Keyring, sql: str) -> bool:
+    try:
+        with closing(Database(path, keyring)) as database:
+            database.db.execute(sql).fetchall()
+    except (ConfigError, *DATABASE_ERRORS) as e:
+        if not _shows_damage(e):
+            raise
+        return True
+    return False
+
+
+def _shows_damage(error: Exception) -> bool:
+    cause = error.__cause__ if isinstance(error, ConfigError) else error
+    return is_damage_error(cause) or isinstance(cause, UnicodeDecodeError)
 
 
 def scan_database(path: Path, keyring: Keyring) -> str:

@@ -501,5 +501,32 @@ async def test_single_node_fails_only_the_damaged_key(pair: SimulatedPair) -> No
         assert (a.directory / "keyring.json").read_bytes() == keyring_content
         assert (await pair.get(a, "/get?key=k3")).status == 500
         assert await pair.read(a, "k4") == 4
+        assert (await pair.get(a, "/readyz")).status == 200
         assert (await pair.request(a, "POST", "/destroy", {"key": "k3"})).status == 200
         await pair.until(lambda: a.has_logged("no longer contains damaged rows"), 5)
+
+
+@pytest.mark.parametrize("table", ["sqlite_schema", "keys", "vals", "sqlite_autoindex_vals_1"])
+@simulated(is_started=False)
+async def test_single_node_with_unreadable_database_is_not_ready(
+    pair: SimulatedPair, table: str
+) -> None:
+    a = pair.a
+    pair.expected_errors.append("store.db is damaged")
+    del a.flags["replica"]
+    a.start()
+    await pair.until_listening(a)
+    await write_secrets(pair)
+    await asyncio.sleep(0.6)
+    path = a.directory / "store.db"
+    with closing(sqlite3.connect(path, isolation_level=None)) as database:
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?"
+        (root_page,) = database.execute(sql, (table,)).fetchone() or (1,)
+    with path.open("r+b") as file:
+        file.seek((root_page - 1) * connection.PAGE_BYTES)
+        file.write(bytes(connection.PAGE_BYTES))
+    assert (await pair.get(a, "/get?key=k3")).status == 500
+    response = await pair.get(a, "/readyz")
+    assert response.status == 503
+    assert "store.db is damaged" in response.json["reason"]
