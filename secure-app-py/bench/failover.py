@@ -62,7 +62,7 @@ async def run_with_witness() -> AsyncIterator[Cluster]:
 
             async def is_ready() -> bool:
                 reply = await replica.get("/status")
-                return isinstance(reply, Reply) and reply.json()["witness"]["failover_ready"]
+                return isinstance(reply, Reply) and reply.json["witness"]["failover_ready"]
 
             await until(is_ready, "the replica can take over")
         await asyncio.sleep(TESTBED.settle_s)
