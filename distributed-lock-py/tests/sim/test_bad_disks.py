@@ -131,7 +131,8 @@ async def test_releases_free_disks_that_the_service_has_filled(service, monkeypa
     cluster = service.cluster
     if releases_most:  # The snapshots then count as so large that the usual pause is too long.
         monkeypatch.setattr(early_snapshots, "SECONDS_PER_BYTE", 1.0)
-    monkeypatch.setattr(disk_reserve, "LOW_SPACE_BYTES", 32 << 20)
+    # The simulation restores this. `monkeypatch` would later put the simulation's value back.
+    disk_reserve.LOW_SPACE_BYTES = 32 << 20
     monkeypatch.setattr(dedup, "RETAIN_MS", 6_000)  # The cached responses take as much space.
     for machine in service.machines:
         machine.kill()
