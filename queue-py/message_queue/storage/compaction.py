@@ -332,9 +332,9 @@ class Compactor:
         for partition in self._index.partitions():
             page: dict[int, list[int]] = {}
             size = 0
-            for lsn, locator, body_bytes in await self._live_puts(segment, partition):
+            for lsn, locator, stored_bytes in await self._live_puts(segment, partition):
                 page.setdefault(locator, []).append(lsn)
-                size += body_bytes + FRAME_BYTES
+                size += stored_bytes
                 if size > _MOVE_BATCH_BYTES:
                     await self._move(partition, page)
                     page, size = {}, 0
@@ -342,7 +342,7 @@ class Compactor:
                 await self._move(partition, page)
 
     async def _live_puts(self, segment: int, partition: int) -> list[tuple[int, int, int]]:
-        """Return the (LSN, locator, body size) of a partition's live puts in a segment.
+        """Return the (LSN, locator, estimated size) of a partition's live puts in a segment.
 
         A locator packs a frame's segment, offset and length into one integer. The puts come from
         the index, so dead records are never read.
@@ -354,11 +354,13 @@ class Compactor:
             frames = block.frames  # Each value is `segment << 32 | offset`.
             if not frames or not min(frames) >> 32 <= segment <= max(frames) >> 32:
                 continue
+            extras = block.extras or {}
             for row, frame, length, size in zip(
                 block.rows, frames, block.lengths, block.sizes, strict=True
             ):
                 if length and frame >> 32 == segment:
-                    puts.append((key << BLOCK_BITS | row, frame << 32 | length, size))
+                    stored_bytes = size + FRAME_BYTES + len(extras.get(row, b""))
+                    puts.append((key << BLOCK_BITS | row, frame << 32 | length, stored_bytes))
         return puts
 
     async def _move(self, partition: int, page: dict[int, list[int]]) -> None:

@@ -40,7 +40,7 @@ _PRIORITY_MASK: Final = (1 << PRIORITY_BITS) - 1
 _ALL_ROWS: Final = array("H", range(BLOCK_SIZE))
 _TRIM_SLACK: Final = 16
 FRAME_BYTES: Final = 64
-"""The estimated size of a put's meta and its share of the frame, in addition to its body."""
+"""The estimated size of a put's meta and its share of the frame, besides its body and its extra."""
 
 
 class Location(NamedTuple):
@@ -235,7 +235,9 @@ class Index:
                 block.sizes.insert(position, body_bytes)
                 block.kinds.insert(position, kind)
                 block.times.insert(position, enqueued_ms)
+        stored_bytes = body_bytes + FRAME_BYTES
         if type(reduced_meta) is bytes:
+            stored_bytes += len(reduced_meta)
             if block.extras is None:
                 block.extras = {}
             block.extras[row] = reduced_meta
@@ -246,7 +248,7 @@ class Index:
         if usage is None:
             usage = self.live[locator >> 64] = SegmentUsage()
         usage.puts += 1
-        usage.bytes += body_bytes + FRAME_BYTES
+        usage.bytes += stored_bytes
 
     def put_run(
         self, partition: int, first: int, locator: int, meta: bytes, sizes: array[int]
@@ -386,17 +388,19 @@ class Index:
             block.kinds = array("I", [new_kinds[kind] for kind in block.kinds])
         self._partitions.setdefault(partition, {})[key] = block
         self._count += block.live
-        self.extra_bytes += sum(map(len, block.extras.values())) if block.extras else 0
+        extras = block.extras or {}
+        extra_bytes = sum(map(len, extras.values()))
+        self.extra_bytes += extra_bytes
         segments = {frame >> 32 for frame in set(block.frames)}
         if len(segments) == 1:
             usage = self.live.setdefault(segments.pop(), SegmentUsage())
             usage.puts += block.live
-            usage.bytes += sum(block.sizes) + block.live * FRAME_BYTES
+            usage.bytes += sum(block.sizes) + block.live * FRAME_BYTES + extra_bytes
             return
-        for frame, size in zip(block.frames, block.sizes, strict=True):
+        for row, frame, size in zip(block.rows, block.frames, block.sizes, strict=True):
             usage = self.live.setdefault(frame >> 32, SegmentUsage())
             usage.puts += 1
-            usage.bytes += size + FRAME_BYTES
+            usage.bytes += size + FRAME_BYTES + len(extras.get(row, b""))
 
     def names_in(self, block: Block) -> dict[int, str]:
         """Return the queue names that a block refers to, by number."""
@@ -438,14 +442,16 @@ class Index:
         block.live -= 1
         self._count -= 1
         kind = block.kinds[position]
+        extra_bytes = 0
         if kind:
             self.names.release(kind >> PRIORITY_BITS)
         elif block.extras is not None:
-            self.extra_bytes -= len(block.extras.pop(row))
+            extra_bytes = len(block.extras.pop(row))
+            self.extra_bytes -= extra_bytes
         segment = block.frames[position] >> 32
         usage = self.live[segment]
         usage.puts -= 1
-        usage.bytes -= block.sizes[position] + FRAME_BYTES
+        usage.bytes -= block.sizes[position] + FRAME_BYTES + extra_bytes
         block.sizes[position] = 0
         if not usage.puts:
             del self.live[segment]
@@ -472,7 +478,9 @@ class Index:
                 self.names.release(kind >> PRIORITY_BITS, references)
             elif block.extras is not None:
                 extras = map(block.extras.pop, block.rows[start:end], repeat(b""))
-                self.extra_bytes -= sum(map(len, extras))
+                extra_bytes = sum(map(len, extras))
+                self.extra_bytes -= extra_bytes
+                usage.bytes -= extra_bytes
         block.lengths[start:end] = block.sizes[start:end] = array("I", bytes(4 * count))
         block.live -= count
         self._count -= count

@@ -109,7 +109,7 @@ class IndexMachine(RuleBasedStateMachine):
             reduced_meta = reduce_meta(meta)
             assert reduced_meta == (location.plain if location.plain is not None else location.meta)
             puts, total = live.get(segment_of(locator), (0, 0))
-            live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
+            live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES + len(location.meta)
         assert {segment: (usage.puts, usage.bytes) for segment, usage in index.live.items()} == live
         queue_names = {
             reduced.queue
