@@ -79,7 +79,7 @@ If the client requests the WebSocket subprotocol `message-queue.2`, the first it
 is `{"node", "owners"}`: the node's address, and the address of each partition's owner or null. The
 item is repeated whenever an owner changes. Sending requests to the owner saves a network hop.
 
-The limits are 1000 items per frame, 4096 items in flight (429), 64 subscriptions, and 1000 credit
+The limits are 1000 items per frame, 4096 items in flight (429), 1024 subscriptions, and 1000 credit
 per subscription. Responses can arrive in any order.
 
 The close code is 1001 if the node is stopping (reconnect to another node), 1003 for a binary frame,

@@ -77,7 +77,7 @@ log = logging.getLogger(__name__)
 
 MAX_STREAMS = 4096
 """Maximum number of stream connections per node."""
-MAX_SUBSCRIPTIONS = 64
+MAX_SUBSCRIPTIONS = 1024
 """Maximum number of subscriptions per connection."""
 MAX_IN_FLIGHT = 4096
 """Maximum number of items per connection that await a response. Further ones get 429."""

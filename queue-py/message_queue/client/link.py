@@ -136,6 +136,8 @@ class Link(asyncio.BufferedProtocol):
         self._greeting = b""
         """The first bytes that the server has sent."""
         self._batched: list[bytes | PendingRequest] = []
+        self._credited: dict[int, None] = {}
+        """An ordered set of the `cid` of each subscription that has credit to send."""
         self._combined: dict[int, list[PendingRequest]] = {}
         """The produces of each batch that this link has built, by the batch's `cid`."""
         self._read_buffer = memoryview(bytearray(READ_BUFFER_BYTES))
@@ -224,6 +226,12 @@ class Link(asyncio.BufferedProtocol):
         self._batched.append(item)
         self.flush_soon()
 
+    def send_credit(self, cid: int) -> None:
+        """Send the credit of a subscription with the next frame."""
+        if cid not in self._credited:
+            self._credited[cid] = None
+            self.flush_soon()
+
     def flush_soon(self) -> None:
         """Schedule a flush."""
         if not (self.is_lost or self._is_inherited()):
@@ -238,9 +246,11 @@ class Link(asyncio.BufferedProtocol):
             self._flush_scheduler.on_requests_sent(self, requests)
         items = [self._encode(entry) for entry in group_produces(self._batched)]
         self._batched = []
-        for subscription in self.subscriptions.values():
-            if (credit_item := subscription.take_credit_item()) is not None:
+        for cid in self._credited:
+            subscription = self.subscriptions.get(cid)
+            if subscription is not None and (credit_item := subscription.take_credit_item()):
                 items.append(credit_item)
+        self._credited.clear()
         start = size = 0
         for end, item in enumerate(items):
             size += len(item)

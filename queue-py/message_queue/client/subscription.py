@@ -130,7 +130,7 @@ class Subscription:
     def _add_credit(self) -> None:
         self._unsent_credit += 1
         if self.link is not None:
-            self.link.flush_soon()
+            self.link.send_credit(self._cid)
 
     # --- Messages ---------------------------------------------------------------------------------
 

@@ -723,6 +723,7 @@ class QueueNode:
 
     def _share_leases(self, now_ms: int) -> None:
         """Send the consumer leases to the other replicas, so that a successor can honor them."""
+        effects = Effects()  # One frame for each peer covers all partitions.
         for partition, leader in self.leaders.items():
             if self._leases_due.get(partition, 0) > now_ms:
                 continue
@@ -730,7 +731,8 @@ class QueueNode:
             if leases is not None:
                 # Share large lease tables less often, to stay below about 1 MB/s per partition.
                 self._leases_due[partition] = now_ms + len(leases) // 1000
-                self.apply(self.replicator.share_leases(partition, leases))
+                effects.send += self.replicator.share_leases(partition, leases).send
+        self.apply(effects)
 
     # --- Background tasks and failures ------------------------------------------------------------
 

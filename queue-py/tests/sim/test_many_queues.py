@@ -1,0 +1,35 @@
+"""Simulations of one client that uses many queues."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+
+from queue_support.sim.servers import ServerCluster, simulate
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+QUEUES = [f"queue-{number}" for number in range(256)]
+
+
+def test_one_client_consumes_from_hundreds_of_queues(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        async with cluster.client() as client:
+
+            async def consume(queue: str) -> list[object]:
+                bodies: list[object] = []
+                async with aclosing(client.consume(queue, prefetch=1)) as messages:
+                    while len(bodies) < 2:
+                        async with await anext(messages) as message:
+                            bodies.append(message.body)
+                return bodies
+
+            consumers = asyncio.gather(*map(consume, QUEUES))
+            for body in range(2):
+                await asyncio.gather(*[client.produce(queue, body) for queue in QUEUES])
+            assert await consumers == [[0, 1]] * len(QUEUES)
+
+    simulate(1, tmp_path, script)
