@@ -76,6 +76,7 @@ from message_queue.node.partition_leader import PartitionLeader, reply_when_done
 from message_queue.node.peer_log_ends import PeerLogEnds
 from message_queue.node.routing import Router
 from message_queue.node.spare_buffer import SpareBuffer
+from message_queue.node.sync_gathering import SyncGatherer
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage import copy_check
 from message_queue.storage.data_dir import Identity
@@ -164,6 +165,7 @@ class QueueNode:
         self.links: PeerTransport[AnyMessage]
         self._spare_buffer: SpareBuffer
         self._proposer = Proposer(self)
+        self._sync_gatherer = SyncGatherer(self.position, lambda held: self.store.log.hold(held))
         self.flush_soon = self._proposer.add
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         """The loop time at which each leaderless partition was first seen without a leader.
@@ -401,6 +403,7 @@ class QueueNode:
 
     def _on_committed(self, commits: list[Committed]) -> None:
         self._proposer.on_commit()
+        self._sync_gatherer.on_commit()
         now_ms, explains = self.cluster_ms(), self.explainer.enabled
         for committed in commits:
             if explains:
@@ -524,7 +527,10 @@ class QueueNode:
         self, batches: list[tuple[int, tuple[Draft, ...]]]
     ) -> tuple[list[int], Effects]:
         """Pass a wave of batches to the core (see `Replicator.propose_all`)."""
-        return self.replicator.propose_all(batches, monotonic_ms())
+        firsts, effects = self.replicator.propose_all(batches, monotonic_ms())
+        if effects.batch:
+            self._sync_gatherer.on_records(self.position, len(effects.persist))
+        return firsts, effects
 
     def schedule_ticks(self, leader: PartitionLeader, *, is_urgent: bool = True) -> None:
         """Tick `leader` regularly. Only an urgent timer may be due before the next regular tick."""
@@ -579,7 +585,10 @@ class QueueNode:
             core_messages = self.disk.drop_unstorable(core_messages)
         if core_messages:
             now_ms = monotonic_ms()
-            self.apply(self.replicator.receive_all(position, incarnation, core_messages, now_ms))
+            effects = self.replicator.receive_all(position, incarnation, core_messages, now_ms)
+            if effects.batch:
+                self._sync_gatherer.on_records(position, len(effects.persist))
+            self.apply(effects)
 
     def on_up(self, hello: Hello) -> None:
         """Handle an established connection to a peer."""

@@ -6,7 +6,7 @@ append ──▶ waiting ──▶ [ one write + one fdatasync ] ──▶ on_du
               └── fills meanwhile ───┘
 ```
 
-Batching does not use a timer: a batch consists of the records that arrived while the disk was busy.
+A batch consists of the records that arrived while the disk was busy or the log was held (`hold`).
 A record is reported to the `on_durable` callback only when it and all earlier records are durable.
 
 Most batches are handled by an event loop callback, which writes them directly or hands them to the
@@ -180,6 +180,8 @@ class SegmentLog(Generic[T]):
         """The fraction of inline syncs that were slow, as a moving average."""
         self._rotate = False
         """Whether the next batch must start a new segment, even if the current one has space."""
+        self._is_held = False
+        """Whether small batches that need a sync wait for more records."""
         self._closing = False
         self._halted = False
         # Reads have their own thread, so that a slow read never delays a commit.
@@ -281,6 +283,12 @@ class SegmentLog(Generic[T]):
         """Make the next batch start a new segment, so that compaction can process the open one."""
         self._rotate = True
 
+    def hold(self, is_held: bool) -> None:
+        """Delay small batches so that more records can join them, or stop delaying them."""
+        self._is_held = is_held
+        if not is_held and self._waiting:
+            self._schedule_flush()
+
     def prefer_thread(self) -> None:
         """Keep the next writes off the event loop, because the disk is slow."""
         self._threaded_batches_left = THREADED_BATCHES
@@ -339,6 +347,8 @@ class SegmentLog(Generic[T]):
             return
         if self._needs_writer_task():
             self._wake.set()
+            return
+        if self._is_held and self._fsync is ALWAYS and self.queued_bytes <= MAX_INLINE_WRITE_BYTES:
             return
         batch, self._waiting = self._waiting, []
         data = batch[0][0] if len(batch) == 1 else b"".join([framed for framed, _ in batch])

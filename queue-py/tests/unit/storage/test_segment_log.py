@@ -371,3 +371,22 @@ async def test_failed_interval_sync_halts_immediately(
     await harness.wait_until(lambda: bool(harness.halts))
     assert len(harness.halts) == 1
     await harness.log.close()
+
+
+async def test_held_records_share_a_sync(tmp_path: Path) -> None:
+    harness = Harness(tmp_path)
+    await harness.log.start({}, {})
+    harness.use_thread(False)
+    syncs = harness.log.syncs
+    harness.log.hold(True)
+    for token in range(5):
+        harness.log.append(b"record", token)
+        await asyncio.sleep(0)
+    assert harness.durable == []
+    harness.log.hold(False)
+    await harness.wait_written(5)
+    assert harness.log.syncs == syncs + 1
+    harness.log.hold(True)
+    harness.log.append(b"record", 5)
+    await harness.log.close()
+    assert len(harness.durable) == 6
