@@ -224,7 +224,8 @@ class Writer:
         _check_contiguous("applied", self._decided_seq, *seqs, len(decided))
         self._decided_seq = seqs[1]
         self._backlog.put(decided)
-        self._schedule_apply()
+        # The responses to these records are sent first, so the clients can work during a batch.
+        self._loop.call_soon(self._schedule_apply)
 
     def update_watermark(self, watermark: AuditWatermark, snapshot_count: int) -> None:
         """Save the audit watermark with the next batch of applied records.
