@@ -35,7 +35,9 @@ from secure_store.storage.row_index import RowIndex
 SCHEMA_VERSION = 3
 PAGE_BYTES = 4096
 WAL_BYTES = 4 << 20  # The data written between two checkpoints (see writer.py), plus a margin.
-MAX_IDLE_WAL_BYTES = 5 << 20  # A log that a snapshot has grown is truncated to this size.
+# A log that a snapshot has grown is truncated to this size. Concurrent writes can need 7 MiB, and
+# would otherwise grow the file again after each checkpoint.
+MAX_IDLE_WAL_BYTES = 8 << 20
 # `vals` contains the values, `remembered` the responses cached for idempotency keys, `due` the
 # expiry index, and `staged` the rows of an incoming snapshot.
 _SCHEMA = """
