@@ -121,8 +121,10 @@ def select_table(arguments: argparse.Namespace) -> PageTable:
     disk = f"{arguments.sync_delay_ms:g} ms per sync" if arguments.sync_delay_ms else "local disk"
     if arguments.sustained:
         name = f"{arguments.sustained:.0%} of the peak, {disk}"
-        return PageTable(arguments.update, name, report.SUSTAINED_COLUMNS, key_size=1)
-    return PageTable(arguments.update, disk, report.COMPARISON_COLUMNS, key_size=2)
+        keys = [[workload.title] for workload in WORKLOADS]
+        return PageTable(arguments.update, name, report.SUSTAINED_COLUMNS, keys)
+    keys = [[workload.title, workload.baseline_title] for workload in WORKLOADS]
+    return PageTable(arguments.update, disk, report.COMPARISON_COLUMNS, keys)
 
 
 def find_installed_peers(workloads: Sequence[Workload]) -> tuple[set[Peer], list[str]]:

@@ -20,13 +20,13 @@ class PageTable:
         path: The page.
         name: The name in the opening marker.
         columns: The column titles.
-        key_size: The number of leading cells that identify a row.
+        keys: The leading cells of each row that the table can have, in the table's order.
     """
 
     path: Path
     name: str
     columns: Sequence[str]
-    key_size: int
+    keys: Sequence[Sequence[str]]
 
     @property
     def marker(self) -> str:
@@ -38,13 +38,12 @@ class PageTable:
         return self.path.is_file() and END_MARKER in self._read().partition(self.marker)[2]
 
     def store(self, caption: str, cells: Sequence[str]) -> None:
-        """Replace the caption and the row with the same key. Append the row if it is new."""
+        """Replace the caption, and add a row or replace the one with the same key."""
         before, _, rest = self._read().partition(self.marker)
         table, _, after = rest.partition(END_MARKER)
-        lines = [line for line in table.splitlines() if line.startswith("|")][2:]
-        rows = {
-            tuple(line.split(" | ")[: self.key_size]): line for line in [*lines, format_row(cells)]
-        }
+        lines = [*table.splitlines(), format_row(cells)]
+        prefixes = map(format_row, self.keys)
+        rows = {prefix: line for prefix in prefixes for line in lines if line.startswith(prefix)}
         table = "\n".join([caption, "", format_header(self.columns), *rows.values()])
         text = f"{before}{self.marker}\n\n{table}\n\n{END_MARKER}{after}"
         self.path.write_text(text, encoding="utf-8")

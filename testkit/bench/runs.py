@@ -37,16 +37,13 @@ async def run_comparisons(
     for (service, baseline, peer), group in itertools.groupby(
         workloads, lambda workload: (workload.service, workload.baseline, workload.peer)
     ):
-        if isinstance(peer, str):
-            drivers, baseline_title = [service, baseline], peer
-        elif peer in peers:
-            drivers, baseline_title = [service, baseline], peer.title
-        else:
-            drivers, baseline_title = [service], report.NO_VALUE
+        has_baseline = isinstance(peer, str) or peer in peers
+        drivers = [service, baseline] if has_baseline else [service]
         async with AsyncExitStack() as stack:
             targets = [await stack.enter_async_context(driver(testbed)) for driver in drivers]
             for workload in group:
                 samples = await compare(targets, workload.callers, seconds, rounds)
+                baseline_title = workload.baseline_title if has_baseline else report.NO_VALUE
                 row = [workload.title, baseline_title, *report.format_comparison(samples)]
                 print(report.format_row(row), flush=True)
                 on_row(row)

@@ -34,6 +34,11 @@ class Workload:
     peer: Peer | str
     blocking: bool
 
+    @property
+    def baseline_title(self) -> str:
+        """The name of the baseline in the table."""
+        return self.peer if isinstance(self.peer, str) else self.peer.title
+
 
 def _define(
     name: str,

@@ -74,11 +74,11 @@ def test_percentile():
     assert [percentile(range(200, 0, -1), percent) for percent in (50, 99, 100)] == [100, 198, 200]
 
 
-def test_update_replaces_only_the_measured_row(tmp_path):
+def test_update_replaces_only_the_measured_row_and_keeps_the_order(tmp_path):
     page = tmp_path / "speed.md"
     page.write_text(f"before\n<!-- results: t -->\n{END_MARKER}\nafter\n")
-    table = PageTable(page, "t", ["Name", "Peer", "Rate"], key_size=2)
-    for row in (["set", "etcd", "1"], ["set", "Vault", "2"], ["set", "etcd", "3"]):
+    table = PageTable(page, "t", ["Name", "Peer", "Rate"], keys=[["set", "etcd"], ["set", "Vault"]])
+    for row in (["set", "Vault", "2"], ["set", "etcd", "1"], ["set", "etcd", "3"]):
         table.store(f"machine {row[2]}", row)
     assert page.read_text() == (
         "before\n<!-- results: t -->\n\nmachine 3\n\n| Name | Peer | Rate |\n| --- | --- | --- |\n"
