@@ -82,6 +82,9 @@ class SequenceSet:
         chunks = self._epochs.get(epoch)
         if chunks is None:
             return False
+        if first <= last <= first | 1023:
+            range_bits = (2 << last - first) - 1
+            return chunks.get(first >> 10, 0) >> (first & 1023) & range_bits == range_bits
         for number in range(first >> 10, (last >> 10) + 1):
             base = number << 10
             range_bits = mask(first - base, last - base)
@@ -129,6 +132,12 @@ class SequenceSet:
     def add_range(self, epoch: int, first: int, last: int) -> None:
         """Add the LSNs `first` to `last` of an epoch."""
         chunks = self._epochs.setdefault(epoch, {})
+        number, row = first >> 10, first & 1023
+        if first <= last <= first | 1023 and not (bits := chunks.get(number, 0)) >> row:
+            # The usual case: the range follows everything else in its chunk.
+            chunks[number] = bits | (2 << last - first) - 1 << row
+            self._count += last + 1 - first
+            return
         for number in range(first >> 10, (last >> 10) + 1):
             base = number << 10
             range_bits = mask(first - base, last - base)
@@ -384,11 +393,11 @@ class Intervals:
             last = max(last, runs[high - 1][1])
         runs[low:high] = [[first, last]]
 
-    def extend(self, epoch: int, seq: int) -> bool:
-        """Add an LSN if it directly follows the epoch's highest one. Return whether it did."""
+    def extend(self, epoch: int, first: int, last: int) -> bool:
+        """Add LSNs if they directly follow the epoch's highest one. Return whether they did."""
         runs = self._epochs.get(epoch)
-        if runs and runs[-1][1] == seq - 1:
-            runs[-1][1] = seq
+        if runs and runs[-1][1] == first - 1:
+            runs[-1][1] = last
             return True
         return False
 

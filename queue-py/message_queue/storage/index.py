@@ -19,6 +19,7 @@ deletes it.
 
 from __future__ import annotations
 
+import struct
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -39,6 +40,8 @@ _ROW_MASK: Final = BLOCK_SIZE - 1
 _PRIORITY_MASK: Final = (1 << PRIORITY_BITS) - 1
 _ALL_ROWS: Final = array("H", range(BLOCK_SIZE))
 _TRIM_SLACK: Final = 16
+_pack_32_bits: Final = struct.Struct("I").pack
+_pack_64_bits: Final = struct.Struct("Q").pack
 FRAME_BYTES: Final = 64
 """The estimated size of a put's meta and its share of the frame, besides its body and its extra."""
 
@@ -144,12 +147,12 @@ class Block:
         self, row: int, count: int, locator: int, sizes: array[int], kind: int, time: int
     ) -> None:
         """Append `count` consecutive rows of one frame. They must follow all existing rows."""
-        self.rows.extend(_ALL_ROWS[row : row + count])
-        self.frames.extend(array("Q", (locator >> 32,)) * count)
-        self.lengths.extend(array("I", (locator & 0xFFFFFFFF,)) * count)
-        self.sizes.extend(sizes)
-        self.kinds.extend(array("I", (kind,)) * count)
-        self.times.extend(array("Q", (time,)) * count)
+        self.rows += _ALL_ROWS[row : row + count]
+        self.frames.frombytes(_pack_64_bits(locator >> 32) * count)
+        self.lengths.frombytes(_pack_32_bits(locator & 0xFFFFFFFF) * count)
+        self.sizes += sizes
+        self.kinds.frombytes(_pack_32_bits(kind) * count)
+        self.times.frombytes(_pack_64_bits(time) * count)
         self.live += count
 
     def trim(self) -> None:
@@ -258,7 +261,7 @@ class Index:
         If they are plain and follow all other LSNs, this costs little more than one `put`.
         """
         reduced_meta = reduce_meta(meta) if len(sizes) > 1 else b""
-        if not isinstance(reduced_meta, PlainMeta):
+        if type(reduced_meta) is not PlainMeta:
             for offset, size in enumerate(sizes):
                 self.put(partition, first + offset, locator, meta, size)
             return
@@ -266,8 +269,8 @@ class Index:
         lsn, end = first, first + len(sizes)
         while lsn < end:
             key, row = lsn >> BLOCK_BITS, lsn & _ROW_MASK
-            count = min(end - lsn, BLOCK_SIZE - row)
-            block_sizes = sizes[lsn - first : lsn - first + count]
+            count = end - lsn if row + end - lsn <= BLOCK_SIZE else BLOCK_SIZE - row
+            block_sizes = sizes if count == len(sizes) else sizes[lsn - first : lsn - first + count]
             block = blocks.get(key)
             if block is None:
                 block = blocks[key] = Block()
@@ -281,7 +284,9 @@ class Index:
                 )
                 block.extend(row, count, locator, block_sizes, kind, reduced_meta.enqueued_ms)
                 self._count += count
-                usage = self.live.setdefault(locator >> 64, SegmentUsage())
+                usage = self.live.get(locator >> 64)
+                if usage is None:
+                    usage = self.live[locator >> 64] = SegmentUsage()
                 usage.puts += count
                 usage.bytes += sum(block_sizes) + count * FRAME_BYTES
             lsn += count

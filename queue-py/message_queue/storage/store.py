@@ -31,6 +31,7 @@ from message_queue.core.messages import (
     Puts,
     ReplicaStatus,
     WithdrawRecord,
+    last_seq,
     leader_of,
     sizes_of,
 )
@@ -295,15 +296,18 @@ class Store:
         state = self.states.get(record.partition)
         if state is None:
             return
-        epoch = record.epoch
-        for entry in record.entries:
+        partition, epoch, entries = record.partition, record.epoch, record.entries
+        is_all_held = state.records.held.covers(epoch, entries[0].seq, last_seq(entries[-1]))
+        for entry in entries:
+            lsn = epoch << SEQ_BITS | entry.seq
             if type(entry) is Put:
-                if state.has_body(epoch, entry.seq):
-                    lsn = epoch << SEQ_BITS | entry.seq
-                    self._index.put(record.partition, lsn, locator, entry.meta, len(entry.body))
+                if is_all_held or state.has_body(epoch, entry.seq):
+                    self._index.put(partition, lsn, locator, entry.meta, len(entry.body))
             elif type(entry) is Puts:
-                first = pack_lsn(epoch, entry.seq)
-                self._index_run(state, first, locator, entry.meta, sizes_of(entry))
+                if is_all_held:
+                    self._index.put_run(partition, lsn, locator, entry.meta, sizes_of(entry))
+                else:
+                    self._index_run(state, lsn, locator, entry.meta, sizes_of(entry))
 
     def _index_run(
         self, state: PartitionState, lsn: int, locator: int, meta: bytes, sizes: array[int]

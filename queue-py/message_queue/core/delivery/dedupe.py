@@ -20,6 +20,7 @@ ID_BYTES: Final = 36
 """The measured memory use of one ID in the window."""
 GROUP_BYTES: Final = 350
 """The measured memory use of one `MarkGroup`."""
+_HASHER: Final = blake2b(digest_size=DIGEST_BYTES)
 
 
 class MarkGroup(Struct, eq=False, gc=False):
@@ -53,7 +54,9 @@ class Mark(Struct, frozen=True, gc=False):
 def dedupe_key(queue: str, dedupe_id: str, moved: bool) -> bytes:
     """Return the digest of a dedupe ID. `moved` is whether the service created it for a move."""
     text = f"{'m' if moved else 'c'}{len(queue)}:{queue}{dedupe_id}"
-    return blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
+    hasher = _HASHER.copy()  # This is faster than creating one with a digest size.
+    hasher.update(text.encode())
+    return hasher.digest()
 
 
 class DedupeWindow:

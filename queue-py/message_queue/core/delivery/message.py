@@ -366,6 +366,7 @@ class DedupeMarks(Struct, frozen=True, array_like=True, tag=3):
     until_ms: int
 
 
+@final
 class PlainMeta(Struct, frozen=True, gc=False):
     """The indexed fields of a plain message, which has no group, delay or TTL.
 
@@ -383,6 +384,11 @@ UNREADABLE_BYTES: Final = 256
 """The number of bytes kept from a meta that cannot be decoded, so that it can be reported."""
 _decoder: Final[msgspec.msgpack.Decoder[Meta]] = msgspec.msgpack.Decoder(Meta)
 _encoder: Final = msgspec.msgpack.Encoder()
+_MARK_PREFIXES: Final = (
+    _encoder.encode(DedupeMark("", "", 0, 0))[:2],
+    _encoder.encode(DedupeMarks("", (), 0))[:2],
+)
+"""The array header and the tag by which a mark is recognized without decoding it."""
 
 
 def encode_meta(meta: Meta) -> bytes:
@@ -401,6 +407,8 @@ def reduce_meta(raw: bytes) -> PlainMeta | bytes:
     A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
     provenance, which stay on disk with the body.
     """
+    if raw.startswith(_MARK_PREFIXES):
+        return raw
     try:
         meta = _decoder.decode(raw)
     except msgspec.MsgspecError:

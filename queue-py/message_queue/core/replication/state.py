@@ -88,11 +88,14 @@ class RecordSet:
         Entries are idempotent and may be applied in any order.
         """
         seq = entry.seq
-        if type(entry) is Put and self.context.extend(epoch, seq):  # The common case.
+        if type(entry) is Put and self.context.extend(epoch, seq, seq):  # The common case.
             self.held.add(epoch, seq)
             return ()
         if type(entry) is Puts:
             last = last_seq(entry)
+            if self.context.extend(epoch, seq, last):
+                self.held.add_range(epoch, seq, last)
+                return ()
             # Skip any put that is already covered, because its ack may have arrived first.
             for _, first, end in self.context.without((epoch, seq, last)):
                 self.held.add_range(epoch, first, end)
