@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 from secure_store.core.changes import PutValue, RevokeToken
+from secure_store.core.kv import KeyChange
+from secure_store.storage.connection import PAGE_BYTES
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import DecidedRecord
 
@@ -22,8 +24,11 @@ MAX_RECORDS = 512
 MAX_BYTES = 8 << 20
 BATCH_RECORDS = 256
 BATCH_BYTES = 512 << 10
+# A batch blocks the event loop, and each distinct key costs more than a record does. This limit is
+# waived while the queue is twice as long as `MAX_RECORDS`, so that it does not fall further behind.
+BATCH_KEYS = 64
 MAX_INLINE_REVOCATIONS = 128
-_ENTRY_BYTES = 300  # Estimated write-ahead log usage per changed row.
+_ENTRY_BYTES = 300  # Estimated write-ahead log usage per record. Each distinct key adds a page.
 
 
 class Backlog:
@@ -38,7 +43,7 @@ class Backlog:
         self._since_s = 0.0  # Monotonic time from which the delay is counted.
         self._due_count = 0  # How many records are due but not applied yet.
         self._batch: list[DecidedRecord] = []  # Removed from the queue, but not committed yet.
-        self._batch_bytes = 0
+        self._batch_wal_bytes = 0
         self._tokens = database.load_tokens()
         self.applied_seq = database.applied().seq
 
@@ -94,7 +99,7 @@ class Backlog:
         else:
             self._take_batch()
         self._database.apply_decided(self._batch, self._tokens, self._now_ms())
-        return 2 * self._batch_bytes + len(self._batch) * _ENTRY_BYTES
+        return self._batch_wal_bytes
 
     def confirm_batch(self) -> None:
         """Record that the current batch has been committed."""
@@ -104,16 +109,23 @@ class Backlog:
     def _take_batch(self) -> None:
         with self._lock:
             batch: list[DecidedRecord] = []
+            keys: set[str] = set()
             size = 0
+            is_behind = len(self._queue) >= 2 * MAX_RECORDS
             while self._queue and len(batch) < BATCH_RECORDS and size < BATCH_BYTES:
+                if len(keys) >= BATCH_KEYS and not is_behind:
+                    break
                 record, record_size = self._queue.popleft()
                 batch.append(record)
                 size += record_size
+                for change in record.changes:
+                    if isinstance(change, KeyChange):
+                        keys.add(change.key)
             self._bytes -= size
             self._due_count = max(0, self._due_count - len(batch))
             self._since_s = time.monotonic()
         self._batch = [record for record in batch if record.position.seq > self.applied_seq]
-        self._batch_bytes = size
+        self._batch_wal_bytes = 2 * size + len(batch) * _ENTRY_BYTES + len(keys) * PAGE_BYTES
 
     def reset(self, seq: int) -> None:
         """Discard the backlog, because a snapshot up to record `seq` has replaced the tables."""

@@ -341,6 +341,30 @@ async def test_decided_records_are_applied_in_batches_without_fsync(
     reader.check_rows()
 
 
+@pytest.mark.parametrize(
+    ("key_count", "record_count", "batch_size"),
+    [
+        (8, backlog.MAX_RECORDS, backlog.BATCH_RECORDS),
+        (10_000, backlog.MAX_RECORDS, backlog.BATCH_KEYS),
+        (10_000, 2 * backlog.MAX_RECORDS, backlog.BATCH_RECORDS),
+    ],
+)
+async def test_batch_has_few_distinct_keys_unless_backlog_is_long(
+    tmp_path, key_count: int, record_count: int, batch_size: int
+) -> None:
+    harness = WriterHarness(tmp_path)
+    changes = [put(f"k{n % key_count}", n // key_count + 1) for n in range(record_count)]
+    records = harness.append(*changes)
+    await harness.wait_until(lambda: harness.committed_ops() == [1])
+    harness.writer.apply(
+        [DecidedRecord((c,), record.position) for c, record in zip(changes, records, strict=True)]
+    )
+    await harness.wait_until(lambda: harness.reports[-1][1] > 0)
+    assert next(seq for _, seq in harness.reports if seq) == batch_size
+    await harness.writer.stop()
+    assert harness.open_reader().applied() == harness.last
+
+
 async def test_audit_watermark_is_saved_without_writes(tmp_path) -> None:
     harness = WriterHarness(tmp_path)
     harness.writer.update_watermark(AuditWatermark(0, 10), 0)
