@@ -24,9 +24,10 @@ MAX_RECORDS = 512
 MAX_BYTES = 8 << 20
 BATCH_RECORDS = 256
 BATCH_BYTES = 512 << 10
-# A batch blocks the event loop, and each distinct key costs more than a record does. This limit is
-# waived while the queue is twice as long as `MAX_RECORDS`, so that it does not fall further behind.
-BATCH_KEYS = 64
+BATCH_KEYS = 64  # A batch blocks the event loop, and each distinct key costs more than a record.
+# Hundreds of concurrent clients add more records per commit than a normal batch removes. From this
+# length on, a batch therefore ignores `BATCH_KEYS`, and grows by the excess.
+OVERLOAD_RECORDS = 2 * MAX_RECORDS
 MAX_INLINE_REVOCATIONS = 128
 _ENTRY_BYTES = 300  # Estimated write-ahead log usage per record. Each distinct key adds a page.
 
@@ -84,7 +85,7 @@ class Backlog:
         One change can revoke all tokens of an AppRole. Call this only while no batch is running.
         """
         with self._lock:
-            records = [record for record, _ in islice(self._queue, BATCH_RECORDS)]
+            records = [record for record, _ in islice(self._queue, self._record_limit())]
         revoked = [c.accessor for r in records for c in r.changes if isinstance(c, RevokeToken)]
         return len(revoked) > MAX_INLINE_REVOCATIONS or any(map(self._tokens.has_children, revoked))
 
@@ -106,14 +107,17 @@ class Backlog:
         if self._batch:
             self.applied_seq, self._batch = self._batch[-1].position.seq, []
 
+    def _record_limit(self) -> int:
+        return BATCH_RECORDS + max(0, len(self._queue) - OVERLOAD_RECORDS)
+
     def _take_batch(self) -> None:
         with self._lock:
             batch: list[DecidedRecord] = []
             keys: set[str] = set()
             size = 0
-            is_behind = len(self._queue) >= 2 * MAX_RECORDS
-            while self._queue and len(batch) < BATCH_RECORDS and size < BATCH_BYTES:
-                if len(keys) >= BATCH_KEYS and not is_behind:
+            record_limit, is_overloaded = self._record_limit(), len(self._queue) >= OVERLOAD_RECORDS
+            while self._queue and len(batch) < record_limit and size < BATCH_BYTES:
+                if len(keys) >= BATCH_KEYS and not is_overloaded:
                     break
                 record, record_size = self._queue.popleft()
                 batch.append(record)

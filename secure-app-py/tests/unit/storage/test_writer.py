@@ -346,7 +346,7 @@ async def test_decided_records_are_applied_in_batches_without_fsync(
     [
         (8, backlog.MAX_RECORDS, backlog.BATCH_RECORDS),
         (10_000, backlog.MAX_RECORDS, backlog.BATCH_KEYS),
-        (10_000, 2 * backlog.MAX_RECORDS, backlog.BATCH_RECORDS),
+        (10_000, backlog.OVERLOAD_RECORDS + 100, backlog.BATCH_RECORDS + 100),
     ],
 )
 async def test_batch_has_few_distinct_keys_unless_backlog_is_long(
