@@ -159,7 +159,9 @@ class AuditOutbox:
     def on_snapshot(self, seq: int) -> None:
         """Reset the outbox, because a snapshot up to record `seq` has replaced the log."""
         self._pending_watermarks.clear()
-        self._existing.clear()
+        # The snapshot may end before records that the previous run has audited. After a repair,
+        # the log that contained them is gone, so only their entries show that.
+        self._existing = {later: ids for later, ids in self._existing.items() if later > seq}
         self._visible_seq = seq
         self._watermark = AuditWatermark(seq, self._watermark.line)
         self.snapshot_count += 1

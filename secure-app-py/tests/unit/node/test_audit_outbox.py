@@ -169,6 +169,19 @@ async def test_records_that_follow_a_shorter_snapshot_are_not_audited_again(
     assert audit_dir.audited_records() == [1, 2, 3, 4]
 
 
+async def test_records_are_not_audited_again_after_a_repair(audit_dir: AuditDirectory) -> None:
+    history = make_history(4)
+    await decide_all(audit_dir, history)
+    audit, outbox = audit_dir.open()
+    outbox.recover(AuditWatermark(1, 1), [], 0)  # The repair has discarded the log.
+    outbox.before_snapshot(EMPTY_LOG, [])
+    outbox.on_snapshot(2)
+    for changes, record in history[2:]:
+        outbox.on_decided(changes, record.seq, record.epoch)
+    audit.stop()
+    assert audit_dir.audited_records() == [1, 2, 3, 4]
+
+
 async def test_watermark_covers_only_durable_entries(audit_dir: AuditDirectory) -> None:
     history = make_history(2)
     audit, outbox = audit_dir.open()
