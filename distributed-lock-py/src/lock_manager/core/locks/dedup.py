@@ -6,6 +6,7 @@ request that is waiting for a lock is kept for as long as it waits.
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Iterable
 
@@ -14,9 +15,10 @@ import msgspec
 from lock_manager.core.locks.replies import Reply
 
 RETAIN_MS = 600_000
-# Each entry takes about 200 bytes. When the cache is full, new request IDs are rejected, because
+# Each entry takes about 250 bytes. When the cache is full, new request IDs are rejected, because
 # evicting an entry early could let a retry take effect twice.
 MAX_CACHED_REPLIES = 4_000_000
+BLOCK_SIZE = 500
 
 
 class CachedReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -36,14 +38,43 @@ def request_key(client_id: str, request_id: str) -> str:
     return f"{len(client_id)}:{client_id}{request_id}" if request_id else ""
 
 
-class ReplyCache:
-    """The replies to recent requests, by request key."""
+CacheRow = tuple[int, str, CachedReply]  # In a snapshot: the expiry time, the key and the entry.
+EncodedRow = tuple[int, str, msgspec.Raw]  # The same, with an encoded entry.
 
-    __slots__ = ("_by_key", "_expiry_queue")
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(CachedReply).decode
+
+
+class ReplyBlock:
+    """Up to `BLOCK_SIZE` consecutive replies. Rows are only ever appended."""
+
+    __slots__ = ("entries", "expiry_times_ms", "keys")
 
     def __init__(self) -> None:
-        self._by_key: dict[str, CachedReply] = {}
-        self._expiry_queue: deque[tuple[int, str]] = deque()  # (expiry time, key), oldest first
+        self.expiry_times_ms = array("q")
+        self.keys: list[str] = []
+        self.entries: list[bytes] = []
+
+    def rows(self, start: int, stop: int) -> list[EncodedRow]:
+        """Return a range of the replies as snapshot rows."""
+        entries = map(msgspec.Raw, self.entries[start:stop])
+        times_ms, keys = self.expiry_times_ms[start:stop], self.keys[start:stop]
+        return list(zip(times_ms, keys, entries, strict=True))
+
+
+class ReplyCache:
+    """The replies to recent requests, by request key.
+
+    A busy cluster has millions of them. They are kept encoded, which takes less than half the
+    memory of the objects, and in blocks, which a snapshot can read without copying them first.
+    """
+
+    __slots__ = ("_blocks", "_by_key", "_evicted_count")
+
+    def __init__(self) -> None:
+        self._by_key: dict[str, bytes] = {}  # Each value is an encoded `CachedReply`.
+        self._blocks: deque[ReplyBlock] = deque()  # The replies in order of expiry. None is empty.
+        self._evicted_count = 0  # The rows at the start of the first block that have been evicted.
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -55,21 +86,29 @@ class ReplyCache:
 
     def get(self, key: str) -> CachedReply | None:
         """Return the entry for a request key, or `None`."""
-        return self._by_key.get(key)
+        entry = self._by_key.get(key)
+        return None if entry is None else _decode(entry)
 
     def add_waiting(self, key: str, fingerprint: bytes, ticket: int) -> None:
         """Record a request that is waiting on `ticket`."""
-        self._by_key[key] = CachedReply(fingerprint, ticket)
+        self._by_key[key] = _encode(CachedReply(fingerprint, ticket))
 
     def add_reply(self, key: str, fingerprint: bytes, reply: Reply, now_ms: int) -> None:
         """Record the reply to a request."""
-        self._by_key[key] = CachedReply(fingerprint, 0, reply)
-        self._expiry_queue.append((now_ms + RETAIN_MS, key))
+        self._append(now_ms + RETAIN_MS, key, CachedReply(fingerprint, 0, reply))
+
+    def _append(self, expires_ms: int, key: str, cached: CachedReply) -> None:
+        if not self._blocks or len(self._blocks[-1].keys) == BLOCK_SIZE:
+            self._blocks.append(ReplyBlock())
+        block = self._blocks[-1]
+        entry = self._by_key[key] = _encode(cached)
+        block.expiry_times_ms.append(expires_ms)
+        block.keys.append(key)
+        block.entries.append(entry)
 
     def resolve(self, key: str, reply: Reply, now_ms: int) -> None:
         """Record the reply to a request that was waiting."""
-        waiting_entry = self._by_key[key]
-        self.add_reply(key, waiting_entry.fingerprint, reply, now_ms)
+        self.add_reply(key, _decode(self._by_key[key]).fingerprint, reply, now_ms)
 
     def discard(self, key: str) -> None:
         """Remove a canceled waiting request, so that a retry is treated as a new request."""
@@ -80,27 +119,30 @@ class ReplyCache:
 
         The limit bounds the work per batch, since many replies may expire during an idle period.
         """
-        expiry_queue = self._expiry_queue
-        while expiry_queue and expiry_queue[0][0] <= now_ms and limit:
-            del self._by_key[expiry_queue.popleft()[1]]
+        blocks = self._blocks
+        while limit and blocks and blocks[0].expiry_times_ms[self._evicted_count] <= now_ms:
+            del self._by_key[blocks[0].keys[self._evicted_count]]
+            self._evicted_count += 1
             limit -= 1
+            if self._evicted_count == len(blocks[0].keys):
+                blocks.popleft()
+                self._evicted_count = 0
 
-    # Snapshots store the cache as rows of (expiry time, key, entry).
-
-    def waiting_rows(self, keys: Iterable[str]) -> list[CacheRow]:
+    def waiting_rows(self, keys: Iterable[str]) -> list[EncodedRow]:
         """Return snapshot rows for the given waiting requests. Their expiry time is 0."""
-        return [(0, key, self._by_key[key]) for key in keys]
+        return [(0, key, msgspec.Raw(self._by_key[key])) for key in keys]
 
-    def freeze(self) -> tuple[list[tuple[int, str]], dict[str, CachedReply]]:
-        """Return shallow copies of the expiry queue and the entries, at about 50 ns per item."""
-        return list(self._expiry_queue), self._by_key.copy()
+    def freeze(self) -> list[tuple[ReplyBlock, int, int]]:
+        """Return each block with the range of its current rows, which later changes leave alone."""
+        return [
+            (block, 0 if index else self._evicted_count, len(block.keys))
+            for index, block in enumerate(self._blocks)
+        ]
 
     def load(self, rows: Iterable[CacheRow]) -> None:
         """Add rows from a snapshot. They must be in order of expiry."""
         for expires_ms, key, cached in rows:
-            self._by_key[key] = cached
-            if cached.reply is not None:
-                self._expiry_queue.append((expires_ms, key))
-
-
-CacheRow = tuple[int, str, CachedReply]
+            if cached.reply is None:
+                self._by_key[key] = _encode(cached)
+            else:
+                self._append(expires_ms, key, cached)

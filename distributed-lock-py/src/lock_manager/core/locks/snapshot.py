@@ -18,7 +18,7 @@ writing a format until it uses a later version, so nodes of an earlier release c
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping
 
 import msgspec
@@ -133,7 +133,7 @@ class SnapshotWriter:
         self._locks = list(table.locks.values())
         # Copies of locks made just before they changed.
         self._preserved_locks: dict[Lock, _LockRow] = {}
-        self._expiry_queue, self._cached_replies = machine.reply_cache.freeze()
+        self._reply_blocks = deque(machine.reply_cache.freeze())  # Those not encoded yet.
         self._lock_chunks: list[bytes] = []
         waiting_keys = [
             ticket.request_key for ticket in machine.tickets.values() if ticket.request_key
@@ -204,17 +204,9 @@ class SnapshotWriter:
             ]
             self._lock_chunks.append(_encoder.encode(rows))
             return True
-        # The cached replies come after the locks. The last step of locks may be partial, so
-        # subtract whole steps to get the offset into the replies.
-        lock_steps = (len(self._locks) + ROWS_PER_STEP - 1) // ROWS_PER_STEP
-        start -= lock_steps * ROWS_PER_STEP
-        if start < len(self._expiry_queue):
-            cached_replies = self._cached_replies
-            cache_rows = [
-                (until_ms, key, cached_replies[key])
-                for until_ms, key in self._expiry_queue[start : start + ROWS_PER_STEP]
-            ]
-            self._request_chunks.append(_encoder.encode(cache_rows))
+        if self._reply_blocks:
+            block, start, stop = self._reply_blocks.popleft()
+            self._request_chunks.append(_encoder.encode(block.rows(start, stop)))
             return True
         self.close()
         return False
