@@ -14,6 +14,7 @@ import pytest
 
 from secure_store.core.changes import KeySettings
 from secure_store.core.effects import Repair
+from secure_store.core.idempotency import ScopeHasher
 from secure_store.storage.commit_marker import read_marker
 from secure_store.storage.copy_check import is_copy
 from secure_store.storage.database import Database
@@ -188,3 +189,14 @@ async def test_commit_markers_and_an_unfinished_repair_are_readable(tmp_path: Pa
 
 def test_origin_files_from_another_file_system_count_as_a_copy() -> None:
     assert is_copy(FIXTURES / "origin")
+
+
+def test_response_under_a_grouped_scope_hash_is_found(tmp_path: Path) -> None:
+    unpack("ninth.tar.xz", tmp_path)
+    directory = tmp_path / "data" / "nodeA"
+    keyring = open_keyring(directory / "keyring.json", directory / "master.key", finish=False)
+    with closing(Database(directory / "store.db", keyring)) as database:
+        view = StoreView(database, None)
+        assert view.token_key is not None
+        hashes = ScopeHasher(view.token_key).hash("demo:admin", "20261229-order-1")
+        assert view.head_cached_response(hashes.grouped) is not None
