@@ -182,11 +182,11 @@ async def test_waiting_request_delays_no_other_and_keeps_its_own_result():
 
 async def test_cancellation_disconnects_only_its_own_request():
     async with connected() as pair:
-        kept, kept_request = await pair.start_waiting("/slow?kept")
+        kept, other_request = await pair.start_waiting("/slow?kept")
         canceled, _ = await pair.start_waiting("/slow?canceled")
         canceled.cancel()
         await wait_until(lambda: pair.node.disconnected)
-        kept_request.respond(b"1")
+        other_request.respond(b"1")
         assert (await kept).body == b"1"
         assert pair.node.disconnected == ["/slow?canceled"]
 
