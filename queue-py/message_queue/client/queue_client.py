@@ -272,8 +272,9 @@ class QueueClient:
             priority: A number from 0 to 9. Messages with a higher priority are delivered first.
             ttl: How long the messages are kept before they expire.
             ttl_ms: The same as `ttl`, in milliseconds.
-            idempotency_key: A key for the whole batch. If the batch is sent again with the same key
-                within five minutes, its messages are not stored again.
+            idempotency_key: If the batch is sent again with the same key within five minutes, its
+                messages are not stored again. Each message is identified by the key and its
+                position, so use a new key for a different batch.
             group_id: Messages with the same group ID are delivered one at a time, in order.
             once: Whether to generate idempotency keys if none is given, so that the client can
                 retry safely.
@@ -446,8 +447,9 @@ class QueueClient:
             priority: A number from 0 to 9. Messages with a higher priority are delivered first.
             ttl: How long the copies are kept before they expire.
             ttl_ms: The same as `ttl`, in milliseconds.
-            idempotency_key: A key for the whole batch. If the batch is sent again with the same key
-                within five minutes, its messages are not stored again.
+            idempotency_key: If the batch is sent again with the same key within five minutes, its
+                messages are not stored again. Each message is identified by the key and its
+                position, so use a new key for a different batch.
             group_id: Messages with the same group ID are delivered one at a time, in order.
             once: Whether to generate idempotency keys if none is given, so that the client can
                 retry safely.
