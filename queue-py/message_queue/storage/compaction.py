@@ -63,6 +63,10 @@ MAX_EXTRA_SEGMENTS = 32
 """The number of small segments that may accumulate before they trigger compaction."""
 _NO_GAIN_PAUSE_S = 30.0
 _MOVE_BATCH_BYTES = 512 * 1024
+MOVE_BATCH_FRAMES = 200
+"""The most frames that one step decodes. Each live dedupe mark is tiny, but has its own frame."""
+_PAUSE_FACTOR = 2
+"""The pause after such a step, relative to its duration. All replicas compact at the same time."""
 _SNAPSHOT_BUFFER_BYTES = 1 << 20
 _BLOCKS_PER_STEP: Final = 32
 MIN_SNAPSHOT_REPLAY_COST = 20_000
@@ -329,10 +333,16 @@ class Compactor:
 
     async def _rewrite(self, segment: int) -> None:
         """Copy the live puts of a closed segment to the end of the log."""
+        now_s = asyncio.get_running_loop().time
         for partition in self._index.partitions():
             page: dict[int, list[int]] = {}
             size = 0
             for lsn, locator, stored_bytes in await self._live_puts(segment, partition):
+                if len(page) == MOVE_BATCH_FRAMES and locator not in page:
+                    started_s = now_s()
+                    await self._move(partition, page)
+                    await asyncio.sleep(_PAUSE_FACTOR * (now_s() - started_s))
+                    page, size = {}, 0
                 page.setdefault(locator, []).append(lsn)
                 size += stored_bytes
                 if size > _MOVE_BATCH_BYTES:

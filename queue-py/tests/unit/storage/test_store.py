@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import EpochRecord, ReplicaStatus
+from message_queue.storage.compaction import MOVE_BATCH_FRAMES
 from message_queue.storage.recovery import recover
 from message_queue.storage.segments import HEADER, LogFrame, list_segments, scan, segment_path
 from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, seal
@@ -83,6 +85,24 @@ async def test_compaction_moves_remaining_puts_of_runs(tmp_path: Path) -> None:
     reopened = await StoreHarness(tmp_path, segment_bytes=600).open()
     assert await reopened.bodies(1) == remaining
     await reopened.store.close()
+
+
+async def test_compaction_reads_few_frames_in_each_step(tmp_path: Path) -> None:
+    harness = await StoreHarness(tmp_path, segment_bytes=1 << 20).open()
+    harness.persist(seal(1))
+    for first in range(1, 3 * MOVE_BATCH_FRAMES * 5, 5):
+        harness.persist(puts(1, first, 4))
+        harness.persist(ack(1, first + 4, first + 1, first + 2, first + 3))
+    await harness.wait_durable()
+    bodies, segment_log = await harness.bodies(1), harness.store.log
+    segment_log.rotate()
+    harness.persist(seal(2))
+    await harness.wait_durable()
+    with mock.patch.object(segment_log, "read", wraps=segment_log.read) as read:
+        await harness.store.compact()
+    assert [len(call.args[0]) for call in read.call_args_list] == [MOVE_BATCH_FRAMES] * 3
+    assert await harness.bodies(1) == bodies
+    await harness.store.close()
 
 
 async def test_compaction_frees_space_and_keeps_state(tmp_path: Path) -> None:
