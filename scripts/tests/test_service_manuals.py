@@ -45,7 +45,7 @@ async def test_queue_readme_clients_and_tokens(tmp_path):
         await run_consumer_examples(runner)
 
         create_token, hash_token, write_file, use_token = shell_commands(
-            "queue-py/docs/operating.md", "Tokens"
+            "queue-py/docs/operating.md", "Manage tokens"
         )
         for step in (create_token, hash_token, write_file):
             await runner.run(*step)
@@ -85,7 +85,9 @@ async def test_queue_membership_changes(tmp_path):
         await runner.run("""curl -d '{"queue":"durable","body":"a"}' 127.0.0.1:8000/produce""")
         await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
         await runner.run_examples("queue-py/docs/operating.md", "Check health")
-        assert "--virtual_nodes" in await runner.run_examples("queue-py/docs/operating.md", "Flags")
+        assert "--virtual_nodes" in await runner.run_examples(
+            "queue-py/docs/operating.md", "Commands and flags"
+        )
         assert "nodeD" in await runner.run_examples("queue-py/docs/operating.md", "Add a node")
         # A completed membership change increases the version by two.
         await runner.wait_for_membership("/ring", 3)
@@ -109,7 +111,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
         await runner.poll("curl 127.0.0.1:8002/members", '"version":3')
         await runner.poll("curl 127.0.0.1:8003/members", '"version":3')
 
-        leave, list_members = shell_commands("cache-py/docs/operating.md", "Take a node out")
+        leave, list_members = shell_commands("cache-py/docs/operating.md", "Remove a node")
         await runner.run(*leave)
         await runner.wait_for_membership("/members", 5)
         await runner.run(*list_members)
@@ -125,7 +127,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
             return all(len(json.loads(body)["peers_connected"]) == 1 for body in bodies)
 
         await until(is_failure_detected, poll_s=0.1)
-        await runner.run_examples("cache-py/docs/operating.md", "Replace a node that is gone")
+        await runner.run_examples("cache-py/docs/operating.md", "Replace a node")
         await runner.poll("curl 127.0.0.1:9001/members", '"version":7', '"change":null')
 
 
@@ -205,13 +207,13 @@ async def test_store_operations_manual(tmp_path):
         assert "Examples:" in help_text
         await set_up_pair(machine_a, machine_b)
         assert (
-            await machine_a.run_examples("secure-app-py/docs/operating.md", "Checking health")
+            await machine_a.run_examples("secure-app-py/docs/operating.md", "Check health")
             == "ok\n"
         )
-        await machine_a.run_examples("secure-app-py/docs/operating.md", "Changing keys")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Rotate the keys")
         await machine_a.run("mv master.key.old ..")
         await archive_audit_segment(machine_a)
-        await machine_a.run_examples("secure-app-py/docs/operating.md", "Backup and restore")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Back up and restore")
 
         await wait_for_replica(machine_a, "$A")
         ((doctor_command, _),) = shell_commands(
@@ -223,7 +225,7 @@ async def test_store_operations_manual(tmp_path):
             report
         )  # The disk check depends on the host.
 
-        await machine_a.run_examples("secure-app-py/docs/operating.md", "Promoting the replica")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Promote the replica")
         await machine_a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
         await salvage_and_move_audit_log(machine_a)
 
@@ -232,12 +234,14 @@ async def salvage_and_move_audit_log(machine_a):
     """Run the manual's remedies for a damaged database and a full disk on a stopped node."""
     await machine_a.stop("a")
     await machine_a.run("(cd data/a; mkdir damaged-1; cp store.db* keyring.json damaged-1)")
-    await machine_a.run_examples("secure-app-py/docs/operating.md", "Damaged files")
+    await machine_a.run_examples("secure-app-py/docs/operating.md", "Recover from damaged files")
     verify = "python main.py backup --verify salvaged --master_key_file master.key"
     assert (await machine_a.run(verify)).startswith("ok: 1 keys")
 
     await machine_a.run("mkdir large")
-    for command, _ in shell_commands("secure-app-py/docs/operating.md", "Freeing disk space"):
+    for command, _ in shell_commands(
+        "secure-app-py/docs/operating.md", "Handle a slow or full disk"
+    ):
         await machine_a.run(command.replace("/mnt/large", "large"))
     machine_a.restart("a", "--audit_file=large/audit/audit.log")
     await machine_a.poll(f'{CURL_AS_ADMIN} "$A/get?key=k"', '"value":1')
@@ -245,7 +249,7 @@ async def salvage_and_move_audit_log(machine_a):
 
 async def set_up_pair(machine_a, machine_b):
     """Set up a primary and a replica. A directory and a loopback port represent each machine."""
-    ((init, _),) = shell_commands("secure-app-py/docs/operating.md", "Setting the pair up")
+    ((init, _),) = shell_commands("secure-app-py/docs/operating.md", "Set up a cluster")
     address_a, address_b = (await machine_a.run("echo 127.0.0.1:8000 127.0.0.1:8001")).split()
     # Later steps restart the primary and expect it to keep its role, so this pair has no witness.
     hosts = "store-a store-b --witness store-c"

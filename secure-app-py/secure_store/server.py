@@ -138,7 +138,7 @@ def load_keyring(config: Config) -> Keyring:
     if database_path.exists() and not keyring_path.exists():
         raise ConfigError(
             f"keyring missing: restore {keyring_path}, which contains the keys for "
-            f"{database_path}, or see 'Damaged files' in docs/operating.md"
+            f"{database_path}, or see 'Recover from damaged files' in docs/operating.md"
         )
     if (
         keyring_path.exists()
@@ -178,7 +178,8 @@ def load_state(
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62) or ()  # No limits.
         if rollback := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
             raise ConfigError(
-                f"{database.path}: {rollback}; see 'Damaged files' in docs/operating.md"
+                f"{database.path}: {rollback}; "
+                "see 'Recover from damaged files' in docs/operating.md"
             )
         state, effects = machine.start(
             node_id=config.node_id,

@@ -170,7 +170,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     assert original_tokens["leased-after"] == [22]
 
     assert await cluster.nodes["node2"].terminate() == 0
-    for command, expected in manual.pop("A node moves"):
+    for command, expected in manual.pop("Move a node"):
         start_commands["node2"] = command
         await cluster.run(command, expected)
     await until(lambda: is_caught_up_voter("node2", "127.0.0.1:8011"))
@@ -178,7 +178,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     cluster.wipe("node3")
     cluster.start(start_commands["node3"])
     await until(lambda: "the repair is complete" in cluster.nodes["node3"].output())
-    replace_commands = manual.pop("A disk is lost, or a machine is replaced")
+    replace_commands = manual.pop("Replace a node")
     for command, expected in replace_commands:
         await cluster.run(command, expected)
     await until(lambda: is_caught_up_voter("node3"))
@@ -190,9 +190,9 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     assert await cluster.nodes["node4"].wait() == 0
     assert await until(tokens) == original_tokens
 
-    take_backup, restore_backup = manual.pop("Backup and restore")
+    take_backup, restore_backup = manual.pop("Back up and restore")
     for command, expected in (
-        *manual.pop("Monitoring"),
+        *manual.pop("Check health"),
         *manual.pop("Transfer leadership"),
         take_backup,
     ):
@@ -208,7 +208,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
             f"{url}/acquire", '{"lock_name":"exclusive","client_id":"x"}'
         )
         assert rejected["error"] == "No leader"
-    for command, expected in manual.pop("A majority is lost"):
+    for command, expected in manual.pop("Recover from a lost majority"):
         await cluster.run(command, expected)
     assert await until(tokens) == original_tokens
     await cluster.run(*replace_commands[1])

@@ -197,7 +197,10 @@ class DiskMonitor:
         peer_id = self._engine.state.desired.peer_id
         if peer_id:
             return f"This node repairs itself as soon as {peer_id} is connected and has every write"
-        return f"Run {command_line('doctor')}, and see 'Damaged files' in docs/operating.md"
+        return (
+            f"Run {command_line('doctor')}, and see "
+            "'Recover from damaged files' in docs/operating.md"
+        )
 
     async def scan_forever(self, keyring: Keyring, row_index: RowIndex | None) -> None:
         """Verify the keyring and all stored rows slowly and repeatedly, until canceled."""
@@ -228,7 +231,7 @@ class DiskMonitor:
             if state.session is None:
                 return (
                     f"Repairing store.db: waiting for {peer_id}. If that node is lost or is being "
-                    "repaired too, see 'Damaged files' in docs/operating.md."
+                    "repaired too, see 'Recover from damaged files' in docs/operating.md."
                 )
             if state.session.phase is Phase.INSTALLING:
                 return (

@@ -87,7 +87,7 @@ def explaining_full_disk(data_dir: Path) -> Iterator[None]:
         raise ConfigError(
             f"{str(e).removesuffix('.')}. The disk of {data_dir} is full ({free_bytes >> 10} KiB "
             f"free): free at least {STARTUP_BYTES >> 20} MiB outside that directory, or see "
-            "'Freeing disk space' in docs/operating.md"
+            "'Handle a slow or full disk' in docs/operating.md"
         ) from None
 
 

@@ -62,7 +62,7 @@ _NONCE_POOL = struct.Struct(f"{NONCE_BYTES}s" * NONCE_POOL_SIZE)
 TAG_BYTES = 16
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + TAG_BYTES
 _ERRORS_WITHOUT_DAMAGE = frozenset({errno.EACCES, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-_REMEDY = "put the correct file back, or see 'Damaged files' in docs/operating.md"
+_REMEDY = "put the correct file back, or see 'Recover from damaged files' in docs/operating.md"
 
 
 class _KeyringFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

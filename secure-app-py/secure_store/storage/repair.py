@@ -57,7 +57,7 @@ def _describe_remedy(marker: CommitMarker | None) -> str:
         return "Put the correct files back, or restore a backup into an empty directory"
     return (
         "This node may hold writes that no other node has. Put the correct files back, or see "
-        "'Damaged files' in docs/operating.md"
+        "'Recover from damaged files' in docs/operating.md"
     )
 
 
