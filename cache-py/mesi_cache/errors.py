@@ -6,14 +6,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from mesi_cache.core.step import Unavailable
+from mesi_cache.vendor.nodekit.client.redaction import Redacted
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+@dataclass(frozen=True, slots=True, repr=False)
+class Entry(Redacted):
     """A cached value with its metadata.
 
     Attributes:
-        value: The decoded value.
+        value: The decoded value. `repr` omits it, because it may be a session or a credential.
         version: The version, which can be passed to `cas`.
         ttl: Seconds until the value expires, or None if it does not expire.
     """

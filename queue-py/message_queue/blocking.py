@@ -36,6 +36,7 @@ from message_queue.client import (
     Unavailable,
     Untrusted,
     WrongService,
+    tracing,
 )
 from message_queue.client.leases import install_sigterm_handler
 from message_queue.client.message import delivery_of
@@ -163,11 +164,14 @@ class Message(Wrapped[client.Message]):
     Use it as a context manager. The message is acked when the block completes. If the block raises
     an exception, the message is nacked and the exception propagates. Alternatively, call one of
     `ack`, `nack` and `give_back`, once.
+
+    OpenTelemetry spans that start inside the block continue the producer's trace.
     """
 
     def __init__(self, inner: client.Message) -> None:
         self._inner = inner
         self._is_received = False
+        self._detach_trace: tracing.Detach | None = None
         self._owner: QueueClient | None = None  # Keeps the client from being garbage collected.
 
     def __repr__(self) -> str:
@@ -184,6 +188,8 @@ class Message(Wrapped[client.Message]):
 
     def __enter__(self) -> Self:
         delivery_of(self._inner).worker = current_thread()
+        if self._detach_trace is None:
+            self._detach_trace = tracing.attach(self.headers)
         return self
 
     def __exit__(
@@ -192,7 +198,12 @@ class Message(Wrapped[client.Message]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        submit(self._inner.__aexit__(exc_type, error, traceback)).result()
+        try:
+            submit(self._inner.__aexit__(exc_type, error, traceback)).result()
+        finally:
+            if self._detach_trace is not None:
+                self._detach_trace()
+                self._detach_trace = None
 
     @property
     def lost(self) -> bool:

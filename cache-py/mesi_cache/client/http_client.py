@@ -30,6 +30,7 @@ from mesi_cache.operations import (
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import Duration, check_key
 from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_timeout
+from mesi_cache.vendor.nodekit.client.async_only import AsyncOnly
 from mesi_cache.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.client.messages import Request, Safety
@@ -41,7 +42,7 @@ MISS_AFTER_S = 1.0  # With `miss_on_outage`, a read that takes this long is a mi
 CLEAR_STEP_TIMEOUT_S = 5.0  # A node responds to one `/clear` request within this time.
 
 
-class CacheClient(CacheOperations, Memoizer):
+class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     """An asyncio client for a running cache cluster.
 
     The client caches nothing locally, and connects on first use. It retries a failed request on the

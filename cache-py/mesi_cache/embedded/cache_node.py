@@ -36,6 +36,7 @@ from mesi_cache.memoize import Cache, Memoizer, Shared
 from mesi_cache.operations import found_or_raise
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import check_key
+from mesi_cache.vendor.nodekit.client.async_only import AsyncOnly
 from mesi_cache.vendor.nodekit.client.forking import check as check_fork
 
 HIT_SAMPLE_INTERVAL_MS = 10  # Timing every hit would double its cost.
@@ -56,7 +57,7 @@ _decode = msgspec.json.Decoder().decode
 _NO_HIT_PATH: _HitPath = ({}, lambda _: None, Counters(), {}, 0, _decode)
 
 
-class CacheNode(MemberOperations, Memoizer):
+class CacheNode(MemberOperations, Memoizer, AsyncOnly):
     """A member of the cache cluster, running in this process.
 
     A hit is a dictionary lookup, and never returns a stale value. Keys are strings of up to 64 KiB

@@ -403,6 +403,9 @@ class StreamConnection:
                 for subscription in list(route.subscriptions):
                     subscription.fail(error)
             return
+        if not self.has_connected and any(route.waiting for route in self._routes.values()):
+            failures = self._dialer.describe_failures()
+            self.group.settings.first_contact.on_retry(failures, self._loop.time())
         for route in self._routes.values():
             if route.waiting or route.subscriptions:
                 self._update(route)

@@ -158,11 +158,12 @@ class Dialer:
 
     def describe_failures(self) -> str:
         """Return why each URL has no responsive link."""
-        return "; ".join(
+        failures = "; ".join(
             f"{endpoint.node.url}: {endpoint.failure or 'no response'}"
             for endpoint in self._endpoints
             if endpoint.needs_link
         )
+        return self._group.settings.first_contact.add_advice(failures)
 
     async def close(self) -> None:
         """Cancel the attempts in progress."""

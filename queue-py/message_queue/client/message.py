@@ -10,20 +10,24 @@ from typing import Any, Self
 
 import msgspec
 
+from message_queue.client import tracing
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
+from message_queue.vendor.nodekit.client.async_only import AsyncOnly
 from message_queue.vendor.nodekit.formats.json_codec import decode_exactly
 
 log = logging.getLogger(__name__)
 
 
-class Message:
+class Message(AsyncOnly):
     """A delivered message, which is leased to this client until it is settled.
 
     Use it as an asynchronous context manager. The message is acked when the block completes. If the
     block raises an exception, the message is nacked and the exception propagates. Alternatively,
     call one of `ack`, `nack` and `give_back`, once.
+
+    OpenTelemetry spans that start inside the block continue the producer's trace.
 
     If the block is canceled, or interrupted by Ctrl-C or `sys.exit`, the message returns to the
     queue without counting as a failed attempt.
@@ -31,6 +35,7 @@ class Message:
 
     def __init__(self, delivery: Delivery) -> None:
         self._delivery = delivery
+        self._detach_trace: tracing.Detach | None = None
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Message) and other._delivery is self._delivery
@@ -192,6 +197,8 @@ class Message:
 
     async def __aenter__(self) -> Self:
         self._delivery.worker = asyncio.current_task()
+        if self._detach_trace is None:
+            self._detach_trace = tracing.attach(self.headers)
         return self
 
     async def __aexit__(
@@ -201,6 +208,9 @@ class Message:
         traceback: TracebackType | None,
     ) -> None:
         self._delivery.worker = None
+        if self._detach_trace is not None:
+            self._detach_trace()
+            self._detach_trace = None
         # A child that was forked inside the block leaves the message to its parent.
         if self.settled or self._delivery.session.is_inherited:
             return

@@ -29,6 +29,7 @@ from message_queue.vendor.nodekit.client.arguments import (
     merge_milliseconds,
     read_timeout,
 )
+from message_queue.vendor.nodekit.client.async_only import AsyncOnly
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.client.errors import NodeError
 from message_queue.vendor.nodekit.client.failover import limits_for
@@ -67,7 +68,7 @@ class Published:
     duplicate: bool | None
 
 
-class QueueClient:
+class QueueClient(AsyncOnly):
     """An asyncio client for the message queue.
 
     The client connects on first use, sends each request to the queue's owner if that node is among

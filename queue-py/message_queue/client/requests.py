@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from msgspec import Raw
 
+from message_queue.client import tracing
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
 from message_queue.vendor.nodekit.formats.json_codec import to_json
 
@@ -63,8 +64,8 @@ def message_options(
 ) -> dict[str, Any]:
     """Return the request fields for the options of a message that differ from their defaults."""
     fields: dict[str, Any] = {}
-    if headers is not None:
-        fields["headers"] = encode_mapping(headers, "headers")
+    if (all_headers := tracing.inject(headers)) is not None:
+        fields["headers"] = encode_mapping(all_headers, "headers")
     # Omit only the integer 0. Values such as False and 0.0 must be validated.
     if delay is not None or delay_ms or type(delay_ms) is not int:
         fields["delay_ms"] = merge_milliseconds("delay", delay, delay_ms, 0)

@@ -13,10 +13,11 @@ from secure_store.client.models import NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import Session
 from secure_store.vendor.nodekit.client.arguments import Duration, to_milliseconds
+from secure_store.vendor.nodekit.client.redaction import Redacted
 from secure_store.vendor.nodekit.formats.json_codec import to_json
 
 
-class NewSecretId(msgspec.Struct, frozen=True):
+class NewSecretId(Redacted, msgspec.Struct, frozen=True):
     """The credentials with which a machine can log in.
 
     Attributes:
@@ -33,8 +34,7 @@ class NewSecretId(msgspec.Struct, frozen=True):
     expires_ms: int | None = None
     uses_left: int | None = None
 
-    def __repr__(self) -> str:
-        return f"NewSecretId(accessor={self.accessor!r})"
+    _secret_fields = ("role_id", "secret_id")
 
 
 class CredentialMethods(ABC):

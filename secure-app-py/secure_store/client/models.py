@@ -6,12 +6,14 @@ from typing import Any
 
 import msgspec
 
+from secure_store.vendor.nodekit.client.redaction import Redacted
 
-class Entry(msgspec.Struct, frozen=True):
+
+class Entry(Redacted, msgspec.Struct, frozen=True):
     """A value read from the store.
 
     Attributes:
-        value: The decoded JSON value.
+        value: The decoded JSON value. `repr` omits it.
         version: The version number of the value.
         stale: True if the primary was unavailable, so that a newer version may exist.
     """
@@ -33,7 +35,7 @@ class Written(msgspec.Struct, frozen=True):
     degraded: bool
 
 
-class Change(msgspec.Struct, frozen=True):
+class Change(Redacted, msgspec.Struct, frozen=True):
     """An event from `SecureClient.watch`.
 
     Attributes:
@@ -41,7 +43,7 @@ class Change(msgspec.Struct, frozen=True):
             were missed, so read the keys that you depend on again.
         key: The key that changed.
         version: The affected version.
-        value: The new value, for `set`.
+        value: The new value, for `set`. `repr` omits it.
         id: The position to pass as `last_id` to resume. Only a write's last event has one.
     """
 
@@ -52,7 +54,7 @@ class Change(msgspec.Struct, frozen=True):
     id: str = ""
 
 
-class NewToken(msgspec.Struct, frozen=True):
+class NewToken(Redacted, msgspec.Struct, frozen=True):
     """A newly created token.
 
     Attributes:
@@ -67,8 +69,7 @@ class NewToken(msgspec.Struct, frozen=True):
     expires_ms: int | None = None
     undefined_roles: tuple[str, ...] = ()
 
-    def __repr__(self) -> str:
-        return f"NewToken(accessor={self.accessor!r})"
+    _secret_fields = ("token",)
 
 
 class Adopted(msgspec.Struct, frozen=True):

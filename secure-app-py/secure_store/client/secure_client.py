@@ -25,6 +25,7 @@ from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Se
 from secure_store.client.trust import ContextCache, Trust, trust_from_environment
 from secure_store.vendor.nodekit.client import arguments
 from secure_store.vendor.nodekit.client.arguments import Duration, Tls, Urls, merge_milliseconds
+from secure_store.vendor.nodekit.client.async_only import AsyncOnly
 from secure_store.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from secure_store.vendor.nodekit.client.credentials import Token
 from secure_store.vendor.nodekit.client.messages import build_target
@@ -39,7 +40,7 @@ Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a 
 Versions = list[int]
 
 
-class SecureClient(CredentialMethods):
+class SecureClient(CredentialMethods, AsyncOnly):
     """An asyncio client for a pair of secure store nodes.
 
     The client finds the primary and follows it after a failover. If it cannot reach the primary, it

@@ -14,10 +14,11 @@ from lock_manager.client.locks import Lock
 from lock_manager.client.protocol import Holder, LockProtocol
 from lock_manager.client.session import Session
 from lock_manager.vendor.nodekit.client import forking
+from lock_manager.vendor.nodekit.client.async_only import AsyncOnly
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 
 
-class LockClient(BaseClient[Lock]):
+class LockClient(BaseClient[Lock], AsyncOnly):
     """An asyncio client for a lock manager cluster.
 
     Open the client with `async with`. It can be used from any event loop in the process, including

@@ -31,6 +31,7 @@ from lock_manager.client.session import Claim, Session
 from lock_manager.client.specs import LockSpec
 from lock_manager.client.statements import PairedExit, Statement, take_statement
 from lock_manager.vendor.nodekit.client.arguments import Duration
+from lock_manager.vendor.nodekit.client.async_only import AsyncOnly
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -77,7 +78,7 @@ def _start_release(hold: _TaskHold) -> _Release:
     return release
 
 
-class Lock:
+class Lock(AsyncOnly):
     """A distributed lock with the interface of `asyncio.Lock`. `LockClient.lock` creates it.
 
     Use it in an `async with` statement, as a decorator, or through `acquire` and `release`. It may
