@@ -23,6 +23,12 @@ def test_translation_has_the_same_commands() -> None:
     assert shell_lines("LEARN.id.md") == shell_lines("LEARN.md")
 
 
+def test_tour_uses_only_stories_and_lessons() -> None:
+    """Other scenarios are written as tests, and have no captions for students."""
+    programs = {line.split()[2] for line in shell_lines("LEARN.md") if line.startswith(".venv/")}
+    assert programs == {"testkit.story", "testkit.lessons"}
+
+
 def documented_commands() -> list[str]:
     """Return the distinct commands. The exercises are slow, so another module runs them."""
     commands = [line for page in ("LEARN.md", "docs/classroom.md") for line in shell_lines(page)]
