@@ -1,4 +1,4 @@
-# Tests for `promtool test rules`. Each lists the alerts that fire after two minutes, except NodeDown.
+# Tests for `promtool test rules`. Every alert must fire in at least one of them.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
@@ -97,6 +97,7 @@ tests:
         eval_time: 2m
         exp_samples:
           - {labels: '{alertname="MessageQueueQuorumLost"}', value: 1}
+          - {labels: '{alertname="NoNodeReady"}', value: 1}
           - {labels: '{alertname="NodeNotReady"}', value: 1}
   - name: one cache node is partitioned
     interval: 15s
@@ -167,3 +168,183 @@ tests:
         exp_samples:
           - {labels: '{alertname="DiskDamageFound"}', value: 1}
           - {labels: '{alertname="DiskSlowOrFull"}', value: 1}
+  - name: resources run low on one node
+    interval: 1m
+    input_series:
+      - {series: 'service_disk_free_bytes{job="lock-manager", instance="a"}', values: 9x9}
+      - {series: 'service_disk_size_bytes{job="lock-manager", instance="a"}', values: 100x9}
+      - {series: 'service_disk_free_bytes{job="lock-manager", instance="b"}', values: 11x9}
+      - {series: 'service_disk_size_bytes{job="lock-manager", instance="b"}', values: 100x9}
+      - {series: 'process_open_fds{job="lock-manager", instance="a"}', values: 600x9}
+      - {series: 'process_max_fds{job="lock-manager", instance="a"}', values: 1024x9}
+      - {series: 'process_open_fds{job="lock-manager", instance="b"}', values: 400x9}
+      - {series: 'process_max_fds{job="lock-manager", instance="b"}', values: 1024x9}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="DiskSpaceLow", instance="a"}', value: 1}
+          - {labels: '{alertname="FileDescriptorsLow", instance="a"}', value: 1}
+  - name: certificates expire in 1, 13 and 15 days
+    interval: 1m
+    input_series:
+      - {series: 'service_certificate_expiry_timestamp_seconds{job="mesi-cache", instance="a", certificate="own"}', values: 86400x2}
+      - {series: 'service_certificate_expiry_timestamp_seconds{job="mesi-cache", instance="b", certificate="own"}', values: 1123200x2}
+      - {series: 'service_certificate_expiry_timestamp_seconds{job="mesi-cache", instance="c", certificate="own"}', values: 1296000x2}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="CertificateExpiresSoon", instance="a"}', value: 1}
+          - {labels: '{alertname="CertificateExpiryImminent", instance="a"}', value: 1}
+          - {labels: '{alertname="CertificateExpiresSoon", instance="b"}', value: 1}
+  - name: one node restarts repeatedly, and another once
+    interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{job="message-queue", instance="a"}', values: 0+60x5}
+      - {series: 'process_start_time_seconds{job="message-queue", instance="b"}', values: 0 60x4}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="NodeRestarting", instance="a"}', value: 1}
+  - name: the processes of other jobs are ignored
+    interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{job="other", instance="a"}', values: 0+60x9}
+      - {series: 'process_open_fds{job="other", instance="a"}', values: 999x9}
+      - {series: 'process_max_fds{job="other", instance="a"}', values: 1024x9}
+      - {series: 'up{job="other", instance="b"}', values: 0x9}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+  - name: an upgrade, a repair and a warning do not end
+    interval: 1m
+    input_series:
+      - {series: 'service_build_info{job="lock-manager", instance="a", version="1"}', values: 1x70}
+      - {series: 'service_build_info{job="lock-manager", instance="b", version="2"}', values: 1x70}
+      - {series: 'service_node_warnings{job="lock-manager", instance="a"}', values: 1x70}
+      - {series: 'service_node_warnings{job="lock-manager", instance="b"}', values: 0x70}
+      - {series: 'lock_repairing{job="lock-manager", instance="b"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="VersionsDiffer"}', value: 1}
+          - {labels: '{alertname="NodeWarning", instance="a"}', value: 1}
+          - {labels: '{alertname="RepairUnfinished", instance="b"}', value: 1}
+  - name: commits are slow and leaders change, until the cluster is idle
+    interval: 1m
+    input_series:
+      - {series: 'lock_duration_seconds_bucket{job="lock-manager", instance="a", of="commit", le="0.25"}', values: 0+90x10 900x20}
+      - {series: 'lock_duration_seconds_bucket{job="lock-manager", instance="a", of="commit", le="0.5"}', values: 0+100x10 1000x20}
+      - {series: 'lock_duration_seconds_bucket{job="lock-manager", instance="a", of="commit", le="+Inf"}', values: 0+100x10 1000x20}
+      - {series: 'lock_elections_won_total{job="lock-manager", instance="a"}', values: 0+1x10 10x20}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="LockManagerSlowCommits"}', value: 1}
+          - {labels: '{alertname="LockManagerLeaderChanges"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+  - name: the queue has errors, dead letters and damaged records
+    interval: 1m
+    input_series:
+      - {series: 'queue_requests_total{job="message-queue", instance="a"}', values: 0+100x9}
+      - {series: 'queue_errors_total{job="message-queue", instance="a"}', values: 0+10x9}
+      - {series: 'queue_requests_total{job="message-queue", instance="b"}', values: 0+100x9}
+      - {series: 'queue_errors_total{job="message-queue", instance="b"}', values: 0+1x9}
+      - {series: 'queue_messages_dead_lettered_total{job="message-queue", instance="a"}', values: 0x4 1x4}
+      - {series: 'queue_damaged_records_total{job="message-queue", instance="b"}', values: 0x4 1x4}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueErrors", instance="a"}', value: 1}
+          - {labels: '{alertname="MessageQueueDeadLetters"}', value: 1}
+          - {labels: '{alertname="MessageQueueDamage", instance="b"}', value: 1}
+  - name: the cache loses a peer, its backups and its backing store
+    interval: 1m
+    input_series:
+      - {series: 'mesi_cache_backups_in_sync{job="mesi-cache", instance="a"}', values: 1 0x15}
+      - {series: 'mesi_cache_peers_connected{job="mesi-cache", instance="a"}', values: 2 1x15}
+      - {series: 'mesi_cache_store_failures_total{job="mesi-cache", instance="a"}', values: 0+1x15}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="CacheBackupsOutOfSync"}', value: 1}
+          - {labels: '{alertname="CachePeersAway", instance="a"}', value: 1}
+          - {labels: '{alertname="CacheStoreFails", instance="a"}', value: 1}
+  - name: the cache keeps no backups
+    interval: 1m
+    input_series:
+      - {series: 'mesi_cache_backups_in_sync{job="mesi-cache", instance="a"}', values: 0x15}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+  - name: the nodes of the store are partitioned
+    interval: 1m
+    input_series:
+      - {series: 'secure_store_is_primary{job="secure-store", instance="a"}', values: 1x9}
+      - {series: 'secure_store_is_primary{job="secure-store", instance="b"}', values: 0x9}
+      - {series: 'secure_store_link_up{job="secure-store", instance="a"}', values: 1x2 0x6}
+      - {series: 'secure_store_link_up{job="secure-store", instance="b"}', values: 1x2 0x6}
+      - {series: 'secure_store_degraded{job="secure-store", instance="a"}', values: 0x2 1x6}
+      - {series: 'secure_store_failover_ready{job="secure-store", instance="a"}', values: 1x2 0x6}
+      - {series: 'secure_store_writes_unknown_total{job="secure-store", instance="a"}', values: 0x2 1x6}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SecureStoreDegraded"}', value: 1}
+          - {labels: '{alertname="SecureStoreReplicaDisconnected", instance="b"}', value: 1}
+          - {labels: '{alertname="SecureStoreCannotFailOver"}', value: 1}
+          - {labels: '{alertname="SecureStoreWritesUnknown", instance="a"}', value: 1}
+  - name: the primary cannot serve without its replica
+    interval: 1m
+    input_series:
+      - {series: 'up{job="secure-store", instance="a"}', values: 1x3}
+      - {series: 'up{job="secure-store", instance="b"}', values: 0x3}
+      - {series: 'secure_store_is_primary{job="secure-store", instance="a"}', values: 1x3}
+      - {series: 'service_node_ready{job="secure-store", instance="a"}', values: 0x3}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="NodeDown", instance="b"}', value: 1}
+          - {labels: '{alertname="NodeNotReady", instance="a"}', value: 1}
+          - {labels: '{alertname="NoNodeReady"}', value: 1}
+  - name: the store rejects requests
+    interval: 1m
+    input_series:
+      - {series: 'secure_store_audit_refusals_total{job="secure-store", instance="a"}', values: 0+1x15}
+      - {series: 'secure_store_damaged_reads_total{job="secure-store", instance="a"}', values: 0 1x14}
+      - {series: 'secure_store_unauthenticated_total{job="secure-store", instance="a"}', values: 0+120x15}
+      - {series: 'secure_store_unauthenticated_total{job="secure-store", instance="b"}', values: 0+30x15}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="SecureStoreAuditRefusals", instance="a"}', value: 1}
+          - {labels: '{alertname="SecureStoreDamage", instance="a"}', value: 1}
+          - {labels: '{alertname="SecureStoreGuessing", instance="a"}', value: 1}

@@ -5,7 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from mesi_cache.core.counters import Counters
-from mesi_cache.vendor.nodekit.observability.metrics import Latency, format_prometheus
+from mesi_cache.vendor.nodekit.observability.metrics import (
+    Latency,
+    format_histograms,
+    format_prometheus,
+)
 
 _GAUGES = frozenset(
     {
@@ -49,8 +53,14 @@ class Metrics:
 
     def latencies(self) -> dict[str, dict[str, float]]:
         """Return the latency percentiles of hits, misses and writes."""
-        kinds = (("hit", self.hit_ms), ("miss", self.miss_ms), ("write", self.write_ms))
-        return {name: latency.percentiles() for name, latency in kinds}
+        return {name: latency.percentiles() for name, latency in self._by_kind().items()}
+
+    def histograms(self) -> bytes:
+        """Return the latency histograms in the Prometheus text format."""
+        return format_histograms("mesi_cache", self._by_kind())
+
+    def _by_kind(self) -> dict[str, Latency]:
+        return {"hit": self.hit_ms, "miss": self.miss_ms, "write": self.write_ms}
 
 
 def as_json(

@@ -14,6 +14,7 @@ from mesi_cache import config
 from mesi_cache.node.member import Member, MemberResources, open_member
 from mesi_cache.vendor.nodekit.config.reloading import accept_reload_signal
 from mesi_cache.vendor.nodekit.observability import logs
+from mesi_cache.vendor.nodekit.observability.health_log import HealthLog
 from mesi_cache.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
@@ -30,7 +31,9 @@ def run(argv: Sequence[str]) -> int:
     """Parse `argv`, open the node's resources and serve. Return the exit status."""
     node_config = config.read(argv)
     accept_reload_signal(node_config)
-    logs.configure(node_config.node_id, node_config.log_format, node_config.log_level)
+    logs.configure(
+        node_config.node_id, node_config.log_format, node_config.log_level, service="mesi-cache"
+    )
     config.warn(node_config)
     max_connections = process.raise_descriptor_limit()
     resources = open_member(node_config)
@@ -53,13 +56,15 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
         resources, halt, max_connections=max_connections, offload_parsing=True
     )
     process.tune_garbage_collector()
+    health_log = HealthLog(member.node.not_ready_reason, member.node.warnings)
     await stop.wait()
+    health_log.stop()
     if member.node.has_refused:
         return 2
     if halted.is_set():
-        log.error("halted after a fatal error")
+        log.error("halted after a fatal error", extra={"event": "halted"})
         return 1
-    log.info("stopping")
+    log.info("stopping", extra={"event": "stopping"})
     await member.stop(LINGER_S)
-    log.info("stopped")
+    log.info("stopped", extra={"event": "stopped"})
     return 0

@@ -284,6 +284,9 @@ def test_alerts_and_dashboard_use_exported_metrics(cluster_env: Mapping[str, str
     subscription_url = f"{cluster_env['MESSAGE_QUEUE_URL']}/topics/watched/subscriptions/watched"
     urllib.request.urlopen(urllib.request.Request(subscription_url, method="PUT")).close()  # noqa: S310
     exported = {"up"}  # Prometheus adds this metric itself.
+    exported.add(
+        "secure_store_failover_ready"
+    )  # It needs a witness. See test_witness_scenarios.py.
     for name in NODE_COUNTS:
         url = cluster_env[f"{name.replace('-', '_').upper()}_URL"].partition(",")[0]
         request = urllib.request.Request(  # noqa: S310 - a local node
@@ -302,7 +305,9 @@ def test_alerts_and_dashboard_use_exported_metrics(cluster_env: Mapping[str, str
         expressions += [target["expr"] for target in panel.get("targets", ())]
     assert len(expressions) >= 40
     for expression in expressions:
-        names = re.findall(r"\b(?:lock|queue|mesi_cache|secure_store)_\w+", expression)
+        names = re.findall(
+            r"\b(?:lock|queue|mesi_cache|secure_store|service|process)_\w+", expression
+        )
         labels = re.findall(r"\w+=\"[^\"]*\"", expression)
         assert names or "up{" in expression
         assert {*names, *labels} <= exported, expression

@@ -25,6 +25,7 @@ import click
 import msgspec
 
 from ..client import admin_client, arguments
+from ..client.arguments import Tls
 from ..client.credentials import CaFile, Token, follow_token_file
 from ..formats import encoding
 from ..system import process
@@ -317,15 +318,24 @@ def _add_status(group: Program) -> None:
     @url_option(group)
     @as_json
     def _status(url: tuple[str, ...], as_json: bool) -> None:
-        """Show whether each node is ready and, if not, the reason. Exit with 0 if all are ready."""
+        """Show whether each node is ready, and its problems. Exit with 0 if all are ready."""
+        report_status(url, as_json=as_json)
 
-        async def query_nodes() -> list[str | None]:
-            return await asyncio.gather(*map(admin_client.not_ready_reason, url))
 
-        reasons = run_or_exit(query_nodes())
-        rows = [
-            {"url": node_url, "ready": reason is None, "reason": reason}
-            for node_url, reason in zip(url, reasons, strict=True)
-        ]
-        terminal.print_table(("url", "ready", "reason"), rows, always_json=as_json)
-        sys.exit(0 if not any(reasons) else 1)
+def report_status(urls: Sequence[str], tls: Tls | None = None, *, as_json: bool) -> NoReturn:
+    """Print each node's readiness and warnings. Exit with 0 if all nodes are ready."""
+
+    async def query_nodes() -> list[admin_client.Readiness]:
+        return await asyncio.gather(*(admin_client.check_readiness(url, tls) for url in urls))
+
+    rows = []
+    for url, (reason, warnings) in zip(urls, run_or_exit(query_nodes()), strict=True):
+        row: dict[str, object] = {"url": url, "ready": reason is None, "reason": reason}
+        if not as_json:
+            problems = [reason, *(f"warning: {text}" for text in warnings if text != reason)]
+            row["reason"] = " | ".join(filter(None, problems))
+        elif warnings:
+            row["warnings"] = list(warnings)
+        rows.append(row)
+    terminal.print_table(("url", "ready", "reason"), rows, always_json=as_json)
+    sys.exit(0 if all(row["ready"] for row in rows) else 1)

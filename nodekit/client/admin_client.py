@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -23,8 +23,10 @@ from .settings import Settings, SharedUrls, load_tls
 
 __all__ = [
     "MisconfiguredError",
+    "Readiness",
     "RejectedError",
     "UnavailableError",
+    "check_readiness",
     "list_all",
     "not_ready_reason",
     "request",
@@ -125,8 +127,20 @@ async def list_all(
         await group.close()
 
 
+class Readiness(NamedTuple):
+    """A node's response to `GET /readyz`. `reason` is None if the node is ready."""
+
+    reason: str | None
+    warnings: tuple[str, ...] = ()
+
+
 async def not_ready_reason(url: str, tls: Tls | None = None) -> str | None:
-    """Return why the node at `url` cannot serve requests, or None if it is ready.
+    """Return why the node at `url` cannot serve requests, or None if it is ready."""
+    return (await check_readiness(url, tls)).reason
+
+
+async def check_readiness(url: str, tls: Tls | None = None) -> Readiness:
+    """Return whether the node at `url` can serve requests, and its warnings.
 
     Without `tls`, the certificate is not verified, because this request contains no credentials.
     """
@@ -141,13 +155,16 @@ async def not_ready_reason(url: str, tls: Tls | None = None) -> str | None:
             Request("GET", "/readyz", Safety.READ), Limits(READY_TIMEOUT_S, retry_s=0)
         )
     except NodeError as error:
-        return str(error).removeprefix(f"{group.nodes.preferred.url}: ")
+        return Readiness(str(error).removeprefix(f"{group.nodes.preferred.url}: "))
     finally:
         await group.close()
-    if response.status == 200:
-        return None
     fields = response.fields()
-    return str(fields.get("reason") or fields.get("error") or f"HTTP status {response.status}")
+    reason = str(fields.get("reason") or fields.get("error") or f"HTTP status {response.status}")
+    warnings = fields.get("warnings")
+    return Readiness(
+        None if response.status == 200 else reason,
+        tuple(map(str, warnings)) if isinstance(warnings, list) else (),
+    )
 
 
 def _create_group(urls: Sequence[str], token: Token | None, tls: Tls | None) -> NodeGroup:

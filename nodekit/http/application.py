@@ -18,6 +18,7 @@ from typing import Any, Protocol, cast
 
 from aiohttp import HttpVersion11, web
 
+from ..observability.request_log import describe_request, request_fields
 from . import json_body
 from .auth import Permission, Tokens
 from .chunking import join_chunks
@@ -169,7 +170,9 @@ class Api:
             raise  # The client has disconnected, so no response can be sent.
         except Exception:  # Last resort: log the traceback and respond with status 500.
             log.exception(
-                "unexpected error in %s %s (request %s)", request.method, request.path, request_id
+                "unexpected error in %s",
+                describe_request(request.method, request.path, request_id),
+                extra=request_fields("internal_error", request_id, request.headers),
             )
             response = self.format_error(request, internal_error())
         self.count_response(response.status)
@@ -261,10 +264,13 @@ def request_target(request: web.BaseRequest) -> str:
     return target if encoded_path is None else restore_path(target, encoded_path)
 
 
-def run_handler(handler: MaybeAsyncHandler, request: Request) -> None:
+def run_handler(handler: MaybeAsyncHandler, request: Request, *, must_start: bool = False) -> None:
     """Run a handler and turn any exception into an error response.
 
     Code that has stored a request can also call this function to resume processing it later.
+
+    A disconnect cancels the handler's coroutine, possibly before its first step. With `must_start`,
+    the coroutine first runs until it waits, so that it can handle the cancellation.
     """
     try:
         coroutine = handler(request)
@@ -273,9 +279,20 @@ def run_handler(handler: MaybeAsyncHandler, request: Request) -> None:
     else:
         if coroutine is not None:
             task = asyncio.get_running_loop().create_task(_await_handler(coroutine, request))
-            # Storing the bound method also keeps the task alive. The event loop holds only a weak
-            # reference to it.
-            request.on_disconnect = task.cancel
+            # This callback also keeps the task alive. The event loop holds only a weak reference.
+            request.on_disconnect = partial(_cancel_handler, task, coroutine, must_start)
+
+
+def _cancel_handler(
+    task: asyncio.Task[None], coroutine: Coroutine[Any, Any, None], must_start: bool
+) -> None:
+    if not task.done():
+        # Python warns about a coroutine that is neither started nor closed.
+        task.add_done_callback(lambda _: coroutine.close())
+        if must_start:
+            task.get_loop().call_soon(task.cancel)  # The task's first step is scheduled earlier.
+        else:
+            task.cancel()
 
 
 async def _await_handler(coroutine: Coroutine[Any, Any, None], request: Request) -> None:
@@ -289,8 +306,9 @@ async def _await_handler(coroutine: Coroutine[Any, Any, None], request: Request)
 
 def _respond_with_error(request: Request, exc: Exception) -> None:
     if not isinstance(exc, ApiError):
-        description = f"{request.method} {request.target} (request {request.request_id})"
-        log.error("unexpected error in %s", description, exc_info=exc)
+        description = describe_request(request.method, request.target, request.request_id)
+        fields = request_fields("internal_error", request.request_id, request.headers)
+        log.error("unexpected error in %s", description, exc_info=exc, extra=fields)
         exc = internal_error()
     request.reject(exc)
 

@@ -8,6 +8,7 @@ from typing import Any, Literal, Protocol, cast
 import msgspec
 from aiohttp import web
 
+from ..observability.common_metrics import CommonMetrics
 from ..observability.metrics import format_readiness
 from .errors import ApiError
 from .events import EventHub
@@ -93,14 +94,18 @@ def with_common_routes(
     current_warnings: Callable[[], Sequence[str]] = tuple,
     status_types: tuple[StructType, ...] = (),
     metrics_types: tuple[StructType, ...] = (),
+    common_metrics: CommonMetrics | None = None,
 ) -> tuple[Route, ...]:
     """Return a service's routes together with the common ones.
 
     The common route `/openapi.json` describes all of the returned routes. `warnings` describes
     unsafe settings, one line each. They appear in `/readyz` and on the dashboard, together with the
     result of `current_warnings`. `status_types` and `metrics_types` describe the bodies of
-    `/status` and `/metrics`.
+    `/status` and `/metrics`. `common_metrics` appear only in the Prometheus format.
     """
+
+    def all_warnings() -> list[str]:
+        return list(dict.fromkeys((*warnings, *current_warnings())))
 
     def status(request: Request) -> None:
         request.respond(encode(node.status()))
@@ -109,7 +114,7 @@ def with_common_routes(
         request.respond(b'{"status":"alive"}')
 
     def readyz(request: Request) -> None:
-        respond_with_readiness(request, node.not_ready_reason(), [*warnings, *current_warnings()])
+        respond_with_readiness(request, node.not_ready_reason(), all_warnings())
 
     def metrics(request: Request) -> None:
         output_format = request.query().get("format")
@@ -120,8 +125,10 @@ def with_common_routes(
         if output_format == "prometheus" or (
             output_format is None and prefers_text(request.headers.get("Accept"))
         ):
-            readiness = format_readiness(node.not_ready_reason() is None)
-            request.respond(node.metrics_prometheus() + readiness, content_type=PROMETHEUS)
+            body = node.metrics_prometheus() + format_readiness(node.not_ready_reason() is None)
+            if common_metrics is not None:
+                body += common_metrics.format(all_warnings())
+            request.respond(body, content_type=PROMETHEUS)
         else:
             request.respond(encode(node.metrics_json()))
 

@@ -1,4 +1,8 @@
-"""Logging to stderr, with one text line or one JSON object per record. Never log secrets."""
+"""Logging to stderr, with one text line or one JSON object per record. Never log secrets.
+
+A log call can pass any of `OPTIONAL_FIELDS` in `extra`. Only the JSON format shows them, so the
+message must be complete without them. deploy/monitoring.md lists the events.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ import msgspec
 
 LECTURE = 15  # The level for algorithm steps, between DEBUG and INFO. See explain.py.
 logging.addLevelName(LECTURE, "LECTURE")
+OPTIONAL_FIELDS = ("event", "peer", "request", "trace")
 
 # Client-supplied text must not be able to start a new log line or move the terminal's cursor.
 _CONTROL_ESCAPES = {c: f"\\x{c:02x}" for c in (*range(32), 127, *range(128, 160), 0x2028, 0x2029)}
@@ -35,18 +40,23 @@ class _TextFormatter(logging.Formatter):
 
 
 class _JsonFormatter(logging.Formatter):
-    def __init__(self, node_id: str) -> None:
+    def __init__(self, service: str, node_id: str) -> None:
         super().__init__()
+        self._service = service
         self._node_id = node_id
 
     def format(self, record: logging.LogRecord) -> str:
         line = {
             "at": _timestamp(record),
             "level": record.levelname.lower(),
+            "service": self._service,
             "node": self._node_id,
             "logger": record.name,
             "message": record.getMessage(),
         }
+        for name in OPTIONAL_FIELDS:
+            if value := getattr(record, name, None):
+                line[name] = str(value)
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return msgspec.json.encode(line).decode()
@@ -56,14 +66,14 @@ def _timestamp(record: logging.LogRecord) -> str:
     return datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
 
 
-def configure(node_id: str, log_format: str, log_level: str) -> None:
+def configure(node_id: str, log_format: str, log_level: str, *, service: str = "") -> None:
     """Send the records of all loggers to stderr in `log_format` (`text` or `json`)."""
     if sys.platform == "win32" and hasattr(sys.stderr, "reconfigure"):
         # Redirected output would otherwise use the system code page.
         sys.stderr.reconfigure(encoding="utf-8")
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
-        _JsonFormatter(node_id) if log_format == "json" else _TextFormatter(node_id)
+        _JsonFormatter(service, node_id) if log_format == "json" else _TextFormatter(node_id)
     )
     root = logging.getLogger()
     root.handlers[:] = [handler]

@@ -66,7 +66,7 @@ class ClockComparison:
                 "Synchronize the clocks, for example with NTP."
             )
             if not difference.warning:
-                log.warning("%s", warning)
+                log.warning("%s", warning, extra={"event": "clock_differs", "peer": name})
             difference.warning = warning
 
     def warnings(self, now_s: float) -> list[str]:

@@ -451,14 +451,14 @@ class PeerLinks(Generic[K, H, M]):
                 log.debug("unexpected error on the link to %s", url, exc_info=True)
             else:
                 reason, is_misconfigured = "connection lost", False
-                self._log(logging.INFO, f"link to {url} is down")
+                self._log(logging.INFO, "peer_down", url, f"link to {url} is down")
             self.missing[key] = reason
             if reason not in logged_reasons and (
                 is_misconfigured or self._loop.time() - down_since_s > STARTUP_GRACE_S
             ):
                 # Log each reason once, although attempts repeat five times per second.
                 logged_reasons.add(reason)
-                self._log(logging.WARNING, f"no link to {url}: {reason}")
+                self._log(logging.WARNING, "peer_unreachable", url, f"no link to {url}: {reason}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s * random.uniform(0.5, 1.0)):  # noqa: S311 - jitter
                     await redial_event.wait()
@@ -500,7 +500,7 @@ class PeerLinks(Generic[K, H, M]):
                 )
             self.outgoing[key] = link
             self.missing.pop(key, None)
-            self._log(logging.INFO, f"link to {url} is up")
+            self._log(logging.INFO, "peer_up", url, f"link to {url} is up")
             await self._serve(link, self.outgoing)
         finally:
             stream.close()
@@ -688,10 +688,11 @@ class PeerLinks(Generic[K, H, M]):
             f"rejected a link from {remote}: {reason}", self._loop.time()
         )
         if text is not None:
-            self._log(logging.WARNING, text)
+            self._log(logging.WARNING, "peer_rejected", remote or "", text)
 
-    def _log(self, level: int, text: str) -> None:
-        log.log(level if self._diagnose is None else logging.DEBUG, "%s", text)
+    def _log(self, level: int, event: str, peer: str, text: str) -> None:
+        fields = {"event": event, "peer": peer}
+        log.log(level if self._diagnose is None else logging.DEBUG, "%s", text, extra=fields)
 
     async def stop(self) -> None:
         """Flush the open links and close them."""

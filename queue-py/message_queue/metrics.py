@@ -9,7 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from message_queue.vendor.nodekit.observability.metrics import Latency, format_prometheus
+from message_queue.vendor.nodekit.observability.metrics import (
+    Latency,
+    format_histograms,
+    format_prometheus,
+)
 
 PREFIX = "queue"
 
@@ -95,7 +99,8 @@ class Metrics:
                 stats["queue"]: (stats["oldest_age_ms"] or 0) / 1000 for stats in queues
             },
         }
-        return format_prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS)
+        histograms = format_histograms(PREFIX, {"stored": self.stored_ms})
+        return format_prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS) + histograms
 
 
 _STATES = ("ready", "in_flight", "delayed")

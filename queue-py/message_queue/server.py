@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast, get_args
 
+from message_queue import __version__
 from message_queue.api.access import Access, ScopedEventHub
 from message_queue.api.routes import NAME, build_api
 from message_queue.api.stream import Streams
@@ -37,6 +38,8 @@ from message_queue.vendor.nodekit.http.auth import Right, Tokens
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.observability import logs
+from message_queue.vendor.nodekit.observability.common_metrics import CommonMetrics
+from message_queue.vendor.nodekit.observability.health_log import HealthLog
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy
 from message_queue.vendor.nodekit.system import process
 
@@ -58,7 +61,7 @@ def main(argv: Sequence[str]) -> int:
 
     def configure_and_run() -> int:
         config = parse(argv)
-        logs.configure(config.node_id, config.log_format, config.log_level)
+        logs.configure(config.node_id, config.log_format, config.log_level, service="message-queue")
         return run(config)
 
     return process.run_main(configure_and_run)
@@ -190,6 +193,9 @@ async def serve(
             if member["position"] != config.position
         }
 
+    def current_warnings() -> list[str]:
+        return [*node.disk.warnings(), *node.links.clock_warnings()]
+
     peer_proxy = PeerProxy(peer_urls, client_ssl)
     http_server.serve(
         build_api(
@@ -202,7 +208,14 @@ async def serve(
             peer_routes,
             peer_proxy,
             partial(SqsApi, Dispatcher(service, config.scheme, tokens)),
-            lambda: [*node.disk.warnings(), *node.links.clock_warnings()],
+            current_warnings,
+            CommonMetrics(
+                NAME,
+                config.node_id,
+                __version__,
+                [config.data_dir],
+                tls.certificate_expiry if tls else dict,
+            ),
         )
     )
     await http_server.listen(listener, tls.server if tls else None)
@@ -213,13 +226,15 @@ async def serve(
     links.start()
     node.spawn(node.membership.discover_peers(client_ssl))
     node.spawn(service.apply_declarations())
-    log.info("listening on %s://%s", config.scheme, config.addr)
+    log.info("listening on %s://%s", config.scheme, config.addr, extra={"event": "listening"})
     for warning in config.token_warnings(config.addr):
         log.warning("%s", warning)
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):
         log.warning("other nodes cannot connect to %s; set --advertise_addr", config.addr)
+    health_log = HealthLog(service.not_ready_reason, current_warnings)
     await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)
-    log.info("stopping")
+    health_log.stop()
+    log.info("stopping", extra={"event": "stopping"})
     http_server.close()
     await streams.stop()
     try:
@@ -233,5 +248,5 @@ async def serve(
     except TimeoutError:
         log.warning("shutdown timed out with requests still open")
     stop.cancel()
-    log.info("stopped")
+    log.info("stopped", extra={"event": "stopped"})
     return 1 if node.halted.done() else 0

@@ -7,7 +7,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from secure_store.vendor.nodekit.observability.metrics import Latency, format_prometheus
+from secure_store.vendor.nodekit.observability.metrics import (
+    Latency,
+    format_histograms,
+    format_prometheus,
+)
 
 PREFIX = "secure_store"
 _LABELS = {"latency_ms": ("of", "quantile")}
@@ -46,4 +50,5 @@ class Metrics:
     def as_prometheus(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
         gauges = (*self.gauges, "latency_ms")
-        return format_prometheus(PREFIX, self.as_json(), gauges=gauges, labels=_LABELS)
+        histograms = format_histograms(PREFIX, {"request": self.request_ms})
+        return format_prometheus(PREFIX, self.as_json(), gauges=gauges, labels=_LABELS) + histograms

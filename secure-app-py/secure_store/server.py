@@ -65,6 +65,7 @@ from secure_store.vault import routes as vault
 from secure_store.vendor.nodekit.config.reloading import POLL_INTERVAL_S
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.observability import logs
+from secure_store.vendor.nodekit.observability.health_log import HealthLog
 from secure_store.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.system import process
@@ -80,7 +81,7 @@ def main(argv: Sequence[str]) -> int:
 
     def configure_and_run() -> int:
         config = parse(argv)
-        logs.configure(config.node_id, config.log_format, config.log_level)
+        logs.configure(config.node_id, config.log_format, config.log_level, service="secure-store")
         with explaining_full_disk(config.data_dir):
             return run(config)
 
@@ -238,8 +239,8 @@ async def serve(
                 break
     faults = [*outcome.faults, *filter(None, [outcome.damage])]
     for fault in faults:
-        log.critical("halted: %s", fault)
-    log.info("stopped")
+        log.critical("halted: %s", fault, extra={"event": "halted"})
+    log.info("stopped", extra={"event": "stopped"})
     return 1 if faults else 0
 
 
@@ -319,7 +320,7 @@ async def run_node(
     peer_route = Route(
         "GET",
         PEER_PATH,
-        lambda context, request: links.accept(request, lambda: access.audit_request(context, 101)),
+        lambda context, request: links.accept(request, lambda: access.audit_peer_stream(context)),
         "",
         is_public=True,
         action="peer/stream",
@@ -363,9 +364,11 @@ async def run_node(
         node.start_background_tasks(conservative_clock)
         await http_server.listen(listening_socket, None, listener.accept)
         process.tune_garbage_collector()
-        log.info("listening on https://%s", config.addr)
+        log.info("listening on https://%s", config.addr, extra={"event": "listening"})
+        health_log = HealthLog(node.health.not_ready_reason, node.health.readiness_warnings)
         await outcome.wait(stop)
-        log.info("stopping")
+        health_log.stop()
+        log.info("stopping", extra={"event": "stopping"})
         listener.close()
         async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
             await node.hand_over()

@@ -154,8 +154,8 @@ class StepExecutor:
         if step.log:
             try:
                 position = self._memory.append(step.log)
-            except OSError:
-                log.exception("cannot write to the log: halting")
+            except OSError as error:
+                log.error("cannot write to the log in %s: %s", self._memory.directory, error)
                 self.halt()
                 return
         else:

@@ -133,20 +133,50 @@ class Failover:
 
         failed = {*view.failed} - {*previous.failed}
         if failed and not view.intact and failed <= {*view.running}:
-            log.info("view %d: resuming after a restart of %s", view.number, describe(failed))
+            log.info(
+                "view %d: resuming after a restart of %s",
+                view.number,
+                describe(failed),
+                extra={"event": "view_changed"},
+            )
         elif failed and not view.intact:  # No backup is left that could take over.
             missing = describe(failed - {*view.running})
-            log.warning("view %d: continuing without %s", view.number, missing)
+            log.warning(
+                "view %d: continuing without %s",
+                view.number,
+                missing,
+                extra={"event": "view_changed"},
+            )
         elif failed:
             is_planned = failed <= self._machine.replication.leaving_members()
             level = logging.INFO if is_planned else logging.WARNING
-            log.log(level, "view %d: the backups take over from %s", view.number, describe(failed))
+            log.log(
+                level,
+                "view %d: the backups take over from %s",
+                view.number,
+                describe(failed),
+                extra={"event": "view_changed"},
+            )
         elif view.successor is not None:
-            log.info("view %d: no backups are kept until the next member list", view.number)
+            log.info(
+                "view %d: no backups are kept until the next member list",
+                view.number,
+                extra={"event": "view_changed"},
+            )
         elif view.is_settled:
-            log.info("view %d: backups are in sync on %s", view.number, describe({*view.base}))
+            log.info(
+                "view %d: backups are in sync on %s",
+                view.number,
+                describe({*view.base}),
+                extra={"event": "view_changed"},
+            )
         else:
-            log.info("view %d: copying keys among %s", view.number, describe({*view.running}))
+            log.info(
+                "view %d: copying keys among %s",
+                view.number,
+                describe({*view.running}),
+                extra={"event": "view_changed"},
+            )
 
     async def _prune(self, replication: Replication, view_number: int) -> None:
         if not replication.is_current(view_number):

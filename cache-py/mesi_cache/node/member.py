@@ -40,6 +40,7 @@ from mesi_cache.vendor.nodekit.http.origins import Origins
 from mesi_cache.vendor.nodekit.http.routes import Route
 from mesi_cache.vendor.nodekit.http.server import HttpServer
 from mesi_cache.vendor.nodekit.http.static import StaticFiles
+from mesi_cache.vendor.nodekit.observability.common_metrics import CommonMetrics
 from mesi_cache.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
@@ -193,6 +194,14 @@ class Member:
                         warnings=config.token_warnings(config.addr),
                         status_types=(documented_responses.Status,),
                         metrics_types=(documented_responses.NodeMetrics,),
+                        current_warnings=node.warnings,
+                        common_metrics=CommonMetrics(
+                            SERVER_NAME,
+                            config.node_id,
+                            __version__,
+                            [config.data_dir],
+                            tls.certificate_expiry if tls else dict,
+                        ),
                     ),
                     *handlers.peer_routes(),
                     Route(
@@ -208,7 +217,9 @@ class Member:
         )
         node.start(peers, resources.data_dir)
         await server.listen(resources.listener, tls.server if tls else None)
-        log.info("node %s listening on %s", config.node_id, config.url)
+        log.info(
+            "node %s listening on %s", config.node_id, config.url, extra={"event": "listening"}
+        )
         return cls(config.url, node, peers, server, hub)
 
     @property

@@ -274,11 +274,25 @@ class MembershipChanges:
     def _log_change(self, old_members: Members, members: Members) -> None:
         names = self._machine.names
         for name in sorted({*members.names} - {*old_members.names}):
-            log.info("%s is joining (member list %d)", names.get(name, name), members.version)
+            log.info(
+                "%s is joining (member list %d)",
+                names.get(name, name),
+                members.version,
+                extra={"event": "members_changed"},
+            )
         for name in sorted({*old_members.names} - {*members.names}):
-            log.info("%s is leaving (member list %d)", names.get(name, name), members.version)
+            log.info(
+                "%s is leaving (member list %d)",
+                names.get(name, name),
+                members.version,
+                extra={"event": "members_changed"},
+            )
         if not members.previous:
-            log.info("handover complete (member list %d)", members.version)
+            log.info(
+                "handover complete (member list %d)",
+                members.version,
+                extra={"event": "members_changed"},
+            )
 
     async def _clean_up(self, members: Members) -> None:
         """Disconnect departed members and delete the keys that moved away in a change."""

@@ -236,7 +236,7 @@ class NodeDriver(ClientCalls):
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        return metrics.as_prometheus(self.metrics_json())
+        return metrics.as_prometheus(self.metrics_json()) + self._metrics.histograms()
 
     @property
     def name(self) -> str:

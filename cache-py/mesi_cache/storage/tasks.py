@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sqlite3
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -30,8 +31,12 @@ class BackgroundTasks:
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and task.exception() is not None:
-            log.error("%s failed", self._activity, exc_info=task.exception())
+        if not task.cancelled() and (error := task.exception()) is not None:
+            # A traceback indicates a bug, which a failing disk is not.
+            is_io_error = isinstance(error, OSError | sqlite3.OperationalError)
+            log.error(
+                "%s failed: %s", self._activity, error, exc_info=None if is_io_error else error
+            )
             self._halt()
 
     async def stop(self) -> None:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from lock_manager.vendor.nodekit.observability.metrics import Latency, format_prometheus
+from lock_manager.vendor.nodekit.observability.metrics import (
+    Latency,
+    format_histograms,
+    format_prometheus,
+)
 
 
 @dataclass(slots=True)
@@ -52,7 +56,8 @@ class Metrics:
     def as_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
         labels = {"latency_ms": ("of", "quantile")}
-        return format_prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels)
+        histograms = format_histograms("lock", {"commit": self.commit_ms})
+        return format_prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels) + histograms
 
 
 GAUGES = (

@@ -36,6 +36,8 @@ from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.static import StaticFiles
 from lock_manager.vendor.nodekit.observability import logs
+from lock_manager.vendor.nodekit.observability.common_metrics import CommonMetrics
+from lock_manager.vendor.nodekit.observability.health_log import HealthLog
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 from lock_manager.vendor.nodekit.system import process
@@ -65,7 +67,7 @@ def main(argv: Sequence[str]) -> int:
 def run(config: Config) -> int:
     """Bind the sockets, open the store, and serve until the node stops."""
     accept_reload_signal(config)
-    logs.configure(config.node_id, config.log_format, config.log_level)
+    logs.configure(config.node_id, config.log_format, config.log_level, service="lock-manager")
     # Open the data directory last, so that an earlier startup error leaves nothing on disk.
     with (
         process.bind(config.raft_addr, "--raft_addr") as raft_socket,
@@ -146,6 +148,13 @@ async def serve(
                 metrics_types=(NodeMetrics,),
                 warnings=config.token_warnings(config.http_addr),
                 current_warnings=node.warnings,
+                common_metrics=CommonMetrics(
+                    "lock-manager",
+                    config.node_id,
+                    __version__,
+                    [config.data_dir],
+                    tls.certificate_expiry if tls else dict,
+                ),
             ),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
@@ -159,21 +168,30 @@ async def serve(
     for server, sock in ((peer_server, raft_socket), (client_server, http_socket)):
         await server.listen(sock, tls.server if tls else None)
     process.tune_garbage_collector()
-    log.info("serving clients on %s://%s", config.scheme, config.http_addr)
+    log.info(
+        "serving clients on %s://%s", config.scheme, config.http_addr, extra={"event": "listening"}
+    )
     log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
     for warning in address_warnings(
         config, raft_socket.getsockname()[0], http_socket.getsockname()[0]
     ):
         log.warning("%s", warning)
+    health_log = HealthLog(node.not_ready_reason, node.warnings)
     stop_task = asyncio.ensure_future(stop_event.wait())
     await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
     stop_task.cancel()
+    health_log.stop()
     exit_code = 0
     if node.halted.done():
         exit_code, reason = node.halted.result()
-        log.log(logging.CRITICAL if exit_code else logging.WARNING, "halting: %s", reason)
+        log.log(
+            logging.CRITICAL if exit_code else logging.WARNING,
+            "halting: %s",
+            reason,
+            extra={"event": "halted"},
+        )
     else:
-        log.info("stopping")
+        log.info("stopping", extra={"event": "stopping"})
     try:
         async with asyncio.timeout(STOP_TIMEOUT_S):
             # After a fault, skip the steps that need a working node and store.
@@ -190,7 +208,7 @@ async def serve(
                 await store.close()
     except TimeoutError:
         log.warning("timed out waiting for open requests during shutdown")
-    log.info("stopped")
+    log.info("stopped", extra={"event": "stopped"})
     return exit_code
 
 

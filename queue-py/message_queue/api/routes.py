@@ -23,6 +23,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.origins import Origins
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.static import StaticFiles
+from message_queue.vendor.nodekit.observability.common_metrics import CommonMetrics
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy
 
 NAME = "message-queue"
@@ -39,6 +40,7 @@ def build_api(
     peers: PeerProxy | None = None,
     create_api: Callable[..., Api] = Api,
     current_warnings: Callable[[], Sequence[str]] = tuple,
+    common_metrics: CommonMetrics | None = None,
 ) -> Api:
     """Build the API that the node's HTTP server serves.
 
@@ -53,6 +55,7 @@ def build_api(
         peers: Access to the other nodes, for the dashboard's cluster-wide routes.
         create_api: `Api`, or a subclass that adds another protocol.
         current_warnings: Returns the warnings for `/readyz` that can change while the node runs.
+        common_metrics: The source of the metrics that all services share.
     """
     access = Access(tokens)
     queue_routes = route_table(Handlers(service, metrics, streams, access))
@@ -76,6 +79,7 @@ def build_api(
         current_warnings=current_warnings,
         status_types=(NodeStatus,),
         metrics_types=(NodeMetrics,),
+        common_metrics=common_metrics,
     )
     # The metrics name queues, and the routes under /admin affect all queues.
     public_routes = tuple(

@@ -278,7 +278,13 @@ class ClusterMembership:
         if state is None:
             return
         progress = self.progress() or {}
-        log.info("ring %d: %s %s", self.ring.version, state, event.detail)
+        log.info(
+            "ring %d: %s %s",
+            self.ring.version,
+            state,
+            event.detail,
+            extra={"event": "members_changed"},
+        )
         details = {("change" if key == "kind" else key): value for key, value in progress.items()}
         self._node.events.publish("ring_change", state=state, version=self.ring.version, **details)
 

@@ -628,7 +628,11 @@ class QueueNode:
         """Release the requests that depend on a silent peer or on a lost leader lease."""
         silent_peers = self.replicator.reachability.silent
         for position in sorted(silent_peers - self.silent_peers):
-            log.warning("%s has stopped responding", self.ids.get(position, position))
+            log.warning(
+                "%s has stopped responding",
+                self.ids.get(position, position),
+                extra={"event": "peer_unreachable", "peer": self.ids.get(position)},
+            )
             self._speed_up_ticks()
         self.silent_peers = silent_peers
         if silent_peers:
@@ -759,7 +763,8 @@ class QueueNode:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (failure := task.exception()) is not None:
-            log.error("a background task failed", exc_info=failure)
+            if not isinstance(failure, OSError):  # A traceback indicates a bug.
+                log.error("a background task failed", exc_info=failure)
             self._halt(f"a background task failed: {failure}")
 
     async def wait_for_change(self, timeout_s: float) -> None:
@@ -775,7 +780,7 @@ class QueueNode:
 
     def _halt(self, reason: str) -> None:
         if not self.halted.done():
-            log.critical("halting: %s", reason)
+            log.critical("halting: %s", reason, extra={"event": "halted"})
             self.halted.set_result(reason)
 
     def _on_space_changed(self, _: WriteBlockReason | None) -> None:

@@ -15,6 +15,7 @@ from message_queue.sqs.errors import SqsError, missing_parameter, to_sqs_error
 from message_queue.sqs.messages import ACCOUNT
 from message_queue.vendor.nodekit.http.auth import Permission, Token
 from message_queue.vendor.nodekit.http.request import Request
+from message_queue.vendor.nodekit.observability.request_log import request_fields
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +74,9 @@ class SqsRequest:
         except SqsError as error:
             self.reject(error)
         except Exception:
-            log.exception("unexpected error (request %s)", self.http_request.request_id)
+            request_id = self.http_request.request_id
+            fields = request_fields("internal_error", request_id, self.http_request.headers)
+            log.exception("unexpected error (request %s)", request_id, extra=fields)
             self.reject(SqsError("InternalFailure", "Internal error", 500))
 
     def queue_name(self, url: str) -> str:

@@ -18,6 +18,7 @@ from secure_store.api.service import Service
 from secure_store.core.changes import AuditInfo
 from secure_store.core.plan import OperationFailedError, UseTokenOp, Write
 from secure_store.core.policy import Verb
+from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 REALM = 'Bearer realm="secure-store"'
@@ -154,7 +155,14 @@ def check_read_from(context: RequestContext) -> None:
 
 def not_primary_error(service: Service) -> ApiError:
     """Build the 421 that directs a client to the primary."""
-    return ApiError(421, "Not the primary", primary=service.routing.primary_url())
+    routing = service.routing
+    error = ApiError(421, "Not the primary", primary=routing.primary_url())
+    if not (routing.accepts_writes() or routing.connected_primary_url()):
+        error.details["detail"] = (
+            "This node cannot reach the primary. Start the primary, or promote the replica if the "
+            "primary is lost."
+        )
+    return error
 
 
 def audit_outcome(status: int) -> str:
@@ -242,6 +250,12 @@ def build_audit_info(context: RequestContext) -> AuditInfo:
         ",".join(context.principal.roles),
         context.detail,
     )
+
+
+def audit_peer_stream(context: RequestContext) -> None:
+    """Audit a replication stream that has ended. Its sender had the peer's pinned certificate."""
+    context.principal = Principal(f"node:{context.service.routing.peer_id or 'peer'}", ())
+    audit_request(context, 101)
 
 
 def audit_disconnect(context: RequestContext) -> None:

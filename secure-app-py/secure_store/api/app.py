@@ -28,10 +28,16 @@ from secure_store.api.service import Service
 from secure_store.config import Config
 from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.http import routes
-from secure_store.vendor.nodekit.http.application import Api, make_response, request_target
+from secure_store.vendor.nodekit.http.application import (
+    Api,
+    make_response,
+    request_target,
+    run_handler,
+)
 from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
 from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.request import Request
+from secure_store.vendor.nodekit.observability.request_log import request_fields
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +100,10 @@ class SecureApi(Api):
         availability.admit(route, context)
 
     # The fast path, for ordinary requests
+
+    def dispatch(self, route: routes.Route, request: Request) -> None:
+        """Run the route's handler, which must audit the request even after an early disconnect."""
+        run_handler(cast("routes.MaybeAsyncHandler", route.handler), request, must_start=True)
 
     def _handle(self, route: Route, request: Request) -> Coroutine[Any, Any, None] | None:
         """Respond immediately if possible. Otherwise return a coroutine that responds."""
@@ -197,7 +207,8 @@ class SecureApi(Api):
         error = to_api_error(exception, self._service)
         if error is None:
             description = f"{context.action} (request {context.request_id})"
-            log.error("unexpected error in %s", description, exc_info=exception)
+            fields = request_fields("internal_error", context.request_id, context.headers)
+            log.error("unexpected error in %s", description, exc_info=exception, extra=fields)
             error = internal_error()
         return error
 

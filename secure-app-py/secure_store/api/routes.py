@@ -66,12 +66,11 @@ def healthz(context: RequestContext) -> Response:
 def readyz(context: RequestContext) -> Response:
     """Report that the node can serve requests, or raise a 503 with the reason."""
     reason = context.service.health.not_ready_reason()
+    warnings = context.service.health.readiness_warnings()
+    details = {"warnings": warnings} if warnings else {}
     if reason is not None:
-        raise health.not_ready(reason)
-    body: dict[str, object] = {"status": "ready"}
-    if warnings := context.service.health.readiness_warnings():
-        body["warnings"] = warnings
-    return json_response(body, context.read_headers())
+        raise health.not_ready(reason, **details)
+    return json_response({"status": "ready", **details}, context.read_headers())
 
 
 def metrics(context: RequestContext) -> Response:

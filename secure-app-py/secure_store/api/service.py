@@ -263,6 +263,9 @@ class Routing(Protocol):
     def primary_url(self) -> str | None:
         """Return the URL to which a replica redirects writes."""
 
+    def connected_primary_url(self) -> str:
+        """Return the URL of the primary that this node follows, or "" if the link is down."""
+
     def peer_headers(self) -> Headers:
         """Return the header with the URL at which clients reach the other node, if it is known."""
 

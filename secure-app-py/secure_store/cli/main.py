@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 
 import click
@@ -10,8 +9,7 @@ import click
 from secure_store.cli import admin, remote, run, script, secrets, transfer
 from secure_store.cli.program import client_options, exit_on_error, main
 from secure_store.cli.remote import ConnectionOptions
-from secure_store.vendor.nodekit.cli import commands, terminal
-from secure_store.vendor.nodekit.client import admin_client
+from secure_store.vendor.nodekit.cli import commands
 
 __all__ = ["main"]
 
@@ -23,28 +21,15 @@ for _command in (*secrets.COMMANDS, run.run, transfer.import_, transfer.export, 
 @commands.as_json
 @client_options
 def status(as_json: bool, connection: ConnectionOptions) -> None:
-    """Show whether each node is ready and, if not, the reason. Exit with 0 if all are ready.
+    """Show whether each node is ready, and its problems. Exit with 0 if all are ready.
 
     No token is sent. The nodes' certificates are verified only if --cert, --ca or --pin is given.
     """
     has_trust_option = connection.cert or connection.ca or connection.pin
     with exit_on_error():
         trust = remote.resolve_trust(connection) if has_trust_option else None
-
-    async def query_nodes() -> list[str | None]:
-        queries = (
-            admin_client.not_ready_reason(url, None if trust is None else trust.context())
-            for url in connection.url
-        )
-        return await asyncio.gather(*queries)
-
-    reasons = commands.run_or_exit(query_nodes())
-    rows = [
-        {"url": url, "ready": reason is None, "reason": reason}
-        for url, reason in zip(connection.url, reasons, strict=True)
-    ]
-    terminal.print_table(("url", "ready", "reason"), rows, always_json=as_json)
-    sys.exit(1 if any(reasons) else 0)
+        tls = None if trust is None else trust.context()
+    commands.report_status(connection.url, tls, as_json=as_json)
 
 
 @main.command(

@@ -30,8 +30,10 @@ export class AuditLog {
   onLines({ node, entries }) {
     this.#nodes.add(node);
     this.#permissions.onAuditEntries(entries);
-    if (this.#buffered) this.#buffered = merge(this.#buffered, entries);
-    else this.#lines = merge(this.#lines, entries);
+    // Scrapes are dropped here, because they would otherwise displace the other entries.
+    const shown = entries.filter(({ action, outcome }) => action !== "metrics" || outcome !== "allowed");
+    if (this.#buffered) this.#buffered = merge(this.#buffered, shown);
+    else this.#lines = merge(this.#lines, shown);
   }
 
   #togglePause() {
@@ -78,7 +80,7 @@ export class AuditLog {
       <section aria-labelledby="audit">
         <div class="head">
           <h2 id="audit">Audit log</h2>
-          <span class="soft">Live entries from the reachable nodes</span>
+          <span class="soft">Live entries from the reachable nodes, except successful reads of /metrics</span>
           <div class="right">
             <button aria-pressed=${this.#buffered !== null} onClick=${() => this.#togglePause()}>${this.#buffered ? `Resume (${formatNumber(this.#buffered.length)} new)` : "Pause"}</button>
             <input type="search" aria-label="Search the audit log" placeholder="User, action, key, outcome…" value=${this.#query} onInput=${(event) => this.#onSearchInput(event)} />
@@ -96,7 +98,7 @@ export class AuditLog {
               <td>${line.node}</td>
             </tr>`)}</tbody>
         </table></div>
-        ${matches.length === 0 && html`<p class="empty">${query ? `No loaded entry contains “${this.#query}”.` : "…"}</p>`}
+        ${matches.length === 0 && html`<p class="empty">${query ? `No loaded entry contains “${this.#query}”.` : this.#nodes.size ? "No recent entries." : "…"}</p>`}
         ${query && html`<p class="more">
           ${this.#searchResults?.error && html`<span class="bad" role="alert">${this.#searchResults.error}</span>${" "}`}
           ${hasOlder

@@ -30,13 +30,21 @@ PUSH_INTERVAL_S = 0.5
 PUSHES_PER_STATE = 2
 MAX_KEYS = 100  # If more keys have changed, the dashboard reloads its list.
 MAX_LINES = 100
+MAX_EARLIER_LINES = 5_000  # With a scrape every 15 s, this reaches back 20 hours.
 
 
-class _EntrySeq(msgspec.Struct):
+class _Entry(msgspec.Struct):
     seq: int
+    action: str = ""
+    outcome: str = ""
 
 
-_seq_decoder = msgspec.json.Decoder(_EntrySeq)
+_entry_decoder = msgspec.json.Decoder(_Entry)
+
+
+def _is_scrape(line: bytes) -> bool:
+    entry = _entry_decoder.decode(line)
+    return entry.action == "metrics" and entry.outcome == "allowed"
 
 
 class DashboardFeed:
@@ -133,6 +141,14 @@ class DashboardFeed:
         versions = self._reader.history(key) or ()
         return any(version.readable for version in versions[-1:])
 
+    async def _read_earlier(self, last_seq: int, count: int) -> list[msgspec.Raw]:
+        """Return the last `count` audit entries up to `last_seq` that are not scrapes."""
+        limit = min(last_seq, MAX_EARLIER_LINES)
+        if not (count and limit):
+            return []
+        lines = await self._audit_access.entries(last_seq - limit, limit)
+        return [msgspec.Raw(line) for line in lines if not _is_scrape(line)][-count:]
+
     async def _push_audit_lines(self) -> None:
         newest_seq = self._audit_access.durable_seq
         subscribers = [
@@ -148,9 +164,15 @@ class DashboardFeed:
             0, min(subscriber.line_seq for subscriber in subscribers), newest_seq - MAX_LINES
         )
         raw_lines = await self._audit_access.entries(after_seq, MAX_LINES)
-        lines = [(_seq_decoder.decode(line).seq, msgspec.Raw(line)) for line in raw_lines]
+        earlier_lines = []
+        if any(subscriber.line_seq < 0 for subscriber in subscribers):
+            # The dashboard hides scrapes, which may be all the recent entries of an idle store.
+            earlier_lines = await self._read_earlier(after_seq, sum(map(_is_scrape, raw_lines)))
+        lines = [(_entry_decoder.decode(line).seq, msgspec.Raw(line)) for line in raw_lines]
         for subscriber in subscribers:
             entries = [line for seq, line in lines if seq > subscriber.line_seq]
+            if subscriber.line_seq < 0:
+                entries = earlier_lines + entries
             # `line_seq` is -1 for a new subscriber, which has missed nothing.
             missed = 0 if subscriber.line_seq < 0 else max(0, after_seq - subscriber.line_seq)
             subscriber.send_event(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
+from secure_store import __version__
 from secure_store.config import Config
 from secure_store.core.messages import DISK_FULL, DISK_SLOW
 from secure_store.metrics import Metrics
@@ -18,6 +20,9 @@ from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.static_access import AccessFiles
+from secure_store.transport.tls import Tls
+from secure_store.vendor.nodekit.observability.common_metrics import CommonMetrics
+from secure_store.vendor.nodekit.observability.metrics import format_readiness
 
 
 class Health:
@@ -40,6 +45,8 @@ class Health:
         checkpoints: CheckpointExchange,
         access_files: AccessFiles,
         metrics: Metrics,
+        tls: Tls,
+        witness_tls: Tls | None,
         report_event: Callable[[str, str], None],
     ) -> None:
         self._config = config
@@ -53,6 +60,13 @@ class Health:
         self._checkpoints = checkpoints
         self._access_files = access_files
         self._metrics = metrics
+        self._common_metrics = CommonMetrics(
+            "secure-store",
+            config.node_id,
+            __version__,
+            [config.data_dir, *(path.parent for path in config.audit_files)],
+            partial(_certificate_expiry, tls, witness_tls),
+        )
         self._quota_monitor = quota_monitor.QuotaMonitor()
         self._failover_monitor: FailoverMonitor | None = None  # None without a witness.
         if engine.witness_link is not None:
@@ -127,7 +141,11 @@ class Health:
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
         self._update_gauges()
-        return self._metrics.as_prometheus()
+        return (
+            self._metrics.as_prometheus()
+            + format_readiness(self.not_ready_reason() is None)
+            + self._common_metrics.format(self.readiness_warnings())
+        )
 
     def _update_gauges(self) -> None:
         gauges = status.gauges(self._engine.state) | self._disk.gauges()
@@ -142,3 +160,10 @@ class Health:
         self._metrics.audit_fsyncs = self._audit.fsyncs
         self._metrics.commits = self._engine.writer.commits
         self._metrics.links = self._engine.links.opened_count
+
+
+def _certificate_expiry(tls: Tls, witness_tls: Tls | None) -> dict[str, float]:
+    expiry_s = {"own": tls.own_expiry_s, "trusted": tls.pin_expiry_s}
+    if witness_tls is not None:
+        expiry_s["witness"] = witness_tls.pin_expiry_s
+    return expiry_s

@@ -66,6 +66,7 @@ log = logging.getLogger(__name__)
 WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
 ) | {"failover", "failover_unready", "repairing", "repaired"}
+_PEER_EVENTS = frozenset({"apart", "linked", "went_alone", "failover"})
 # A renewal is a `PutToken`, and may shorten the lifetime of a cached token.
 _REVALIDATING_CHANGES = frozenset({RevokeToken, PutToken})
 
@@ -156,6 +157,8 @@ class StoreNode:
             audit=audit,
             checkpoints=self.checkpoints,
             access_files=access_files,
+            tls=tls,
+            witness_tls=witness_tls,
             metrics=self.metrics,
             report_event=self.report_event,
         )
@@ -225,9 +228,11 @@ class StoreNode:
 
     def report_event(self, event: str, details: str) -> None:
         """Report a replication event to the log, the event stream and the audit log."""
-        log.log(
-            logging.WARNING if event in WARNING_EVENTS else logging.INFO, "%s: %s", event, details
-        )
+        level = logging.WARNING if event in WARNING_EVENTS else logging.INFO
+        text, peer = details, ""
+        if event in _PEER_EVENTS and (peer := self.routing.peer_id):
+            text += f" (the other node is {peer} at {self.routing.peer_url()})"
+        log.log(level, "%s: %s", event, text, extra={"event": event, "peer": peer})
         self.events.publish("pair", what=event, details=details)
         self._audit_event(event, details)
 

@@ -61,8 +61,8 @@ def readiness_warnings(state: PairState, config: Config) -> list[str]:
     """Return the problems of the pair that do not stop this node from serving requests."""
     if state.desired.role is Role.REPLICA and state.session is None:
         return [
-            "This replica cannot reach the primary, so writes fail and reads may be stale. Start "
-            "the primary, or promote this node if the primary is lost."
+            f"This replica cannot reach the primary {state.desired.peer_id}, so writes fail and "
+            "reads may be stale. Start the primary, or promote this node if the primary is lost."
         ]
     if state.degraded:
         return ["The replica is not in step, so new writes are stored on one disk only."]

@@ -98,6 +98,8 @@ class _Contexts(NamedTuple):
     own_hosts: tuple[str, ...]
     peer_hosts: tuple[str, ...]
     file_stamp: tuple[object, ...]
+    own_expiry_s: float
+    pin_expiry_s: float
 
 
 class Tls:
@@ -132,6 +134,16 @@ class Tls:
         """The host names and IP addresses in the pinned certificates."""
         return self._contexts.peer_hosts
 
+    @property
+    def own_expiry_s(self) -> float:
+        """The Unix time at which the first certificate in this node's chain expires."""
+        return self._contexts.own_expiry_s
+
+    @property
+    def pin_expiry_s(self) -> float:
+        """The Unix time at which the first pinned certificate expires."""
+        return self._contexts.pin_expiry_s
+
     def is_peer(self, certificate: bytes | None) -> bool:
         """Return whether a DER certificate, already verified by OpenSSL, is pinned."""
         return certificate is not None and sha256(certificate).digest() in self._contexts.pins
@@ -159,13 +171,13 @@ async def reload_certificates(tls: Tls, on_reloaded: Callable[[], None] = lambda
         await asyncio.sleep(RELOAD_INTERVAL_S)
         try:
             if tls.reload_if_changed():
-                log.warning("reloaded the changed certificate files")
+                log.warning("reloaded the changed certificate files", extra={"event": "reloaded"})
                 on_reloaded()
             last_error = ""
         except ConfigError as e:
             if str(e) != last_error:
                 last_error = str(e)
-                log.error("keeping the old certificate: %s", e)
+                log.error("keeping the old certificate: %s", e, extra={"event": "reload_failed"})
 
 
 def _load(config: TlsSettings) -> _Contexts:
@@ -191,8 +203,22 @@ def _load(config: TlsSettings) -> _Contexts:
             raise ConfigError(f"--cert/--key: {config.cert} and {config.key}: {problem}")
         context.load_verify_locations(cadata=b"".join(pins.values()))
     own_hosts = certificate_hosts(config.cert)
-    peer_hosts = _alternative_names(map(x509.load_der_x509_certificate, pins.values()))
-    return _Contexts(server, client, anonymous, pins, own_hosts, peer_hosts, file_stamp)
+    pinned = [x509.load_der_x509_certificate(der) for der in pins.values()]
+    return _Contexts(
+        server,
+        client,
+        anonymous,
+        pins,
+        own_hosts,
+        _alternative_names(pinned),
+        file_stamp,
+        _earliest_expiry_s(_read_certificates(config.cert)),
+        _earliest_expiry_s(pinned),
+    )
+
+
+def _earliest_expiry_s(certificates: Iterable[x509.Certificate]) -> float:
+    return min(certificate.not_valid_after_utc for certificate in certificates).timestamp()
 
 
 def certificate_hosts(path: Path) -> tuple[str, ...]:

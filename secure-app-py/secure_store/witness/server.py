@@ -41,6 +41,7 @@ from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.invariants import InvariantViolation
 from secure_store.vendor.nodekit.observability import logs
+from secure_store.vendor.nodekit.observability.health_log import HealthLog
 from secure_store.vendor.nodekit.system import process
 from secure_store.witness.config import WitnessConfig, parse
 from secure_store.witness.record_file import load_record, save_record
@@ -106,9 +107,11 @@ class WitnessServer:
             check_witness_record(previous, record)
             save_record(self._data_dir, record)
         except InvariantViolation as e:
-            log.critical("halted: %s", e)
+            log.critical("halted: %s", e, extra={"event": "halted"})
         except OSError as e:
-            log.critical("halted: cannot write to %s: %s", self._data_dir, e)
+            log.critical(
+                "halted: cannot write to %s: %s", self._data_dir, e, extra={"event": "halted"}
+            )
         else:
             self._announce(record)
             return True
@@ -141,7 +144,7 @@ def main(argv: Sequence[str]) -> int:
 
     def configure_and_run() -> int:
         config = parse(argv)
-        logs.configure("witness", config.log_format, config.log_level)
+        logs.configure("witness", config.log_format, config.log_level, service="secure-store")
         with ExitStack() as stack:
             listening_socket = stack.enter_context(process.bind(config.addr, "--addr"))
             relay_socket = None
@@ -183,15 +186,17 @@ async def serve(
     install_sighup_handler(stop, lambda: log.info("SIGHUP: checking the certificates"))
     try:
         await http_server.listen(listening_socket, None, listener.accept)
-        log.info("listening on https://%s", config.addr)
+        log.info("listening on https://%s", config.addr, extra={"event": "listening"})
         if relay_socket is not None:
             await relay.start(relay_socket)
             log.info("relaying https://%s to the primary", config.relay_addr)
+        health_log = HealthLog(lambda: None, server.links.clock_warnings)
         await stop.wait()
+        health_log.stop()
         await relay.stop()
         await server.links.stop()
         await http_server.stop(DRAIN_TIMEOUT_S)
     finally:
         reload_task.cancel()
-    log.info("stopped")
+    log.info("stopped", extra={"event": "stopped"})
     return 1 if server.has_failed else 0

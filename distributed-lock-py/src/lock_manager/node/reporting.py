@@ -75,17 +75,17 @@ class Reporter:
             case CommitAdvanced() | EntriesAppended() | EntriesRejected():
                 self.explainer.step(text)
             case WonElection(term):
-                log.info("%s", text)
+                log.info("%s", text, extra={"event": "elected"})
                 log.info("starting heartbeats every %d ms", self._config.heartbeat_ms)
                 self._metrics.elections_won += 1
                 self._events.publish("elected", term=term, leader_id=self._config.node_id)
             case SteppedDown():
-                log.warning("%s", text)
+                log.warning("%s", text, extra={"event": "stepped_down"})
                 self._metrics.leaderships_lost += 1
             case LeaderChanged(term, leader_id):
                 name = self._directory.name(leader_id) if leader_id is not None else None
                 if text:
-                    log.info("%s", text)
+                    log.info("%s", text, extra={"event": "leader_changed", "peer": name})
                 self._events.publish("leader", term=term, leader_id=name)
             case TransferAborted(target):
                 log.warning("the leadership transfer to %s timed out", self._directory.name(target))
