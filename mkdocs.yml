@@ -111,6 +111,8 @@ nav:
           - Coming from Vault: secure-app-py/docs/coming-from-vault.md
       - Deployment:
           - deploy/README.md
+          - Monitoring: deploy/monitoring.md
+          - Runbook: deploy/runbook.md
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
           - Proxies: deploy/proxies.md

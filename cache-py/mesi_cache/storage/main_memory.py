@@ -119,6 +119,9 @@ class MainMemory:
         startup_reserve.allocate()
         if write_log is not None:
             write_log.reserve.allocate(MIN_FREE_BYTES)
+        if isinstance(self.store, FileStore):
+            # The periodic measurements begin only after the node has tried to reach its peers.
+            self.log.record_space(self.store.file.measure_space(directory))
 
         store, unsaved = self.store, self.unsaved
         if config.store_bytes is not None:

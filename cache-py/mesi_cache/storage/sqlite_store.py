@@ -559,15 +559,16 @@ class SqliteFile:
             with self._transaction():
                 self._writer.executemany("DELETE FROM retries WHERE name = ?", unwanted)
 
+    def measure_space(self, directory: Path) -> free_space.DiskSpace:
+        """Measure the space for the database and for the log's `directory`."""
+        free_bytes = min(shutil.disk_usage(path).free for path in {directory, self.path.parent})
+        return free_space.measure(self._writer, free_bytes)
+
     def reclaim_space(self, directory: Path, *, expects_growth: bool) -> free_space.DiskSpace:
-        """Return unused space to the file system, and measure that of the log's `directory` too."""
-
-        def measure() -> free_space.DiskSpace:
-            free_bytes = min(shutil.disk_usage(path).free for path in {directory, self.path.parent})
-            return free_space.measure(self._writer, free_bytes)
-
-        free_space.reclaim(self._writer, measure(), expects_growth=expects_growth)
-        return measure()
+        """Return unused space to the file system, and then call `measure_space`."""
+        space = self.measure_space(directory)
+        free_space.reclaim(self._writer, space, expects_growth=expects_growth)
+        return self.measure_space(directory)
 
     def copy_to(self, path: Path) -> None:
         """Write a copy of the database to `path`."""

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from itertools import count, product
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from cache_support.disk_faults import Dataset, readiness, view_number, writing
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.write_log import WriteLog
 from testkit.damage import sample_matrix
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -129,5 +132,40 @@ def test_deletes_free_a_disk_that_the_cache_has_filled(tmp_path: Path, size: int
             await cache.set("large", value)
         await data.check()
         assert await view_number(cluster, host) == view
+
+    simulate(tmp_path, script)
+
+
+def test_node_that_restarts_alone_reports_its_full_disk(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(3)
+        hosts[0].kill()
+        cluster.isolate(hosts[0])
+        hosts[0].fill_disk()
+        hosts[0].start()
+        for _ in range(10):
+            await asyncio.sleep(0.3)
+            assert "disk is full" in await readiness(cluster, hosts[0])
+        hosts[0].free_disk()
+        cluster.loop.net.heal()
+        await cluster.until_healthy()
+        await Dataset(cluster).write()
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(WriteLog, "append"), (Host, "on_sync")])
+def test_io_error_halts_the_node_without_a_traceback(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, owner: type, name: str
+) -> None:
+    async def script(cluster: Servers) -> None:
+        (host,) = await cluster.start(1, "--fsync=always")
+        cluster.expects_errors = True
+        with mock.patch.object(owner, name, side_effect=OSError(errno.EIO, "injected")):
+            await cluster.request(host, "/write", {"key": "a", "value": 1})
+            await asyncio.sleep(1)
+        assert host.exit_codes == [1]
+        assert "injected" in caplog.text
+        assert "Traceback" not in caplog.text
 
     simulate(tmp_path, script)

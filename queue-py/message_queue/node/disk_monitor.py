@@ -124,6 +124,8 @@ class DiskMonitor:
     def warnings(self) -> list[str]:
         """Return the warnings for `/readyz` and the dashboard."""
         warnings = [self._describe_problem()] if self.problem is not None else []
+        if self.problem is None and self._store.log.space.is_low:
+            warnings.append(f"Disk almost full: free some space for {self._store.directory}.")
         if remaining := self._metrics.partitions_repairing:
             warnings.append(
                 f"This node is repairing its data. Partitions left to copy: {remaining}. The "

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
@@ -74,6 +75,12 @@ class DiskSpace:
         self.block_reason: WriteBlockReason | None = None
         self.is_exhausted = False
         """Whether half of the margins is used up. It implies a `block_reason`."""
+        self.is_low = False
+        """Whether the space is below the largest margins that a disk of this size can have.
+
+        A restart computes the margins from the remaining space. A disk that was full can then
+        accept a few more messages, and this flag keeps the shortage visible.
+        """
         self.available_bytes = 0
         """The free space plus the reserve file, less the writes since it was measured."""
         self.segment_bytes = max_segment_bytes
@@ -115,7 +122,7 @@ class DiskSpace:
         Raises:
             OSError: The free space cannot be determined.
         """
-        free_bytes, file_bytes = await wrap(self._measure)(executor=self._executor)
+        free_bytes, file_bytes, self.is_low = await wrap(self._measure)(executor=self._executor)
         self.available_bytes = free_bytes + file_bytes - queued_bytes
         share_bytes = (self.available_bytes + log_bytes) // 16
         self._share_bytes = max(self._share_bytes, share_bytes, file_bytes)
@@ -140,11 +147,15 @@ class DiskSpace:
         elif error.errno != errno.EFBIG:  # A new segment avoids a limit on the size of one file.
             self._update(WriteBlockReason.FAILING)
 
-    def _measure(self) -> tuple[int, int]:
+    def _measure(self) -> tuple[int, int, bool]:
+        """Return the free space, the size of the reserve file, and the value of `is_low`."""
         file_bytes = 0
         with suppress(FileNotFoundError):
             file_bytes = self._path.stat().st_size
-        return segments.free_bytes(self._directory), file_bytes
+        usage = shutil.disk_usage(self._directory)
+        limit_bytes = min(self._max_reserve_bytes + self._max_segment_bytes, usage.total // 8)
+        is_low = usage.free + file_bytes < limit_bytes
+        return segments.free_bytes(self._directory), file_bytes, is_low
 
     async def _restore_reserve(self, file_bytes: int) -> bool:
         """Create the reserve file if it is missing or small. Return False if that fails."""

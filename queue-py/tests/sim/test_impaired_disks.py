@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from itertools import count
@@ -249,5 +250,27 @@ def test_purge_reports_its_result_although_the_preferred_owner_returns(
         assert (status, reply.get("messages")) == (200, 40)
         assert cluster.loop.time() - started_s > 3, "the purge must outlast the usual deadline"
         await cluster.until(cluster.is_balanced)
+
+    simulate(1, tmp_path, script)
+
+
+@pytest.mark.parametrize("is_filled_by_messages", [False, True])
+def test_restarted_node_reports_its_full_disk(tmp_path: Path, is_filled_by_messages: bool) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        cluster.expected_errors.append("Disk full")
+        follower = cluster.roles("large")[2]
+        follower.capacity_bytes = CAPACITY_BYTES
+        for _ in range(120 if is_filled_by_messages else 10):
+            await cluster.call("POST", "/produce", {"queue": "large", "body": LARGE_BODY})
+        if not is_filled_by_messages:
+            follower.fill_disk()
+        await cluster.until(lambda: follower.node and follower.node.disk.problem)
+        follower.kill()
+        follower.node = None
+        follower.start()
+        await cluster.until(lambda: follower.node)
+        for _ in range(10):
+            assert re.match("Disk (almost )?full", await cluster.warnings(follower))
+            await asyncio.sleep(0.3)
 
     simulate(1, tmp_path, script)

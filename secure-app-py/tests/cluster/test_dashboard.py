@@ -288,6 +288,21 @@ async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair)
         await expect(startup_row).to_contain_text("demo tokens on")
 
 
+async def test_scrapes_do_not_displace_audit_entries(visitor: Visitor, cluster: Pair) -> None:
+    async with cluster.client(0) as client:
+        await http_request(client, "GET", "/get?key=before/scrapes")
+        for _ in range(150):
+            await http_request(client, "GET", "/metrics")
+    page = await open_dashboard(visitor, cluster, 0, ADMIN_TOKEN)
+    log = page.get_by_role("table", name="Audit log")
+    scrapes = log.get_by_role("cell", name="metrics", exact=True)
+    await expect(log.get_by_text("before/scrapes")).to_be_visible()
+    await expect(scrapes).to_have_count(0)
+    await page.get_by_role("searchbox", name="Search the audit log").fill("metrics")
+    await page.get_by_role("button", name="Search the whole log").click()
+    await expect(scrapes.first).to_be_visible()
+
+
 async def test_key_list_is_limited_and_filtered_by_prefix(visitor: Visitor, cluster: Pair) -> None:
     for batch_start in range(0, 10_000, 125):
         ops = [

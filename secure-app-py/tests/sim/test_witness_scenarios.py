@@ -205,3 +205,22 @@ async def test_write_is_audited_if_a_snapshot_replaces_its_record(
         ("acknowledged", "unknown"),
         ("diverged", "unknown"),
     ]
+
+
+@simulated(has_witness=True)
+async def test_replica_reports_an_outage_without_failover(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    assert (await pair.get(b, "/metrics")).json["failover_ready"] == 1
+    assert "detail" not in (await pair.set(b, "key", 1)).json
+    pair.partition(b, a, pair.witness)
+    await asyncio.sleep(5)
+    reply = await pair.set(b, "key", 1)
+    assert reply.status == 421
+    assert "cannot reach" in reply.json["detail"]
+    async with await pair.open(b, "GET", "/metrics?format=prometheus") as response:
+        metrics = await response.text()
+    assert "secure_store_failover_ready 0.0" in metrics
+    for kind in ("own", "trusted", "witness"):
+        assert f'expiry_timestamp_seconds{{certificate="{kind}"}}' in metrics
+    streams = [entry for entry in pair.audit_entries(b) if entry["action"] == "peer/stream"]
+    assert streams[-1]["who"] == f"node:{(await pair.status(a))['id']}"
