@@ -119,6 +119,9 @@ class StubService:
     def primary_url(self) -> str:
         return "https://elsewhere"
 
+    def connected_primary_url(self) -> str:
+        return self.primary_url()
+
     def has_unconfirmed_writes(self) -> bool:
         return self.has_undecided_writes
 
