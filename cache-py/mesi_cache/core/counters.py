@@ -13,6 +13,9 @@ class Counters:
         "lease_waits",
         "misses",
         "reads",
+        "near_hits",
+        "near_invalidations",
+        "near_lease_waits",
         "refetches",
         "upgrades",
         "use_once",
@@ -34,4 +37,7 @@ class Counters:
         self.refetches = 0  # Pending writes that were resubmitted because the line was lost.
         # Times that this node's directory waited for an unresponsive node's lease to expire.
         self.lease_waits = 0
+        self.near_hits = 0  # Hits on this home's keys that clients have reported.
+        self.near_invalidations = 0
+        self.near_lease_waits = 0  # Like `lease_waits`, for the leases of clients.
         self.ignored = 0  # Events that have no entry in the transition tables.

@@ -14,6 +14,8 @@ from mesi_cache.core.directory.entry import DirectoryEntry
 from mesi_cache.core.directory.table import BUSY
 from mesi_cache.core.directory.table import State as EntryState
 from mesi_cache.core.machine import Machine
+from mesi_cache.core.messages import CLIENTS
+from mesi_cache.core.near.loan import LoanState
 from mesi_cache.core.records import Record
 from mesi_cache.core.sequence import epoch_of
 
@@ -47,6 +49,21 @@ def check_machine(machine: Machine) -> None:
         assert session.line_count == len(lines), f"{home}: session counts {session.line_count}"
     for entry in machine.directory.entries.values():
         _check_entry(entry)
+    _check_loans(machine)
+
+
+def _check_loans(machine: Machine) -> None:
+    lender = machine.lender
+    copy_count = sum(len(loan.holders) for loan in lender.loans.values())
+    assert copy_count == lender.copy_count, "copy_count does not match the holders"
+    for key, loan in lender.loans.items():
+        # A loan ends with its last holder.
+        assert bool(loan.holders) != (loan.state is LoanState.REQUESTED), f"{key}: {loan.state}"
+        assert all(key in session.keys for session in loan.holders.values()), f"{key}: not held"
+        if loan.holders:
+            entry = machine.directory.entries.get(key)
+            is_current = entry and CLIENTS in entry.copies and entry.record == loan.record
+            assert is_current, f"{key}: the directory does not track the value that clients hold"
 
 
 def _check_line(line: Line) -> None:

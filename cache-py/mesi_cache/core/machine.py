@@ -64,6 +64,8 @@ from mesi_cache.core.messages import (
     ToCache,
     ToHome,
 )
+from mesi_cache.core.near.lender import Lender
+from mesi_cache.core.near.messages import Borrow, Keepalive, Release, ToLender
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.core.replication.controller import NO_MAJORITY, Replication
@@ -147,6 +149,7 @@ class Machine:
             grants_from_ms,
             self._other_members(member_list),
         )
+        self.lender = Lender(settings, self.directory, self.counts)
         # Requests that arrived while this member could not act as a home, by sender and key.
         # Each is stored with the epoch of its sender.
         self._waiting_requests: dict[tuple[str, str], tuple[int, GetS | GetM]] = {}
@@ -164,7 +167,7 @@ class Machine:
 
     def _reset_replication(self, state: ViewState) -> None:
         self.replication = Replication(
-            self.settings, self.membership.members, self._incarnation, state, self.directory
+            self.settings, self.membership.members, self._incarnation, state, self.directory, self.lender
         )
         self._apply_view()
 
@@ -266,7 +269,8 @@ class Machine:
             case NoData():
                 self.cache.on_no_data(step, source, message)
             case Recall():  # `home_restarted` has already dropped the sender's old copies.
-                step.send.append((source, Recalled(source_epoch)))
+                if not self.lender.is_recalling:  # The sender may be taking over these keys.
+                    step.send.append((source, Recalled(source_epoch)))
             case Recalled():
                 self.directory.on_recalled(step, source, message)
             case _:
@@ -301,7 +305,7 @@ class Machine:
         """
         return (
             version == self.membership.members.version
-            and not self._suspensions
+            and not (self._suspensions or self.lender.is_recalling)
             and step.now_ms >= self.directory.grants_from_ms
         )
 
@@ -435,7 +439,57 @@ class Machine:
         self.epoch = self.epochs[self._me] = epoch
         self._waiting_requests.clear()
         self.directory.reset(epoch, grants_from_ms, sorted(possible_holders))
+        self.lender.reset(step)
         self.cache.reset(step, self.placement)
+
+    # --- Near caches ---
+
+    def receive_from_client(
+        self, step: Step, session_id: int, messages: Iterable[ToLender]
+    ) -> None:
+        """Handle the messages of a session that `Lender.open` has started."""
+        lender = self.lender
+        session, was_recalling = lender.sessions.get(session_id), lender.is_recalling
+        if session is None:
+            return
+        self._dismiss_clients_unless_serving(step)
+        for message in messages:
+            if isinstance(message, Release):
+                lender.on_release(step, session, message)
+            elif isinstance(message, Borrow):
+                if self.placement.home(message.key) == self._me:
+                    lender.on_borrow(step, session, message.key)
+            elif isinstance(message, Keepalive):
+                lender.on_keepalive(step, session, message, self.replication.lease_until_ms)
+            else:
+                lender.end(step, session)
+                break
+        if was_recalling:
+            self._resume_after_recall(step)
+
+    def receive_for_clients(self, step: Step, message: Message) -> None:
+        """Handle a message that the directory has sent to `CLIENTS`."""
+        self._dismiss_clients_unless_serving(step)
+        self.lender.receive(step, message)
+
+    def _dismiss_clients_unless_serving(self, step: Step) -> None:
+        """Keep the lender from starting requests while this member cannot act as a home."""
+        if not self.can_serve_as_home(step.now_ms):
+            self.lender.dismiss_all(step)
+
+    def _tick_lender(self, step: Step) -> None:
+        was_recalling = self.lender.is_recalling
+        self._dismiss_clients_unless_serving(step)
+        self.lender.tick(step)
+        if was_recalling:
+            self._resume_after_recall(step)
+
+    def _resume_after_recall(self, step: Step) -> None:
+        if not self.lender.is_recalling:
+            self.replication.advance(step)
+            self.sync_with_replication(step)
+            for home in self.placement.members:  # They ignore a member that reports no term.
+                self.cache.resend_requests(step, home)
 
     # --- Backups and failover ---
 
@@ -467,7 +521,9 @@ class Machine:
 
     def can_serve_as_home(self, now_ms: float) -> bool:
         """Return whether the directory may start requests now."""
-        return not self._suspensions and self.replication.can_serve_as_home(now_ms)
+        if self._suspensions or self.lender.is_recalling:
+            return False
+        return self.replication.can_serve_as_home(now_ms)
 
     def _on_replication_message(
         self,
@@ -517,6 +573,8 @@ class Machine:
         replication, previous = self.replication, self.replication.view
         replication.install(step, view)
         self._apply_view()
+        if view.term > previous.term or not previous.number:
+            self.lender.recall(step)
         if view.term > previous.term:
             # Peers ignore the requests that are resubmitted below until they have a heartbeat.
             replication.advance(step)
@@ -585,6 +643,8 @@ class Machine:
         if step.now_ms >= self.replication.next_tick_ms:
             self.replication.advance(step)
             self.sync_with_replication(step)
+        if step.now_ms >= self.lender.next_tick_ms():
+            self._tick_lender(step)
         self.cache.tick(step)
         self.directory.tick(step)
         # An old home may have to wait for a lease before it hands over. Give up shortly before the
@@ -603,6 +663,7 @@ class Machine:
         return min(
             self.cache.next_tick_ms(),
             self.directory.next_tick_ms(),
+            self.lender.next_tick_ms(),
             self.membership.next_tick_ms(),
             self.replication.next_tick_ms,
         )

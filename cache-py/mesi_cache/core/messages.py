@@ -26,6 +26,9 @@ from mesi_cache.core.replication.messages import (
     ReplicationMessage,
 )
 
+# The sharer that stands for all near caches in a home's directory. No member can have this name.
+CLIENTS = "(clients)"
+
 
 class GetS(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Cache to home: request a copy for reading."""

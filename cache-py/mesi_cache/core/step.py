@@ -4,6 +4,7 @@ import msgspec
 
 from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import Message, PageRequest, PageResponse, RecordRequest
+from mesi_cache.core.near.messages import ToBorrower
 from mesi_cache.core.records import LogEntry, Outcome
 from mesi_cache.core.replication.messages import CopyPage, CopyRequest
 from mesi_cache.core.replication.state import ViewState
@@ -65,7 +66,8 @@ class Step:
     1. `log`: Append these entries to the write log. None of the effects below may leave the node
        until the entries are as durable as the flags require, because a grant or a response reveals
        the write.
-    2. `send`: Send these messages. Pass those addressed to this member to `Machine.receive`.
+    2. `send`: Send these messages. Pass those addressed to this member to `Machine.receive`,
+       and those addressed to `CLIENTS` to `Machine.receive_for_clients`.
     3. `responses`: Deliver these to the waiting clients.
     4. `load`: Read these keys from main memory, and call `Machine.loaded` for each.
     5. `hand_over`: Read the requested records from main memory and send them to their new home.
@@ -77,6 +79,9 @@ class Step:
     10. `copy_out`: Read the requested pages from main memory and send them to their learners.
     11. `copy_in`: Store these pages, and call `Replication.page_stored` for each.
     12. `transitions`: Log these state changes.
+
+    `to_clients` reveals no uncommitted write, so it does not wait for the log. Its messages must be
+    sent in order, and none may be dropped without closing the session's connection.
     """
 
     __slots__ = (
@@ -95,6 +100,7 @@ class Step:
         "save_view",
         "send",
         "take_over",
+        "to_clients",
         "transitions",
     )
 
@@ -104,6 +110,8 @@ class Step:
         self.log: list[LogEntry] = []
         self.send: list[tuple[str, Message]] = []  # (recipient, message)
         self.responses: list[tuple[int, Response]] = []  # (token of the client call, response)
+        # (session ID, message). None in place of a message closes the connection.
+        self.to_clients: list[tuple[int, ToBorrower | None]] = []
         self.load: list[str] = []
         self.hand_over: list[tuple[str, RecordRequest | PageRequest]] = []
         self.take_over: list[tuple[str, PageResponse]] = []

@@ -17,7 +17,8 @@ from __future__ import annotations
 import pickle
 from dataclasses import dataclass
 
-from cache_support.replicated_cluster import LEASE_MS, MAX_WAIT_MS, Call, Event, ReplicatedCluster
+from cache_support.near_cluster import ROUTINE_LANE, NearCluster
+from cache_support.replicated_cluster import LEASE_MS, MAX_WAIT_MS, Call, Event
 from mesi_cache.core.records import Incr
 from mesi_cache.core.replication.messages import Heartbeat, LeaseGrant
 from mesi_cache.core.step import Found, Unavailable, WriteResult
@@ -33,9 +34,16 @@ CASES: dict[str, tuple[tuple[float, str, str], ...]] = {
     "failover_backup_returns": ((1, "crash", "b"), (LONG_MS, "start", "b")),
     "failover_handover": ((1, "leave", "a"), (50, "crash", "a"), (51, "start", "a")),
 }
+# In these cases, the client "x" also borrows the key, at the start and after each view change.
+CASES |= {name.replace("failover", "near"): faults for name, faults in CASES.items()}
+CASES["near_handover_with_frozen_client"] = (
+    (0.9, "pause", "x"),
+    (1, "leave", "a"),
+    *((LONG_MS, *action) for action in (("resume", "x"), ("crash", "a"), ("start", "a"))),
+)
 
 
-class _World(ReplicatedCluster):
+class _World(NearCluster):
     """A cluster with the workload of the model, and the deviations that led to its state."""
 
     def __init__(self, case: str) -> None:
@@ -45,6 +53,12 @@ class _World(ReplicatedCluster):
         self.trace: list[str] = []
         self._view_numbers: dict[str, int] = {}
         self.run_for(1)
+        if case.startswith("near"):
+            self.add_client("x")
+            self.calls.append(self.submit("c", self.key, Incr(1)))
+            self.run_until(lambda: self.calls[0].response)
+            self.borrow("x", self.key)
+            self.run_until(lambda: self.near_hits)
         self.deadline_ms = self.now_ms + MAX_WAIT_MS
         for delay_ms, action, name in CASES[case]:
             self.later(delay_ms, action, name)
@@ -54,6 +68,8 @@ class _World(ReplicatedCluster):
             if self._view_numbers.get(name) != self.view(name).number:
                 self._view_numbers[name] = self.view(name).number
                 self.calls += [self.submit(name, self.key, op) for op in (None, Incr(1), None)]
+                for client in self.borrowers:
+                    self.borrow(client, self.key)
 
     def is_finished(self) -> bool:
         return (
@@ -96,7 +112,8 @@ class _World(ReplicatedCluster):
 
 
 def _is_routine(event: Event) -> bool:
-    return isinstance(event.message, Heartbeat | LeaseGrant)
+    is_client_lease = event.lane == ROUTINE_LANE or event.action == "keep_alive"
+    return is_client_lease or isinstance(event.message, Heartbeat | LeaseGrant)
 
 
 @dataclass

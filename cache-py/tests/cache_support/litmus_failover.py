@@ -7,7 +7,8 @@ from random import Random
 from typing import Any
 
 from cache_support.litmus_simulation import InconclusiveError, LitmusTest
-from cache_support.replicated_cluster import LEASE_MS, Call, Event, ReplicatedCluster
+from cache_support.near_cluster import NearCluster
+from cache_support.replicated_cluster import LEASE_MS, Call, Event
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Found, Unavailable
 
@@ -17,10 +18,11 @@ FAULTS = (("crash", "start"), ("pause", "resume"), ("isolate", "reconnect"))
 FAULT_DURATIONS_MS = (5.0, 1.05 * LEASE_MS, 1.5 * LEASE_MS)
 
 
-class FailoverRun(ReplicatedCluster):
+class FailoverRun(NearCluster):
     """One run of one litmus test. The seed determines the delays, the fault and its time.
 
-    A client whose node fails repeats its call on the next node, with the same idempotency key.
+    A client whose node fails repeats its call on the next node, with the same idempotency key. In
+    half of the runs, each thread reads through a near cache of its own, and one of these fails too.
     """
 
     def __init__(self, test: LitmusTest, seed: int) -> None:
@@ -41,6 +43,8 @@ class FailoverRun(ReplicatedCluster):
             self.call(rng.choice(NODES), self._stored_key(key), Write(b"0"))
             for name in rng.sample(NODES, 2):  # Leave copies that could become stale.
                 self.call(name, self._stored_key(key))
+        if threads and self._seed % 4 >= 2:
+            self._add_near_caches(len(threads), [self._stored_key(key) for key in keys])
         (begin, end), victim = rng.choice(FAULTS), rng.choice(NODES)
         fault_ms, duration_ms = rng.random() * 8.0, rng.choice(FAULT_DURATIONS_MS)
         self.later(fault_ms, begin, victim)
@@ -54,6 +58,17 @@ class FailoverRun(ReplicatedCluster):
         self.continue_thread("final")
         self.run_until(self._have_threads_ended)
         return self._outcome
+
+    def _add_near_caches(self, count: int, keys: list[str]) -> None:
+        for index in range(count):
+            self.add_client(f"client{index}")
+            for key in keys:
+                self.borrow(f"client{index}", key)
+        self.run_for(100)
+        assert self.near_hits or not keys, "no client has received a copy"
+        (begin, end), victim = self._rng.choice(FAULTS), self._rng.choice([*self.borrowers])
+        self.later(self._rng.random() * 4.0, begin, victim)
+        self.later(self._rng.choice(FAULT_DURATIONS_MS), end, victim)
 
     def _stored_key(self, key: str) -> str:
         return f"{key}.{self._seed}"  # The suffix gives the key another home in each run.
@@ -78,11 +93,14 @@ class FailoverRun(ReplicatedCluster):
             write = Write(b"%d" % argument) if kind == "w" else None
             # Only a write without an idempotency key can be made by the line's owner.
             once = f"{index}.{position}" if self._seed % 2 else ""
+            client = f"client{index}"
+            has_near_cache = write is None and client in self.borrowers
             for attempt in range(2 * len(NODES)):
                 name = NODES[(index + attempt) % len(NODES)]
                 if name not in self.nodes or name in self.paused:
                     continue
-                call = self.submit(name, self._stored_key(key), write, once)
+                hit = self.read_near(client, self._stored_key(key)) if has_near_cache else None
+                call = hit or self.submit(name, self._stored_key(key), write, once)
                 yield call
                 if not isinstance(call.response, Unavailable):
                     break

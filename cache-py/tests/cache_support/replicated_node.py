@@ -18,12 +18,14 @@ from mesi_cache.core.directory.outcomes import outcome_filter
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import (
+    CLIENTS,
     Message,
     PageRequest,
     PageResponse,
     RecordRequest,
     RecordResponse,
 )
+from mesi_cache.core.near.messages import MAX_LEASE_MS, ToBorrower
 from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Record, WriteId
 from mesi_cache.core.replication.controller import Replication
 from mesi_cache.core.replication.messages import CopyPage, CopyRequest
@@ -50,6 +52,7 @@ class NodeDisk:
     records: dict[str, Record] = field(default_factory=dict)
     outcomes: list[LogEntry] = field(default_factory=list)
     received_from: tuple[str, ...] = ()
+    has_lent: bool = False
 
     def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         is_selected = outcome_filter(should_keep)
@@ -80,6 +83,7 @@ class ReplicatedNode:
         self.name, self.disk, self.now_ms, self.cluster_ms = settings.me, disk, now_ms, 0.0
         self.outbox: list[tuple[str, int, Message]] = []
         self.responses: list[tuple[int, Response]] = []
+        self.to_clients: list[tuple[int, ToBorrower | None]] = []
         self.jobs: dict[str, list[Job]] = {LOAD: [], VIEW: [], TRANSFER: [], EXPORT: []}
         self.coverage = Counter[str]()
         self._adopting_version = 0
@@ -98,6 +102,8 @@ class ReplicatedNode:
             received_from=disk.received_from,
             view_state=disk.views,
         )
+        if disk.has_lent:
+            self.machine.lender.earlier_leases_until_ms = now_ms + MAX_LEASE_MS
         self.run(self.machine.start)
 
     # --- Inputs ---
@@ -168,9 +174,10 @@ class ReplicatedNode:
             if entry.source or entry.idempotency_key:
                 self.disk.outcomes.append(entry)
         self.outbox += [
-            (to, machine.epoch, message) for to, message in step.send if to != self.name
+            (to, machine.epoch, message) for to, message in step.send if to not in (self.name, CLIENTS)
         ]
         self.responses += step.responses
+        self.to_clients += step.to_clients
         self._add_jobs(LOAD, self._load, [(key,) for key in step.load])
         self._add_jobs(EXPORT, self._hand_over, step.hand_over)
         self._add_jobs(TRANSFER, self._take_over, step.take_over)
@@ -187,6 +194,8 @@ class ReplicatedNode:
         for target, message in step.send:
             if target == self.name:
                 self.receive(self.name, machine.epoch, message)
+            elif target == CLIENTS:
+                self.run(machine.receive_for_clients, message)
 
     def _add_jobs(
         self, lane: str, function: Callable[..., None], calls: Iterable[tuple[Any, ...]]

@@ -17,6 +17,8 @@ from cache_support.failover_model import CASES as FAILOVER
 from cache_support.failover_model import explore_failover
 from cache_support.model_cases import LARGE, SMALL
 from cache_support.model_checker import explore
+from cache_support.near_model import CASES as NEAR
+from cache_support.near_model import explore_near
 
 
 def _peak_mb() -> int:
@@ -40,17 +42,19 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--deviations", type=int, default=1, help="bound for the failover cases")
     args = parser.parse_args(argv)
     cases = {**SMALL, **LARGE}
-    known = [*cases, *FAILOVER]
+    known = [*cases, *FAILOVER, *NEAR]
     names = args.names or (known if args.all else list(SMALL))
     if unknown := [name for name in names if name not in known]:
         parser.error(f"unknown case {unknown[0]!r}; choose from: {', '.join(known)}")
     for name in names:
         started = time.perf_counter()
-        result = (
-            explore_failover(name, deviations=args.deviations)
-            if name in FAILOVER
-            else explore(cases[name], max_worlds=args.worlds)
-        )
+        result: object
+        if name in FAILOVER:
+            result = explore_failover(name, deviations=args.deviations)
+        elif name in NEAR:
+            result = f"{explore_near(name)} worlds"
+        else:
+            result = explore(cases[name], max_worlds=args.worlds)
         elapsed_s = time.perf_counter() - started
         print(f"{name}: {result} in {elapsed_s:.1f} s, peak memory {_peak_mb()} MB", flush=True)
     return 0

@@ -21,6 +21,7 @@ from mesi_cache.core.directory.outcomes import RecordedOutcomes
 from mesi_cache.core.directory.table import BUSY, STABLE, TABLE, Action, Event, State
 from mesi_cache.core.directory.write_sessions import CANCELED, marker_name, session_key
 from mesi_cache.core.messages import (
+    CLIENTS,
     Fetch,
     FetchAck,
     GetM,
@@ -146,8 +147,8 @@ class Directory:
 
     def has_remote_copies(self) -> bool:
         """Return whether another member may still be serving a copy that this home granted."""
-        me = self._settings.me
-        granted = any(source != me for entry in self.entries.values() for source in entry.copies)
+        local = {self._settings.me, CLIENTS}
+        granted = any(entry.copies.keys() - local for entry in self.entries.values())
         return granted or any(self.unacked.values())
 
     def is_idle(self) -> bool:
@@ -193,7 +194,7 @@ class Directory:
 
     def _enqueue(self, step: Step, request: QueuedRequest) -> None:
         source, message = request.source, request.message
-        if request.epoch != self._epochs.get(source):
+        if request.epoch != self._epochs.get(source, 0):
             return  # The sender has restarted since it sent the request.
         if isinstance(message, GetM):
             self.applied.raise_floor(source, message.floor)
@@ -279,7 +280,9 @@ class Directory:
             # The owner may still write, so the request cannot be evaluated until it is revoked.
             return Event.READ if isinstance(message, GetS) else Event.CHANGE
         if isinstance(message, GetS):
-            return Event.READ if entry.record.value is not None else Event.READ_NONE
+            if entry.record.value is None:
+                return Event.READ_NONE
+            return Event.LEND if request.source == CLIENTS and not entry.copies else Event.READ
         request.result = evaluate(message.operation, entry.record, step.cluster_ms)
         record = request.result[1]
         if record is None:
@@ -336,14 +339,21 @@ class Directory:
         entry = self.entries.get(put.key)
         copy = entry.copies.get(source) if entry is not None else None
         # Ignore a Put for an older copy: the member's next request has overtaken it.
-        if entry is not None and copy is not None and put.sequence >= copy.sequence:
-            if entry.state in BUSY and source in entry.awaiting_ack:
-                self._mark_acknowledged(source, put.key, entry.sequence)
-                self._stop_waiting_for(step, entry, source, kept=False)
-            else:
-                self._remove_copy(step, entry, source)
-                self._discard_if_idle(entry)
+        if copy is not None and put.sequence >= copy.sequence:
+            self.release(step, source, put.key)
         step.send.append((source, PutAck(put.key, put.sequence)))
+
+    def release(self, step: Step, source: str, key: str) -> None:
+        """Remove any copy of `key` that `source` has. This also acknowledges its revocation."""
+        entry = self.entries.get(key)
+        if entry is None or source not in entry.copies:
+            return
+        if source in entry.awaiting_ack:
+            self._mark_acknowledged(source, key, entry.sequence)
+            self._stop_waiting_for(step, entry, source, kept=False)
+        else:
+            self._remove_copy(step, entry, source)
+            self._discard_if_idle(entry)
 
     def on_owner_write(self, step: Step, source: str, write: OwnerWrite) -> None:
         """Log an owner's write if its grant is current and its version is the next one."""
@@ -577,7 +587,8 @@ class Directory:
                 f"a key with an owner has no other copy, but {entry.key!r} would be granted in "
                 f"state {state} while {holder} has it in state {entry.copies[holder].state}"
             )
-        until_ms = step.now_ms + self._settings.lease_ms
+        # The lender tracks the leases of the clients, and releases their copy in time.
+        until_ms = NEVER if request.source == CLIENTS else step.now_ms + self._settings.lease_ms
         copy = Copy(
             self._next_sequence(), until_ms, request.epoch, request.message.request_id, state
         )
@@ -720,7 +731,7 @@ class Directory:
     def _remove_restarted_holders(self, step: Step, entry: DirectoryEntry) -> None:
         """Remove the copies of members that have restarted since the grant."""
         for source, copy in list(entry.copies.items()):
-            if copy.epoch != self._epochs.get(source):
+            if copy.epoch != self._epochs.get(source, 0):
                 self._remove_copy(step, entry, source)
 
     def _remove_copy(self, step: Step, entry: DirectoryEntry, source: str) -> None:

@@ -37,6 +37,7 @@ class Event(StrEnum):
     # Classifications of the current request:
     REQUEST = "request"  # Any request for a key that is not loaded.
     READ = "read"  # GetS for an existing key.
+    LEND = "lend"  # GetS from the clients for an existing key without copies. They never own one.
     READ_NONE = "read_none"  # GetS for an absent key.
     CHANGE = "change"  # GetM that takes effect, unless the requester is the only sharer.
     CHANGE_ALONE = "change_alone"  # GetM that takes effect, sent by the only sharer.
@@ -78,6 +79,7 @@ _ROWS: dict[State, dict[Event, Row]] = {
     S.BUSY_LOAD: {E.LOADED: (S.U, (A.RESUME,)), E.LOAD_FAILED: (S.N, ())},
     S.U: {
         E.READ: (S.EM, (A.GRANT_E,)),
+        E.LEND: (S.S, (A.GRANT_S,)),
         E.READ_NONE: (S.U, (A.RESPOND,)),
         E.CHANGE: (S.EM, (A.LOG, A.GRANT_M)),
         E.ERASE: (S.U, (A.LOG, A.RESPOND)),

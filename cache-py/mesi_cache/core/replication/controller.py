@@ -22,6 +22,7 @@ from mesi_cache.core.directory.controller import Directory
 from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import Relay, Replicate
+from mesi_cache.core.near.lender import Lender
 from mesi_cache.core.replication.agreement import Agreement
 from mesi_cache.core.replication.copying import KeyCopy
 from mesi_cache.core.replication.detector import FailureDetector
@@ -53,6 +54,7 @@ from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
 
 NEVER = float("inf")
+NO_TERM = -1
 COPY_RESEND_FACTOR = 3  # Reading a page takes longer than responding to other messages.
 NO_MAJORITY = "This node cannot reach a majority of the members"
 NO_HOLDER = "Both the key's home and its backup are down"
@@ -86,6 +88,7 @@ class Replication:
         incarnation: int,
         state: ViewState,
         directory: Directory,
+        lender: Lender,
     ) -> None:
         """Initialize from the stored `state`. No message is sent or handled until `start`."""
         if state.members_version != members.version:
@@ -95,6 +98,9 @@ class Replication:
         self._members = members
         self._incarnation = incarnation
         self._directory = directory
+        # The leases of clients rely on this member's lease. While the lender recalls their copies,
+        # this member therefore neither gives up that lease nor votes for those of a later term.
+        self._lender = lender
         self._peers = [name for name in members.names if name != me]
         self.view = state.view or first_view(members)
         self.placement = ViewPlacement(members, self.view)
@@ -335,7 +341,7 @@ class Replication:
         return Heartbeat(
             self._members.version,
             self.view.number,
-            self.view.term,
+            NO_TERM if self._lender.is_recalling else self.view.term,
             self._incarnation,
             now_ms,
             self._settings.copies,
@@ -532,7 +538,7 @@ class Replication:
                 not self._settings.syncs_writes and self.detector.is_fully_connected(now_ms)
             )
             self._advance_stage(step)
-        is_granting = self._may_vote()
+        is_granting = self._may_vote() and not self._lender.is_recalling
         if self._is_active:
             self._send_heartbeats(step)
         if is_granting:
@@ -571,6 +577,8 @@ class Replication:
     def _advance_stage(self, step: Step) -> None:
         view = self.view
         if not view.can_copy or not self.is_in_view or self._me not in view.homes:
+            return
+        if self._lender.is_recalling:  # No member lease limits the clients' leases from view 0.
             return
         if self._stage is CopyStage.COPYING and self.copy.is_copied(self.shipper):
             self._stage = CopyStage.COPIED

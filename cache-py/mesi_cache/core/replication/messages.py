@@ -43,7 +43,7 @@ class Heartbeat(ReplicationMessage, frozen=True):
     """Member to member: the sender's status, and a request for a member lease."""
 
     view_number: int
-    term: int
+    term: int  # Reporting a term gives up the leases of earlier ones. -1 reports no term.
     incarnation: int  # Identifies the sender's process.
     sent_ms: float  # On the sender's clock. A `LeaseGrant` echoes it.
     copies: int  # The number of copies that the sender is configured for.

@@ -12,7 +12,7 @@ if the follower is the requester.
 from collections import deque
 from collections.abc import Iterator
 
-from mesi_cache.core.messages import Grant, Message, OwnerWriteAck, Replicate
+from mesi_cache.core.messages import CLIENTS, Grant, Message, OwnerWriteAck, Replicate
 from mesi_cache.core.records import LogEntry
 from mesi_cache.core.replication.view import ViewPlacement
 from mesi_cache.core.step import Step
@@ -128,7 +128,8 @@ class LogShipper:
                 continue
             batch = self.unconfirmed[message.key]
             is_unsent = batch.index >= first_new_index
-            if is_unsent and batch.waiting == 1 and target != self._me and self.may_forward:
+            is_remote = target not in (self._me, CLIENTS)
+            if is_unsent and batch.waiting == 1 and is_remote and self.may_forward:
                 batch.forwarded.append((target, message))
             elif len(batch.held) < MAX_HELD_MESSAGES:
                 batch.held.append((target, message))
