@@ -3,8 +3,8 @@
 Example:
     CACHES = {
         "default": {
-            "BACKEND": "mesi_cache.django.EmbeddedCache",
-            "LOCATION": ["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"],
+            "BACKEND": "mesi_cache.django.ClientCache",
+            "LOCATION": ["127.0.0.1:8000", "127.0.0.1:8001", "127.0.0.1:8002"],
             "OPTIONS": {"capacity": 10_000},
         }
     }
@@ -14,6 +14,7 @@ Values are pickled and signed with `SECRET_KEY`. `SECRET_KEY_FALLBACKS` are acce
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar
 
@@ -28,6 +29,9 @@ __all__ = ["ClientCache", "EmbeddedCache"]
 
 # Django's options for backends that cull their entries. A node has `capacity` and `store_bytes`.
 _CULLING_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
+# Redis's pattern for a prefix: literal or escaped characters, and then `*`.
+_PREFIX_PATTERN = re.compile(r"((?:[^*?\[\\]|\\.)*)\*+", re.DOTALL)
+_ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 
 
 def _get_secrets() -> Secrets:
@@ -131,6 +135,43 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
         """
         return self._web_cache.clear(self.make_key(prefix, version))
 
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, *, itersize: int | None = None
+    ) -> int:
+        """Delete all keys that match a pattern with a trailing `*`, as django-redis does.
+
+        Args:
+            pattern: A prefix followed by `*`. A backslash makes the next character literal.
+            version: The version of the keys. The default is the `VERSION` setting.
+            itersize: Accepted for compatibility with django-redis, and ignored.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            ValueError: The pattern has another wildcard, or does not end with `*`.
+        """
+        match = _PREFIX_PATTERN.fullmatch(pattern)
+        if match is None:
+            raise ValueError(
+                f"delete_pattern: {pattern!r} is not supported: use a prefix followed by '*', "
+                "without '?', '[' or another '*'"
+            )
+        return self.delete_prefix(_ESCAPE.sub(r"\1", match[1]), version)
+
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return the remaining time to live of a value, as django-redis does.
+
+        Args:
+            key: The key to read.
+            version: The version of the key. The default is the `VERSION` setting.
+
+        Returns:
+            The rounded number of seconds, None if the value does not expire, or 0 if it is absent.
+        """
+        seconds = self._web_cache.ttl(self.make_and_validate_key(key, version))
+        return None if seconds is None else max(round(seconds), 1 if seconds else 0)
+
     def clear(self) -> None:
         """Delete all keys in this backend's namespace."""
         self._web_cache.clear()
@@ -166,7 +207,7 @@ class ClientCache(_Backend):
     """A backend that sends requests to a running cluster.
 
     `LOCATION` lists the nodes. `OPTIONS` takes the arguments of `mesi_cache.CacheClient`, and also
-    `namespace` and `ignore_write_errors`.
+    `namespace` and `ignore_write_errors`. With `capacity`, a hit needs no request.
     """
 
     _is_embedded = False

@@ -1,8 +1,8 @@
 """Cache backends for Flask-Caching. Install them with the `flask` extra.
 
 Example:
-    app.config["CACHE_TYPE"] = "mesi_cache.flask.EmbeddedCache"
-    app.config["CACHE_MESI_LOCATION"] = ["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"]
+    app.config["CACHE_TYPE"] = "mesi_cache.flask.ClientCache"
+    app.config["CACHE_MESI_LOCATION"] = ["127.0.0.1:8000", "127.0.0.1:8001", "127.0.0.1:8002"]
     app.config["CACHE_OPTIONS"] = {"capacity": 10_000}
     cache = flask_caching.Cache(app)
 
@@ -108,7 +108,8 @@ class ClientCache(_Backend):
     """A backend that sends requests to a running cluster.
 
     `CACHE_MESI_LOCATION` lists the nodes. `CACHE_OPTIONS` takes the arguments of
-    `mesi_cache.CacheClient`, and also `ignore_write_errors`.
+    `mesi_cache.CacheClient`, and also `ignore_write_errors`. With `capacity`, a hit needs no
+    request.
     """
 
     _is_embedded = False

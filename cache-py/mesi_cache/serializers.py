@@ -172,9 +172,9 @@ class ValueCodec:
 
 
 class LocalValueCodec(ValueCodec):
-    """The codec of an embedded node, which verifies each signed pickle only once.
+    """The codec of an embedded node or a near cache, which verifies each signed pickle only once.
 
-    Every hit on a cached line yields the same `bytes` object. Decoding its base64 and checking its
+    Every hit on a copy yields the same `bytes` object. Decoding its base64 and checking its
     signature would otherwise take most of the time of a hit.
     """
 

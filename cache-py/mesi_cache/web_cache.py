@@ -141,6 +141,11 @@ class WebCache:
         """Return whether `get` would find a value."""
         return self.get(key, _ABSENT) is not _ABSENT
 
+    def ttl(self, key: str) -> float | None:
+        """Return the seconds until `key` expires, None if it does not, or 0 if `get` would miss."""
+        entry = self._read_entry(self._to_cache_key(key))
+        return 0 if entry is None else entry.ttl
+
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of those `keys` that `get` would find."""
         by_cache_key = {self._to_cache_key(key): key for key in keys}

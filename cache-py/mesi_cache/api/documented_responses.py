@@ -336,6 +336,11 @@ class NodeMetrics(msgspec.Struct):
         use_once: Values that arrived too late to be cached. Example: 0
         refetches: Writes that were sent again because their line was lost. Example: 0
         lease_waits: Times that this node waited for an unresponsive node's lease. Example: 0
+        near_clients: The clients whose near caches have a session with this node. Example: 8
+        near_copies: The copies of this node's keys in those near caches. Example: 2400
+        near_hits: Reads that clients have served from those copies. Example: 91000
+        near_invalidations: Copies that this node has revoked from clients. Example: 310
+        near_lease_waits: Times that writes waited for an unresponsive client's lease. Example: 0
         protocol_ignored: Late or duplicate messages that were ignored. Example: 0
         peer_frames_sent: Batches of messages sent to peers. Example: 150
         peer_messages_dropped: Messages dropped because a peer was down or slow. Example: 0
@@ -375,6 +380,11 @@ class NodeMetrics(msgspec.Struct):
     use_once: int
     refetches: int
     lease_waits: int
+    near_clients: int
+    near_copies: int
+    near_hits: int
+    near_invalidations: int
+    near_lease_waits: int
     protocol_ignored: int
     peer_frames_sent: int
     peer_messages_dropped: int

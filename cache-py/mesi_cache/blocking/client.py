@@ -9,11 +9,11 @@ from typing import Any, Self
 from mesi_cache import client
 from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.blocking.memoized import ResultSource
-from mesi_cache.client.protocol import to_read_response
 from mesi_cache.core.step import Found
 from mesi_cache.memoize import circuit_breaker
 from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.operations import CacheOperations
+from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.blocking import Blocking, signature_of
 from mesi_cache.vendor.nodekit.client.settings import SharedUrls
 from mesi_cache.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
@@ -28,8 +28,7 @@ class _SocketClient(client.CacheClient):
 
     def find(self, *keys: str) -> Sequence[Found | None]:
         """Read `keys` in one request. Return None for those that are absent or unavailable."""
-        rows = run_inline(self._read_rows(keys, circuit_breaker.REQUEST_TIMEOUT_S))
-        responses = [to_read_response(rows[key]) for key in keys]
+        responses = run_inline(self._reader.read_many(keys, circuit_breaker.REQUEST_TIMEOUT_S))
         return [response if isinstance(response, Found) else None for response in responses]
 
     def shared_urls(self) -> SharedUrls:
@@ -37,21 +36,24 @@ class _SocketClient(client.CacheClient):
         return SharedUrls(self._cluster.group.settings)
 
     def disconnect(self) -> None:
-        """Close the idle connections."""
+        """Give up all copies, and close the idle connections."""
+        if self._reader.near is not None:
+            self._reader.near.release_blocking()
         run_inline(self._cluster.group.close())
 
 
 class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     """A blocking HTTP client. See `mesi_cache.CacheClient` for the arguments and methods.
 
-    Requests use plain sockets in the calling thread. Only a memoized function that has no cached
-    result starts a background thread, which renews its claim on the key.
+    Requests use plain sockets in the calling thread. A background thread is started only for the
+    copies of `capacity`, and for a memoized function that has no cached result.
     """
 
     @signature_of(client.CacheClient)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._socket_client = _SocketClient(*args, **kwargs)
-        options = kwargs | {"urls": self._socket_client.shared_urls()}
+        # The client on the background loop handles only the misses of memoized functions.
+        options = kwargs | {"urls": self._socket_client.shared_urls(), "capacity": 0}
         super().__init__(partial(client.CacheClient, **options))
         self._source = ResultSource(
             self._socket_client.find,
@@ -64,8 +66,25 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     def __enter__(self) -> Self:
         return self  # The base class would start the background thread.
 
+    def get(self, /, key: str, default: Any = None) -> Any:
+        """Read a value.
+
+        Args:
+            key: The key to read.
+            default: The value to return if the key is absent.
+
+        Returns:
+            A new copy of the value, or `default`.
+        """
+        operations = self._socket_client
+        near = operations._reader.near
+        # Running the coroutines would take longer than the rest of a hit.
+        if near is not None and (text := near.lookup_value(check_key(key))) is not None:
+            return operations._codec.decode(key, text)
+        return run_inline(operations.get(key, default))
+
     def close(self, within_s: float | None = None) -> None:
-        """Close all connections. The client reconnects if it is used again.
+        """Give up all copies and connections. The client reconnects if it is used again.
 
         Args:
             within_s: Maximum time to wait, in seconds. None waits indefinitely.

@@ -14,8 +14,9 @@ from typing import Self
 import msgspec
 
 from mesi_cache.client import protocol
-from mesi_cache.client.cluster import DELETE_MANY, READ_MANY, WRITE_MANY, Cluster
+from mesi_cache.client.cluster import DELETE_MANY, WRITE_MANY, Cluster
 from mesi_cache.client.protocol import Row, encode_json
+from mesi_cache.client.reader import Reader
 from mesi_cache.core.records import Delete, Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 from mesi_cache.errors import CacheUnavailable
@@ -27,7 +28,7 @@ from mesi_cache.operations import (
     found_or_raise,
     outcome_or_raise,
 )
-from mesi_cache.serializers import Serializer
+from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.validation import Duration, check_key
 from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_timeout
 from mesi_cache.vendor.nodekit.client.async_only import AsyncOnly
@@ -45,9 +46,9 @@ CLEAR_STEP_TIMEOUT_S = 5.0  # A node responds to one `/clear` request within thi
 class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     """An asyncio client for a running cache cluster.
 
-    The client caches nothing locally, and connects on first use. It retries a failed request on the
-    other nodes until `timeout`. A write is never applied twice. If its response is lost and the
-    cluster keeps no backups, the write is retried only if it has an idempotency key.
+    The client connects on first use. It retries a failed request on the other nodes until
+    `timeout`. A write is never applied twice. If its response is lost and the cluster keeps no
+    backups, the write is retried only if it has an idempotency key.
 
     Every method can raise `CacheUnavailable` if no node can serve the request, `Untrusted` or
     `WrongService` if the settings do not match the server, `CacheError` if the token lacks the
@@ -72,6 +73,8 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         route_to_home: Whether to send each request to the node that stores its key, even if that
             node is not in `urls`. Pass False to use only `urls`, such as a node on the same
             machine.
+        capacity: How many values to keep in this process, up to 64 MiB in total. Reading such a
+            copy needs no request, and never returns a stale value. The default of 0 keeps none.
         timeout_s: An earlier name of `timeout`.
 
     Raises:
@@ -89,6 +92,7 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         serializer: Serializer | None = None,
         miss_on_outage: bool = False,
         route_to_home: bool = True,
+        capacity: int = 0,
         timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
         super().__init__(serializer, miss_on_outage=miss_on_outage)
@@ -99,7 +103,10 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
             route_to_home=route_to_home,
         )
         self._fail_reads_after_s = MISS_AFTER_S if miss_on_outage else None
-        self._memoize_cache = _MemoizeCache(self._cluster)
+        self._reader = Reader(self._cluster, capacity)
+        if capacity:
+            self._codec = LocalValueCodec(serializer)
+        self._memoize_cache = _MemoizeCache(self._cluster, self._reader)
 
     def _create_transport(self) -> Transport:
         return AsyncioTransport()
@@ -111,7 +118,9 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. The client reconnects if it is used again."""
+        """Give up all copies and connections. The client reconnects if it is used again."""
+        if self._reader.near is not None:
+            await self._reader.near.release()
         await self._memoize_cache.memoized.stop_probing()
         await self._cluster.group.close()
 
@@ -128,7 +137,7 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
             CacheUnavailable: No node responded at all.
         """
         stored_keys = {key: check_key(key) for key in keys}
-        rows = await self._read_rows(stored_keys.values(), self._fail_reads_after_s)
+        rows = await self._reader.read_rows(stored_keys.values(), self._fail_reads_after_s)
         for key, stored_key in stored_keys.items():
             if not rows[stored_key].key:  # The whole request has failed.
                 raise CacheUnavailable(Unavailable(True, rows[stored_key].reason), key)
@@ -137,17 +146,11 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
             for key, stored_key in stored_keys.items()
         }
 
-    async def _read_rows(self, keys: Iterable[str], fail_after_s: float | None) -> dict[str, Row]:
-        items = {key: encode_json(key) for key in keys}
-        return await self._cluster.send_batch(READ_MANY, items, fail_after_s)
-
     async def _read(self, key: str) -> ReadResponse:
-        row = await self._cluster.send(key, protocol.read_request(key), self._fail_reads_after_s)
-        return protocol.to_read_response(row)
+        return await self._reader.read(key, self._fail_reads_after_s)
 
     async def _read_many(self, keys: Sequence[str]) -> Sequence[ReadResponse]:
-        rows = await self._read_rows(keys, self._fail_reads_after_s)
-        return [protocol.to_read_response(rows[key]) for key in keys]
+        return await self._reader.read_many(keys, self._fail_reads_after_s)
 
     async def _write(
         self, key: str, operation: Operation, idempotency_key: str | None
@@ -200,19 +203,20 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
 class _MemoizeCache:
     """The cache interface that `memoize` needs, over HTTP."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, reader: Reader) -> None:
         self.memoized = Shared()
         self._cluster = cluster
+        self._reader = reader
 
-    def held(self, key: str) -> None:
-        """Return None, because a client has no local copies."""
+    def held(self, key: str) -> Found | None:
+        near = self._reader.near
+        return None if near is None else near.lookup(key)
 
     def home(self, key: str) -> str:
         return self._cluster.router.home(key)
 
     async def read(self, key: str) -> Found | None:
-        row = await self._cluster.send(key, protocol.read_request(key))
-        return found_or_raise(protocol.to_read_response(row), key)
+        return found_or_raise(await self._reader.read(key), key)
 
     async def change(self, key: str, operation: Operation) -> Outcome:
         row = await self._cluster.send_write(key, *protocol.encode_write(key, operation))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+from itertools import cycle, islice
 
 import msgspec
 
@@ -18,11 +19,13 @@ from mesi_cache.vendor.nodekit.client.failover import Limits
 from mesi_cache.vendor.nodekit.client.group import NodeGroup
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
 from mesi_cache.vendor.nodekit.client.monitor import REFRESH_INTERVAL_S
+from mesi_cache.vendor.nodekit.client.nodes import Health, Node
 
 log = logging.getLogger(__name__)
 
 UNSETTLED_REFRESH_INTERVAL_S = 1.0  # Used while a member is down or has failed a request.
 AVOID_S = 1.0  # How long a home receives no requests after another node had to serve its key.
+BALANCER_ATTEMPTS = 8
 _DISCOVERY_LIMITS = Limits(timeout_s=2.0, retry_s=0.0)
 
 
@@ -70,6 +73,18 @@ class HomeRouter:
         if url in self._avoid_until_s and self._now() < self._avoid_until_s[url]:
             return None
         return url
+
+    def paths_to(self, member: str) -> list[Node]:
+        """Return the nodes to connect to, in turn, until one of them is `member`.
+
+        If the member's URL is not known, the listed URLs are repeated, because a load balancer
+        chooses another member for each connection.
+        """
+        nodes, url = self._group.nodes, self._urls.get(member)
+        if url is not None and (node := nodes.find(url)) is not None:
+            return [node]
+        listed = [node for node in nodes.configured if node.health is Health.UP]
+        return list(islice(cycle(listed), max(BALANCER_ATTEMPTS, len(listed))))
 
     def record_response(self, chosen_url: str | None, response: Response) -> None:
         """Avoid the chosen node if another one responded, and refresh the members if due."""

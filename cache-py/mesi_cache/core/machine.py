@@ -167,7 +167,12 @@ class Machine:
 
     def _reset_replication(self, state: ViewState) -> None:
         self.replication = Replication(
-            self.settings, self.membership.members, self._incarnation, state, self.directory, self.lender
+            self.settings,
+            self.membership.members,
+            self._incarnation,
+            state,
+            self.directory,
+            self.lender,
         )
         self._apply_view()
 

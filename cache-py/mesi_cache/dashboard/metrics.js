@@ -41,6 +41,29 @@ export class NodeMetrics {
           </tr></thead>
           <tbody>${this.nodes.map((node) => this.#renderRow(node))}</tbody>
         </table></div>
+      </section>
+      ${this.#renderNearCaches()}`;
+  }
+
+  /** Render the copies that each node has lent to clients, once any client has used a near cache. */
+  #renderNearCaches() {
+    const homes = this.nodes.map(({ id }) => [id, this.#history.get(id)]).filter(([, history]) => history);
+    if (!homes.some(([, history]) => history.some((sample) => sample.near_clients))) return null;
+    return html`
+      <section aria-labelledby="near">
+        <div class="head"><h2 id="near">Near caches</h2><span class="soft">Copies in the clients' processes</span></div>
+        <div class="scroll"><table aria-labelledby="near">
+          <thead><tr>
+            <th scope="col">Home</th><th scope="col" class="number">Clients</th>
+            <th scope="col" class="number">Copies</th><th scope="col" class="number">Hits/s</th>
+          </tr></thead>
+          <tbody>${homes.map(([id, history]) => {
+            const now = history.at(-1);
+            const hitRate = Math.max(0, now.near_hits - (history.at(-2) ?? now).near_hits);
+            const cells = [now.near_clients, now.near_copies, hitRate].map((value) => html`<td class="number">${formatNumber(value)}</td>`);
+            return html`<tr key=${id}><th scope="row">${id}</th>${cells}</tr>`;
+          })}</tbody>
+        </table></div>
       </section>`;
   }
 

@@ -220,6 +220,9 @@ class ClusterView:
             hit_ms=sampler.latest("hit"),
             miss_ms=sampler.latest("miss"),
             write_ms=sampler.latest("write"),
+            near_clients=len(self._machine.lender.sessions),
+            near_copies=self._machine.lender.copy_count,
+            near_hits=counts.near_hits,
         )
 
     # --- GET /copies ---

@@ -23,8 +23,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
+from mesi_cache.core.near.messages import MAX_LEASE_MS
 from mesi_cache.core.replication.state import ViewState
 from mesi_cache.node.driver import Driver
 from mesi_cache.storage.main_memory import MainMemory
@@ -51,6 +53,7 @@ class DirectoryCheck:
         self._peers = peers
         self._file = memory.replication_file
         self._incarnation = memory.epoch_file.epoch
+        self._started_ms = now_ms()
         self._tasks = BackgroundTasks("checking the data directory", driver.halt)
         self._check_lock = asyncio.Lock()  # Held during a comparison and any emptying.
         self._confirming_peers: set[str] = set()  # Peers that have recorded this start.
@@ -114,8 +117,13 @@ class DirectoryCheck:
         if record.incarnation == self._incarnation:
             self._confirming_peers.add(name)
             self._progress.set()
-        else:
-            self._tasks.spawn(self._check(name, record.incarnation))
+            return
+        leases_until_ms = self._started_ms + MAX_LEASE_MS
+        ran_elsewhere = record.incarnation > self._file.state.announced.get(name, 0)
+        if ran_elsewhere and now_ms() < leases_until_ms:
+            # Only the other directory has recorded whether that process lent copies to clients.
+            self._machine.lender.earlier_leases_until_ms = leases_until_ms
+        self._tasks.spawn(self._check(name, record.incarnation))
 
     async def _check(self, name: str, recorded: int) -> None:
         async with self._check_lock:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import Message
+from mesi_cache.core.messages import CLIENTS, Message
 from mesi_cache.core.step import Found, Response, Step, Transition, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.cluster_view import ClusterView
@@ -37,6 +37,7 @@ from mesi_cache.storage.checkpoints import SaveInputs
 from mesi_cache.storage.damage import describe_refusal
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
+from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
@@ -53,6 +54,7 @@ class StepExecutor:
 
     Attributes:
         calls: The client calls in flight, by the core's token.
+        near_connections: The connections of the clients' near caches, by session ID.
         watchers: The callers that wait for a line to change.
         is_stopping: Whether the node is shutting down or has halted. It then rejects new calls.
         is_halted: Whether a fatal error has occurred. No effect leaves the node afterward, and the
@@ -75,6 +77,7 @@ class StepExecutor:
         self._transition_log = transition_log
         self._on_halt = on_halt
         self.calls: dict[int, Listener] = {}
+        self.near_connections: dict[int, NearConnection] = {}
         self.watchers = LineWatchers()
         self.is_stopping = False
         self.is_halted = False
@@ -83,7 +86,7 @@ class StepExecutor:
         self._drained: asyncio.Future[None] | None = None
         self._commit_queue = CommitQueue()
         self._overdue_timer: asyncio.TimerHandle | None = None  # Set while steps are queued.
-        self._loopback: list[Message] = []  # Messages addressed to this member.
+        self._loopback: list[tuple[str, Message]] = []  # For this member or for `CLIENTS`.
         self._ready_records: list[tuple[str, LoadResult]] = []  # Loads that needed no I/O.
         self._draining_loopback = False  # Whether `_drain_loopback` is on the call stack.
         self._timer: asyncio.TimerHandle | None = None
@@ -151,6 +154,8 @@ class StepExecutor:
 
     def _execute(self, step: Step) -> None:
         self._machine.finish(step)
+        if step.to_clients:
+            self._send_to_clients(step)
         if step.log:
             try:
                 position = self._memory.append(step.log)
@@ -178,6 +183,15 @@ class StepExecutor:
             self._overdue_timer = loop.call_later(COMMIT_TIMEOUT_MS / 1000, self._fail_overdue)
         self.schedule_tick()
 
+    def _send_to_clients(self, step: Step) -> None:
+        for session_id, message in step.to_clients:
+            if (connection := self.near_connections.get(session_id)) is None:
+                continue
+            if message is None:
+                connection.close()
+            else:
+                connection.send(message)
+
     def _release_around_stall(self, position: int, step: Step) -> None:
         """Release the effects of `step` that need not wait for a full disk, and queue the rest."""
         independent = self._commit_queue.split_independent(step)
@@ -198,8 +212,8 @@ class StepExecutor:
             for target, message in step.send:
                 self._transition_log.log_message(target, message)
         for target, message in step.send:
-            if target == self._me:
-                self._loopback.append(message)
+            if target in (self._me, CLIENTS):
+                self._loopback.append((target, message))
             else:
                 self._peers.send(target, message)
         if step.responses:
@@ -296,8 +310,11 @@ class StepExecutor:
             while self._loopback or self._ready_records:
                 step = self.step()
                 messages, self._loopback = self._loopback, []
-                for message in messages:
-                    self._machine.receive(step, self._me, self._machine.epoch, message)
+                for target, message in messages:
+                    if target == CLIENTS:
+                        self._machine.receive_for_clients(step, message)
+                    else:
+                        self._machine.receive(step, self._me, self._machine.epoch, message)
                 if self._ready_records:
                     records, self._ready_records = self._ready_records, []
                     self._deliver_records(step, records)
@@ -366,8 +383,10 @@ class StepExecutor:
             await asyncio.wait((self._drained,), timeout=timeout_s)
 
     def stop(self) -> None:
-        """Fail the calls in flight, and stop the timers."""
+        """Fail the calls in flight, disconnect the near caches, and stop the timers."""
         self._respond([(token, Unavailable(False, STOPPING)) for token in self.calls])
+        for connection in list(self.near_connections.values()):
+            connection.close()
         for timer in (self._timer, self._overdue_timer):
             if timer is not None:
                 timer.cancel()

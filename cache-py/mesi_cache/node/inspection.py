@@ -92,6 +92,8 @@ class Inspection:
             self._metrics, self._machine.counts, len(lines), self._config.capacity, states
         ) | {
             "bytes": self._machine.cache.bytes,
+            "near_clients": len(self._machine.lender.sessions),
+            "near_copies": self._machine.lender.copy_count,
             "view": self._machine.replication.view.number,
             "backups_in_sync": int(backups == "in_sync"),
             "has_majority": int(backups != "unknown"),

@@ -18,6 +18,7 @@ from mesi_cache.api import documented_responses
 from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
+from mesi_cache.core.near.messages import PATH as NEAR_PATH
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
 from mesi_cache.storage.data_dir import (
@@ -208,6 +209,7 @@ class Member:
                         "GET", "/readyz", handlers.readyz, "Check whether the node is ready", None
                     ),
                     Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
+                    Route("GET", NEAR_PATH, node.near_sessions.accept, "", streams=True),
                 ),
                 metrics,
                 origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),

@@ -42,6 +42,7 @@ from mesi_cache.node.failover import Failover
 from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.key_listing import KeyListing
 from mesi_cache.node.membership import MembershipChanges
+from mesi_cache.node.near_sessions import NearSessions
 from mesi_cache.node.peer_dispatch import PeerDispatcher
 from mesi_cache.node.repair import DatabaseRepair
 from mesi_cache.node.settings import core_settings
@@ -124,6 +125,9 @@ class NodeDriver(ClientCalls):
         self._started_ms = now_ms()
         self._backup_status = BackupStatus(machine)
         self._tasks = BackgroundTasks("a background task", executor.halt)
+        self.near_sessions = NearSessions(
+            machine, memory, executor, lambda: self._rejection_reason(0)
+        )
         self._key_listing = KeyListing(self, memory, self._require_peers)
         self._bulk_deleter = BulkDeleter(machine, memory, executor, self._require_peers)
         self._cluster_view = ClusterView(
@@ -274,7 +278,8 @@ class NodeDriver(ClientCalls):
         )
         if reason := self.conflicts.describe() or backups_reason:
             return reason
-        left_ms = self.machine.directory.grants_from_ms - now_ms()
+        directory, lender = self.machine.directory, self.machine.lender
+        left_ms = max(directory.grants_from_ms, lender.earlier_leases_until_ms) - now_ms()
         if left_ms > 0:
             return f"Waiting {left_ms:.0f} ms for leases from before the restart"
         if not self._memory.checkpoints.has_probed_store:
@@ -372,6 +377,7 @@ class NodeDriver(ClientCalls):
         The node first lets its backups take over, while it still serves. It then rejects new
         requests, finishes those in flight, evicts its lines and saves all logged writes.
         """
+        await self.near_sessions.stop()
         if not self._executor.is_stopping:
             await self._failover.hand_over()
         self._executor.is_stopping = True
@@ -387,6 +393,8 @@ class NodeDriver(ClientCalls):
         )
         if earlier_leases_over and not (has_granted or self._executor.is_halted):
             await self._memory.epoch_file.reset_longest_lease(0)  # The next start need not wait.
+        if not (self.machine.lender.is_recalling or self._executor.is_halted):
+            await self._memory.epoch_file.record_lending(False)
         await self._memory.stop()
 
     @property

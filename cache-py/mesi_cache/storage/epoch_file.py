@@ -25,6 +25,7 @@ class EpochRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     epoch: int
     longest_lease_ms: int
     database: str = ""  # The SQLite file of this run. Empty if there is none, or it is not known.
+    has_lent: bool = False  # Whether the near caches of clients may hold copies from this node.
 
 
 class EpochFile:
@@ -56,6 +57,7 @@ class EpochFile:
             _incarnation(previous.epoch if previous else 0),
             max(config.lease_ms, self.lease_wait_ms),
             database,
+            previous is not None and previous.has_lent,
         )
         self.epoch = self._record.epoch
         self._lock = asyncio.Lock()  # A concurrent update could otherwise restore an old epoch.
@@ -97,11 +99,25 @@ class EpochFile:
         """
         longest_ms = self._lease_ms if lease_ms is None else lease_ms
         if self._record.longest_lease_ms != longest_ms:
-            try:
-                async with self._lock:
-                    await self._store(replace(self._record, longest_lease_ms=longest_ms))
-            except OSError as e:  # Harmless: the next start only waits longer.
-                log.warning("%s: %s", self.file.path, e.strerror or e)
+            await self._try_update(longest_lease_ms=longest_ms)  # Or the next start waits longer.
+
+    @property
+    def has_lent(self) -> bool:
+        """Whether the next start will wait for the leases of clients."""
+        return self._record.has_lent
+
+    async def record_lending(self, has_lent: bool) -> bool:
+        """Store `has_lent`, and return whether that succeeded."""
+        return has_lent == self.has_lent or await self._try_update(has_lent=has_lent)
+
+    async def _try_update(self, **changes: object) -> bool:
+        try:
+            async with self._lock:
+                await self._store(replace(self._record, **changes))
+        except OSError as e:
+            log.warning("%s: %s", self.file.path, e.strerror or e)
+            return False
+        return True
 
     async def _store(self, record: EpochRecord) -> None:
         await asyncio.get_running_loop().run_in_executor(self._writer, self.file.write, record)

@@ -100,6 +100,10 @@ class NodeStats(msgspec.Struct, frozen=True):
     hit_ms: Percentiles | None
     miss_ms: Percentiles | None
     write_ms: Percentiles | None
+    # Earlier releases omit and ignore the remaining fields.
+    near_clients: int = 0
+    near_copies: int = 0
+    near_hits: int = 0
 
 
 class Activity(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):

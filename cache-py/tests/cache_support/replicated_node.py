@@ -174,7 +174,9 @@ class ReplicatedNode:
             if entry.source or entry.idempotency_key:
                 self.disk.outcomes.append(entry)
         self.outbox += [
-            (to, machine.epoch, message) for to, message in step.send if to not in (self.name, CLIENTS)
+            (to, machine.epoch, message)
+            for to, message in step.send
+            if to not in (self.name, CLIENTS)
         ]
         self.responses += step.responses
         self.to_clients += step.to_clients

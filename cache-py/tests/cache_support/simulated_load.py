@@ -13,10 +13,12 @@ from mesi_cache import CacheClient, CacheUnavailable, VersionMismatch
 from testkit.checkers.linearizable import Register, VersionedRegister, check
 from testkit.checkers.models import ILLEGAL
 from testkit.history import History, Operation
+from testkit.sim.virtual_loop import Process
 
 APPLICATIONS = 3
 CALLS_PER_CLIENT = 40
 EXPIRY_TOLERANCE_S = 0.1
+READER_FAULTS = ("reader killed", "reader frozen", "reader suspended", "reader cut off")
 
 
 class EvictableRegister(VersionedRegister):
@@ -35,7 +37,7 @@ class Load:
 
     Registers get reads, writes, compare-and-sets and deletes. Counters get reads and increments.
     The busy keys provoke races. The others are written so rarely that a lost write is not hidden by
-    the next one.
+    the next one. Half of the clients have a near cache, and so does a reader that keeps failing.
 
     Attributes:
         expiry_disruptions: Counts the events after which a value may expire at another time.
@@ -52,6 +54,7 @@ class Load:
         self._numbers = count(1)
         self._may_call = asyncio.Event()
         self._calls_in_flight = 0
+        self._paused_s = 0.0  # When the latest pause began.
         self.use_new_keys()
 
     def use_new_keys(self) -> None:
@@ -67,13 +70,14 @@ class Load:
         """Start the applications. An exception in one of them ends the run."""
         self._may_call.set()
         applications = [self._run_application(f"app{index}") for index in range(APPLICATIONS)]
-        for application in (*applications, self._check_expiry()):
+        for application in (*applications, self._check_expiry(), self._run_failing_readers()):
             task = self._loop.process("application").spawn(application)
             task.add_done_callback(lambda task: task.result())
 
     async def pause(self) -> None:
         """Let the calls in flight finish, and start no further ones."""
         self._may_call.clear()
+        self._paused_s = self._loop.time()
         async with asyncio.timeout(WAIT_LIMIT_S):
             while self._calls_in_flight:  # noqa: ASYNC110 - virtual time
                 await asyncio.sleep(0.01)
@@ -91,7 +95,8 @@ class Load:
             members = self._cluster.members
             # A client that does not route to the homes makes its node cache other nodes' keys.
             hosts = rng.choice(((), rng.sample(members, len(members)), [rng.choice(members)]))
-            async with self._cluster.client(hosts, timeout=rng.choice((1, 5, 10))) as cache:
+            options = {"timeout": rng.choice((1, 5, 10)), "capacity": rng.choice((0, 0, 2, 100))}
+            async with self._cluster.client(hosts, **options) as cache:
                 for _ in range(CALLS_PER_CLIENT):
                     while not self._may_call.is_set():
                         await self._may_call.wait()
@@ -99,6 +104,51 @@ class Load:
                     await self._call(cache, name, versions)
                     self._calls_in_flight -= 1
                     await asyncio.sleep(rng.choice((0, 0, 0.002, 0.05, 0.4)))
+
+    async def _run_failing_readers(self) -> None:
+        """Read busy and rare keys through one near cache after another, and make each fail."""
+        rng = self._rng
+        while True:
+            process = self._loop.process(f"reader{next(self._numbers)}")
+            cache = self._cluster.client(capacity=100, timeout=0.3)
+            for index in (0, 2, 5, -1):
+                task = process.spawn(self._keep_reading(cache, process, index))
+                task.add_done_callback(lambda task: task.result())
+            await asyncio.sleep(rng.uniform(1, 5))
+            self._coverage.hit(fault := rng.choice(READER_FAULTS))
+            if fault == "reader cut off":
+                for host in self._cluster.members:
+                    self._loop.net.blackhole_between(process.name, host.name)
+            elif fault != "reader killed":
+                process.pause()
+                await asyncio.sleep(rng.choice((0.3, 0.7, 1.5)))
+                process.resume()
+                if fault == "reader suspended":  # The program resumes before any of its timers.
+                    for key in self._busy_keys:
+                        await self._read_near(cache, process.name, key)
+            await asyncio.sleep(1)
+            process.kill()
+
+    async def _keep_reading(self, cache: CacheClient, process: Process, index: int) -> None:
+        while True:
+            await self._read_near(cache, f"{process.name}.{index}", self.keys[index])
+            await asyncio.sleep(self._rng.uniform(0, 0.3))
+
+    async def _read_near(self, cache: CacheClient, name: str, key: str) -> None:
+        """Record a read, unless it overlaps a procedure that is allowed to lose data."""
+        if not self._may_call.is_set():
+            return
+        operation, started_s = self.history.invoke(name, "read", key), self._loop.time()
+        try:
+            result = await _read(cache, key)
+        except CacheUnavailable as error:
+            self.history.fail(operation, info=error)
+            return
+        if started_s > self._paused_s:
+            self.history.ok(operation, result)
+            self._coverage.hit("near hits", self._loop.time() == started_s)
+        else:
+            self.history.fail(operation)
 
     async def _call(self, cache: CacheClient, name: str, versions: dict[str, int]) -> None:
         rng, number = self._rng, next(self._numbers)
@@ -117,6 +167,9 @@ class Load:
             case "cas":
                 argument = {"expected_version": versions.get(key, 0), "value": number}
                 call = cache.cas(key, versions.get(key, 0), number, **options)
+            case _ if key.endswith("register2"):  # No other key has this prefix.
+                self._coverage.hit("clear")
+                call = _clear(cache, key)
             case _:
                 call = cache.delete(key, **options)
         operation = self.history.invoke(name, kind, key, argument)
@@ -139,7 +192,8 @@ class Load:
             await asyncio.sleep(0.5)
             await self._may_call.wait()
             with suppress(CacheUnavailable):
-                async with self._cluster.client([self._rng.choice(self._cluster.members)]) as cache:
+                hosts = self._rng.choice(((), [self._rng.choice(self._cluster.members)]))
+                async with self._cluster.client(hosts, capacity=0 if hosts else 1) as cache:
                     await self._watch_expiry(cache, self._rng.choice((0.5, 4)))
 
     async def _watch_expiry(self, cache: CacheClient, ttl_s: float) -> None:
@@ -204,6 +258,10 @@ class Load:
         registers = [each for each in self.history if "register" in each.key]
         check(registers, EvictableRegister() if self._may_evict else VersionedRegister()).require()
         check([each for each in self.history if "counter" in each.key], Register()).require()
+
+
+async def _clear(cache: CacheClient, key: str) -> None:
+    await cache.clear(key)
 
 
 async def _read(cache: CacheClient, key: str) -> Any:

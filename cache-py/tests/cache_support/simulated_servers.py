@@ -31,7 +31,7 @@ import aiohttp
 from cache_support.simulated_disks import Host, WorkerLoop, simulated_disks
 from cache_support.simulated_workers import FakeListener
 from mesi_cache import CacheClient, config, server
-from mesi_cache.client import write_ids
+from mesi_cache.client import near_cache, write_ids
 from mesi_cache.core.placement import Placement
 from mesi_cache.node import member
 from mesi_cache.vendor.nodekit.http import health
@@ -274,6 +274,11 @@ def simulate(root: Path, script: Callable[[Servers], Coroutine[Any, Any, T]], se
             )
             # Building the OpenAPI document at each start would take a third of the run's time.
             cleanup.enter_context(mock.patch.object(health, "openapi_document", return_value={}))
+            # Near caches use the simulated process's loop instead of a thread, and no exit hooks.
+            near_names = {"_caches": set(), "_exit_watch": mock.Mock(is_exiting=False)}
+            cleanup.enter_context(
+                mock.patch.multiple(near_cache, shared_loop=lambda: loop, **near_names)
+            )
             write_ids._idle_sessions.clear()  # The sessions of an earlier run would be reused.
             cluster = Servers(loop, root, cleanup)
             # Closing the tasks of killed processes after the run logs errors that mean nothing.

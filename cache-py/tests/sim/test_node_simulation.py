@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from cache_support.node_simulation import FAULTS, PROCEDURES, run_node_simulation
+from cache_support.simulated_load import READER_FAULTS
 from testkit.sim import seeds
 from testkit.sim.coverage import Coverage
 
@@ -15,6 +16,8 @@ pytestmark = [pytest.mark.sim, pytest.mark.full]
 REQUIRED_EVENTS = (
     *FAULTS,
     *PROCEDURES,
+    *READER_FAULTS,
+    *("near hits", "clear"),
     *("read", "write", "cas", "mismatches", "incr", "delete"),
     *("definite failures", "unknown outcomes", "expiries", "evictions"),
     *("failovers", "outdated directories", "lost disks detected"),

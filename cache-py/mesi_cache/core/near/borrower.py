@@ -4,8 +4,8 @@ A miss is an ordinary read, whose result is never cached. The client then borrow
 session with the key's home. Copies and revocations thus arrive in one ordered stream, and cannot
 overtake each other.
 
-Any thread may call `lookup` and `should_borrow`. All other methods belong to one thread. There is no
-lock, so concurrent hits may be counted as one, which affects only the metrics and the choice of keys.
+Any thread may call `lookup` and `should_borrow`. All other methods belong to one thread. There is
+no lock, so concurrent hits may be counted as one. That affects only metrics and the choice of keys.
 """
 
 from collections import OrderedDict

@@ -1,9 +1,9 @@
 """The home's side of the near cache.
 
 To the directory, all clients together are a single sharer named `CLIENTS`. The lender requests that
-sharer's copy with an ordinary GetS, and passes the value on to any number of clients. It returns the
-copy only when each of them has released the value or has lost its lease. Writes, deletes, expiry
-and eviction thus wait for the clients without any rule of their own.
+sharer's copy with an ordinary GetS, and passes the value on to any number of clients. It returns
+the copy only when each of them has released the value or has lost its lease. Writes, deletes,
+expiry and eviction thus wait for the clients without any rule of their own.
 """
 
 from collections import OrderedDict
