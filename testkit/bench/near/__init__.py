@@ -1,0 +1,1 @@
+"""The benchmark of the near cache, which needs several worker processes."""
