@@ -97,6 +97,7 @@ nav:
           - Coming from SQS: queue-py/docs/coming-from-sqs.md
       - Cache:
           - Python: cache-py/docs/python.md
+          - Near cache: cache-py/docs/near-cache.md
           - Django and Flask: cache-py/docs/web-frameworks.md
           - HTTP: cache-py/docs/http.md
           - Operating: cache-py/docs/operating.md

@@ -173,6 +173,24 @@ async def test_clients_can_use_any_name(proxy: Proxy) -> None:
     assert (await proxy.call("GET", "/queue/topics"))[1]["topics"] == []
 
 
+async def test_near_cache_reaches_every_home(proxy: Proxy, clusters: list[LiveCluster]) -> None:
+    keys = [f"near{number}" for number in range(20)]
+    async with CacheClient(f"{proxy.url}/cache", tls=proxy.tls, capacity=100) as cache:
+
+        async def holds_every_key() -> bool:
+            await cache.get_many(keys)
+            copies = 0
+            for url in clusters[SERVICES.index("cache")].urls:
+                async with proxy.session.get(f"{url}/metrics") as response:
+                    copies += (await response.json())["near_copies"]
+            return copies == len(keys)
+
+        await cache.set_many(dict.fromkeys(keys, "old"))
+        await until(holds_every_key, "the client to hold every key")
+        await cache.set_many(dict.fromkeys(keys, "new"))
+        assert await cache.get_many(keys) == dict.fromkeys(keys, "new")
+
+
 async def test_other_clients_are_not_redirected_and_keep_their_slashes(proxy: Proxy) -> None:
     for _ in range(3):  # Each node receives a request.
         body = {"client_id": "curl", "lock_name": "jobs/nightly", "ttl_ms": 600_000}

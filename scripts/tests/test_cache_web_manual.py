@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.full, pytest.mark.cluster]
 USE_DJANGO = """
 import asyncio, decimal
 from django.conf import settings
-CACHES["cluster"]["LOCATION"] = CACHES["default"]["LOCATION"]
+CACHES["cluster"] = CLIENT
 settings.configure(SECRET_KEY="secret", CACHES=CACHES)
 from django.core.cache import cache, caches
 cluster, price = caches["cluster"], decimal.Decimal("1.50")
@@ -38,6 +38,11 @@ from mesi_cache.django import ClientCache
 options = {"miss_on_outage": True, "ignore_write_errors": True}
 unreachable = ClientCache(UNUSED_ADDRESS, {"OPTIONS": options})
 assert unreachable.get_or_set("page", "computed") == "computed"
+"""
+START_NODES = """
+from mesi_cache.blocking import CacheNode
+node = CacheNode(app.config["CACHE_MESI_LOCATION"].split(","), data_dir="/var/lib/shop/cache")
+node.set("started", True)
 """
 USE_FLASK = """
 assert [app.test_client().get("/square/3").json for _ in range(2)] == [{"square": 9}] * 2
@@ -62,8 +67,12 @@ assert cache.delete_many("forever") == ["forever"] and not cache.has("forever")
 def test_framework_example(tmp_path, heading, usage):
     pytest.importorskip("django" if heading == "Django" else "flask_caching")
     blocks = code_blocks("cache-py/docs/web-frameworks.md")
-    (source,) = [block.text for block in blocks if block.heading == heading]
-    source = re.sub(r":900\d", lambda _: f":{free_port()}", source)
+    examples = {block.heading: block.text for block in blocks}
+    # The embedded nodes are also the cluster that the example's client connects to.
+    glue = 'CLIENT = CACHES["default"]' if heading == "Django" else START_NODES
+    source = "\n".join([examples[heading], glue, examples["EmbeddedCache"]])
+    ports = [free_port() for _ in range(3)]
+    source = re.sub(r":[89]00(\d)", lambda match: f":{ports[int(match[1])]}", source)
     source = source.replace('"/var/lib/shop/cache"', repr(str(tmp_path)))
     usage = usage.replace("UNUSED_ADDRESS", f'"127.0.0.1:{free_port()}"')
     result = subprocess.run(

@@ -17,6 +17,7 @@ from cache_support.processes import (
     wait_for_backups,
     wait_in_sync,
 )
+from mesi_cache import CacheClient
 from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
@@ -77,6 +78,20 @@ async def test_shows_state_changes_and_invalidations(visitor: Visitor, cluster: 
     await expect(page.get_by_text(f"{key}: a write on nodeC invalidated nodeB")).to_be_visible()
     await write(cluster, 1, "new-city")
     await expect(cells(page, "new-city")).to_have_text(["I", "M", "I"])
+
+
+async def test_shows_the_copies_of_near_caches(visitor: Visitor, cluster: Cluster) -> None:
+    key = await key_at(cluster, home=1)
+    await write(cluster, 1, key)
+    page = await visitor.open(cluster.url(0))
+    row = page.get_by_role("table", name="Near caches").get_by_role("row").filter(has_text="nodeB")
+    async with CacheClient(cluster.urls, capacity=10) as cache:
+
+        async def shows_one_copy() -> bool:
+            await cache.get(key)
+            return (await row.get_by_role("cell").all_inner_texts())[:2] == ["1", "1"]
+
+        await until(shows_one_copy, "the dashboard shows one client with one copy")
 
 
 async def test_key_details_work_with_keyboard_on_phone(visitor: Visitor, cluster: Cluster) -> None:

@@ -151,6 +151,21 @@ def test_new_home_waits_for_a_worker_that_misses_the_change(tmp_path, event, siz
     simulate(tmp_path, script)
 
 
+def test_copies_expire_with_the_lease_of_an_isolated_home(tmp_path):
+    async def script(cluster):
+        await start(cluster)
+        (key,) = cluster.keys_at(cluster.members[0], 1)
+        worker = await Worker(cluster).warm([key])
+        cluster.isolate(cluster.members[0])
+        await asyncio.sleep(1.75)
+        worker.cut_off()
+        await cluster.client(cluster.members[1:]).set(key, "new")
+        with pytest.raises(CacheUnavailable):
+            await worker.read([key])
+
+    simulate(tmp_path, script)
+
+
 def test_workers_that_keep_delaying_writes_get_no_copies_for_a_while(tmp_path):
     async def script(cluster):
         writer, delays_s = await start(cluster, size=1), []

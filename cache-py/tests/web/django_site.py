@@ -4,6 +4,7 @@ import os
 
 import django
 from django.conf import settings
+from django.core.asgi import get_asgi_application
 from django.core.cache import cache
 from django.core.wsgi import get_wsgi_application
 from django.db import connections
@@ -19,6 +20,9 @@ settings.configure(
         "default": {
             "BACKEND": f"mesi_cache.django.{os.environ['BACKEND']}",
             "LOCATION": os.environ["LOCATION"],
+            "OPTIONS": {"capacity": int(os.environ["CAPACITY"])}
+            if "CAPACITY" in os.environ
+            else {},
         }
     },
     LOGGING={
@@ -58,3 +62,4 @@ def clear(request: HttpRequest) -> JsonResponse:
 
 urlpatterns = [path(view.__name__, view) for view in (read, write, visit, clear)]
 application = get_wsgi_application()
+asgi_application = get_asgi_application()

@@ -11,6 +11,7 @@ application.config.update(
     SECRET_KEY="secret",
     CACHE_TYPE=f"mesi_cache.flask.{os.environ['BACKEND']}",
     CACHE_MESI_LOCATION=os.environ["LOCATION"],
+    CACHE_OPTIONS={"capacity": int(os.environ["CAPACITY"])} if "CAPACITY" in os.environ else {},
 )
 cache: Any = Cache(application)
 cache.add("visits", 0)  # With --preload, the server's master process makes this call.

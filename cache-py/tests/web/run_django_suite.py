@@ -58,7 +58,12 @@ def main() -> int:
     setup_databases(verbosity=0, interactive=False)
     with tempfile.TemporaryDirectory() as root:
         with nodes.CacheCluster(Path(root)) as cluster:
-            client_passed = run_suite("mesi_cache.django.ClientCache", cluster.addresses, {})
+            client_passed = all(
+                run_suite(
+                    "mesi_cache.django.ClientCache", cluster.addresses, {"capacity": capacity}
+                )
+                for capacity in (0, 10_000)
+            )
         addrs = [f"127.0.0.1:{port}" for port in nodes.free_ports(3)]
         embedded_passed = run_suite("mesi_cache.django.EmbeddedCache", addrs, {"data_dir": root})
     return 0 if client_passed and embedded_passed else 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -254,3 +255,24 @@ def test_warnings_do_not_reveal_keys(
     unreachable.set_many({key: 1})
     assert len([record for record in caplog.records if record.name == web_cache.__name__]) == 6
     assert "k3x9" not in caplog.text
+
+
+def test_ttl_has_the_results_of_django_redis(create_backend: CreateBackend, url: str) -> None:
+    cache = create_backend(url, namespace="ttl", capacity=10)
+    cache.set("brief", 1, 1000, version=2)
+    cache.set("forever", 1, None)
+    assert cache.ttl("brief", version=2) in range(500, 1001)
+    assert (cache.ttl("forever"), cache.ttl("brief")) == (None, 0)
+
+
+def test_delete_pattern_accepts_only_a_prefix(create_backend: CreateBackend, url: str) -> None:
+    cache, keys = create_backend(url, namespace="pattern"), ["a:1", "a:2", "ab", "a*[1]"]
+    cache.set_many(dict.fromkeys(keys, 1))
+    for pattern in ("", "ab", "*b", "a*1*", "a?*", "a[:b]*", "a\\*"):
+        with pytest.raises(ValueError, match=re.escape(repr(pattern))):
+            cache.delete_pattern(pattern)
+    assert cache.delete_pattern("a:*", version=2) == 0
+    assert cache.delete_pattern("a:*", itersize=10) == 2
+    assert cache.delete_pattern("a\\*\\[*") == 1
+    assert cache.get_many(keys) == {"ab": 1}
+    assert cache.delete_pattern("*") == 1

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import subprocess
-import sys
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from importlib.util import find_spec
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,56 +14,9 @@ import pytest
 
 from cache_support.embedded_nodes import free_ports, nodes
 from cache_support.processes import until
+from cache_support.web_servers import PYTHON_PATH, REQUIRES_SERVERS, WORKERS, command_line, serve
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.cluster,
-    pytest.mark.skipif(
-        sys.platform == "win32"
-        or not all(map(find_spec, ("gunicorn", "pyuwsgi", "gevent", "django", "flask_caching"))),
-        reason="requires gunicorn, uWSGI, gevent, Django and Flask-Caching",
-    ),
-]
-
-SITES_DIR = Path(__file__).resolve().parent
-PYTHON_PATH = os.pathsep.join(map(str, (SITES_DIR, SITES_DIR.parents[1])))
-WORKERS = 2
-
-
-def command_line(server: str, address: str, application: str) -> list[str]:
-    """Return the command for `server`, which is a program's name followed by flags."""
-    name, *flags = server.split()
-    if name == "gunicorn":
-        return [sys.executable, "-m", name, "-b", address, "-w", str(WORKERS), *flags, application]
-    flags += f"--master --die-on-term --need-app --processes {WORKERS} -w {application}".split()
-    return [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", "--http-socket", address, *flags]
-
-
-@asynccontextmanager
-async def serve(root: Path, program: str, application: str, **variables: str) -> AsyncIterator[str]:
-    """Run a server and yield its URL. Afterward, check that it has exited without any error."""
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    log_file = root / "server.log"
-    with log_file.open("wb") as log:
-        server = await asyncio.create_subprocess_exec(
-            *command_line(program, address, application),
-            cwd=root,
-            env={**os.environ, **variables, "PYTHONPATH": PYTHON_PATH, "HOME": str(root)},
-            stdout=log,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        )
-    try:
-        yield f"http://{address}"
-        server.terminate()
-        assert await asyncio.wait_for(server.wait(), 60) == 0
-    finally:
-        with suppress(ProcessLookupError):
-            os.killpg(server.pid, signal.SIGKILL)
-        await server.wait()
-        log_text = log_file.read_text("utf-8")
-        print(log_text[:4000])
-    assert log_text.count("Traceback") == 0
+pytestmark = [pytest.mark.full, pytest.mark.cluster, REQUIRES_SERVERS]
 
 
 @pytest.mark.parametrize(
@@ -94,12 +43,12 @@ async def test_workers_share_one_coherent_cache(
             count = WORKERS if program == "gunicorn --preload" else WORKERS + 1
             location = [f"127.0.0.1:{port}" for port in free_ports(count)]
         variables = {"BACKEND": backend, "LOCATION": ",".join(location)}
-        url = await stack.enter_async_context(
+        server = await stack.enter_async_context(
             serve(tmp_path, program, f"{site}_site:application", **variables)
         )
         http = await stack.enter_async_context(
             aiohttp.ClientSession(
-                url,
+                server.url,
                 connector=aiohttp.TCPConnector(force_close=True),
                 timeout=aiohttp.ClientTimeout(30),
             )

@@ -34,7 +34,9 @@ MIN_TRACKING_VERSION: Final = (7, 4)  # redis-py refuses client-side caching wit
 SLOW_WRITE_S: Final = 0.1
 
 
-def compare(contenders: Sequence[Contender], count: int, write_share: float, seconds: float) -> None:
+def compare(
+    contenders: Sequence[Contender], count: int, write_share: float, seconds: float
+) -> None:
     """Print one row for each contender. The first contender is the baseline."""
     with ExitStack() as stack:
         groups = []

@@ -31,7 +31,7 @@ REDIS_TRACKING: Final = "redis-py with client-side caching"
 
 
 class _TrackingRedis:
-    """redis-py's own client-side cache. It is used directly, which is faster than through Django."""
+    """redis-py's client-side cache. It is used directly, which is faster than through Django."""
 
     def __init__(self, url: str) -> None:
         config = import_module("redis.cache").CacheConfig(max_size=CAPACITY)
