@@ -13,7 +13,7 @@ from mesi_cache.client import near_stream
 from mesi_cache.core.near import lender
 from mesi_cache.core.near.borrower import Borrower
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 KEYS = [f"key{number}" for number in range(12)]
 

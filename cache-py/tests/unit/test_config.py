@@ -42,7 +42,7 @@ def test_warnings_are_logged_after_logging_is_configured(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first mock discards earlier log records, and the second aborts the startup."""
-    monkeypatch.setattr(server.logs, "configure", lambda *_: caplog.clear())
+    monkeypatch.setattr(server.logs, "configure", lambda *_, **__: caplog.clear())
     monkeypatch.setattr(
         server.process, "raise_descriptor_limit", Mock(side_effect=InterruptedError)
     )

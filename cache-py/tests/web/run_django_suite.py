@@ -13,7 +13,8 @@ import unittest
 from importlib import import_module
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "bench"))
+SERVICE_DIR = Path(__file__).resolve().parents[2]
+sys.path += [str(SERVICE_DIR), str(SERVICE_DIR / "bench")]
 
 
 def run_suite(backend: str, location: list[str], options: dict[str, object]) -> bool:
