@@ -22,6 +22,7 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.core.limiter import MAX_INVALID, AuthFailureLimiter
 from secure_store.core.tokens import Principal
 from secure_store.metrics import Metrics
+from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.server import HttpServer
 
 ADMIN, LIMITED = Principal("demo:admin", ("admin",)), Principal("token:l", ("admin",), "l", 3)
@@ -348,6 +349,19 @@ async def test_waiting_read_fails_if_access_is_lost(key: str, status: int) -> No
         service.writes_decided.set()
         assert f" {status} " in (await read_response(reader))[0]
         writer.close()
+
+
+async def test_disconnect_before_the_handler_has_started_is_audited() -> None:
+    service, earlier_tasks = StubService(), asyncio.all_tasks()
+    service.has_undecided_writes = True
+    config = parse(["--id=nodeA", "--addr=127.0.0.1:1"])
+    api = SecureApi(service, config, [])  # type: ignore[arg-type]  # a stub of Service
+    headers = {"Authorization": "Bearer good"}
+    request = Request("GET", "/get?key=a", {}, b"", "id", headers, "", lambda *_: None)
+    api.dispatch(api.route_table.find("GET", "/get")[0], request)
+    request.mark_disconnected()
+    await asyncio.wait(asyncio.all_tasks() - earlier_tasks)
+    assert [line[2:5:2] for line in service.audit.lines] == [("unknown", 499)]
 
 
 async def test_client_disconnect_is_audited() -> None:
