@@ -94,6 +94,7 @@ def as_json(
         "near_hits": counts.near_hits,
         "near_invalidations": counts.near_invalidations,
         "near_lease_waits": counts.near_lease_waits,
+        "near_slow_releases": counts.near_slow_releases,
         "protocol_ignored": counts.ignored,
         "peer_frames_sent": metrics.peer_frames_sent,
         "peer_messages_dropped": metrics.peer_messages_dropped,

@@ -341,6 +341,7 @@ class NodeMetrics(msgspec.Struct):
         near_hits: Reads that clients have served from those copies. Example: 91000
         near_invalidations: Copies that this node has revoked from clients. Example: 310
         near_lease_waits: Times that writes waited for an unresponsive client's lease. Example: 0
+        near_slow_releases: Revoked copies that a client kept for over 100 ms. Example: 0
         protocol_ignored: Late or duplicate messages that were ignored. Example: 0
         peer_frames_sent: Batches of messages sent to peers. Example: 150
         peer_messages_dropped: Messages dropped because a peer was down or slow. Example: 0
@@ -385,6 +386,7 @@ class NodeMetrics(msgspec.Struct):
     near_hits: int
     near_invalidations: int
     near_lease_waits: int
+    near_slow_releases: int
     protocol_ignored: int
     peer_frames_sent: int
     peer_messages_dropped: int

@@ -209,8 +209,7 @@ class _MemoizeCache:
         self._reader = reader
 
     def held(self, key: str) -> Found | None:
-        near = self._reader.near
-        return None if near is None else near.lookup(key)
+        return self._reader.peek(key)
 
     def home(self, key: str) -> str:
         return self._cluster.router.home(key)

@@ -122,9 +122,8 @@ class NearStream:
                 self.flush()
 
     def _on_frame(self, payload: bytes) -> None:
-        at_ms, receive, session = now_ms(), self._borrower.receive, self._session
         for message in _decode(payload):
-            receive(session, message, at_ms)
+            self._borrower.receive(self._session, message)
         self._flush_all()
 
 

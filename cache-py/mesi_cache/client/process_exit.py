@@ -1,9 +1,10 @@
 """Detection of a worker's planned exit, so that its near caches can give their copies back.
 
-A missed exit is safe, but delays writes by one lease. `atexit` covers scripts, gunicorn and uWSGI.
-Other servers end their workers without running it:
+A missed exit is safe, but delays writes by one lease. `atexit` covers scripts, gunicorn and most
+uWSGI workers. These workers end without running it:
 
 * Children of Celery and of `multiprocessing` call `os._exit`, after hooks of their own.
+* uWSGI's gevent workers call only the function in `uwsgi.atexit`.
 * uvicorn ends by raising SIGTERM again, and has no hook for libraries. Its server sets
   `should_exit` at least 0.1 s earlier, so that attribute is polled.
 """
@@ -15,6 +16,7 @@ import atexit
 import signal
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from mesi_cache.vendor.nodekit.client import forking
@@ -57,6 +59,8 @@ class ExitWatch:
             shutdown.connect(self._exit, weak=False)
         if finalize := getattr(modules.get("multiprocessing.util"), "Finalize", None):
             finalize(None, self._exit, exitpriority=0)
+        if (uwsgi := modules.get("uwsgi")) is not None:
+            vars(uwsgi)["atexit"] = partial(self._exit_uwsgi, getattr(uwsgi, "atexit", None))
         if "uvicorn" in modules:
             self._poll_uvicorn()
 
@@ -64,6 +68,11 @@ class ExitWatch:
         forking.check()
         self._has_exited = True
         self._on_exit(True)
+
+    def _exit_uwsgi(self, earlier_hook: Callable[[], object] | None) -> None:
+        self._exit()
+        if earlier_hook is not None:
+            earlier_hook()
 
     def _poll_uvicorn(self) -> None:
         server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)

@@ -15,6 +15,7 @@ class Counters:
         "near_hits",
         "near_invalidations",
         "near_lease_waits",
+        "near_slow_releases",
         "reads",
         "refetches",
         "upgrades",
@@ -40,4 +41,5 @@ class Counters:
         self.near_hits = 0  # Hits on this home's keys that clients have reported.
         self.near_invalidations = 0
         self.near_lease_waits = 0  # Like `lease_waits`, for the leases of clients.
+        self.near_slow_releases = 0  # Revocations that were charged to the client's delay budget.
         self.ignored = 0  # Events that have no entry in the transition tables.

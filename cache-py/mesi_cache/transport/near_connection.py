@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
-from mesi_cache.core.near.messages import MAX_BATCH, PROTOCOL, Lend, ToBorrower, ToLender
+from mesi_cache.core.near.messages import MAX_BATCH, PROTOCOL, Borrow, Lend, ToBorrower, ToLender
 from mesi_cache.vendor.nodekit.peers.frames import FrameStream
 
 log = logging.getLogger(__name__)
@@ -18,8 +18,10 @@ log = logging.getLogger(__name__)
 MAX_CLIENT_FRAME_BYTES = 1 << 20
 MAX_UNSENT_BYTES = 80 << 20  # More than a client can hold, so that client has stopped reading.
 FLUSH_BYTES = 256 << 10
-# No caller waits for a `Lend`. It waits this long to share a frame, and so a wakeup of the client.
-LEND_DELAY_S = 0.005
+# No caller waits for a `Lend`, so it waits to share a frame, and thus a wakeup of the client. The
+# value that replaces a revoked one waits longer, unless a `Borrow` shows that the client missed.
+BORROW_DELAY_S = 0.002
+REFILL_DELAY_S = 0.05
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(
@@ -59,6 +61,8 @@ class NearConnection:
                 self.close()
             else:
                 on_messages(messages)
+                if Borrow in map(type, messages):
+                    self._loop.call_later(BORROW_DELAY_S, self._flush)
 
         stream = self._stream
         await asyncio.wait((stream.first_frame, stream.closed), return_when="FIRST_COMPLETED")
@@ -75,7 +79,7 @@ class NearConnection:
             if self._queued_bytes >= FLUSH_BYTES:
                 self._flush()
             elif self._lend_timer is None:
-                self._lend_timer = self._loop.call_later(LEND_DELAY_S, self._flush)
+                self._lend_timer = self._loop.call_later(REFILL_DELAY_S, self._flush)
         elif not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)

@@ -100,7 +100,7 @@ class NearCluster(ReplicatedCluster):
             return
         if not is_to_home:
             borrower = self.borrowers[event.target]
-            borrower.receive(connection.session, messages.popleft(), self.now_ms)
+            borrower.receive(connection.session, messages.popleft())
             self._flush_clients()
         elif self._is_open(connection):
             node = self._node(event.target)

@@ -90,7 +90,7 @@ class _World:
 
     def deliver_to_client(self, client: int) -> None:
         message = self.inboxes[client].pop(0)
-        self.borrowers[client].receive(self.sessions[client], message, self.now_ms)
+        self.borrowers[client].receive(self.sessions[client], message)
 
     def deliver_to_lender(self, index: int) -> None:
         self._run(self.machine.receive_for_clients, self.to_lender.pop(index))

@@ -31,7 +31,7 @@ import aiohttp
 from cache_support.simulated_disks import Host, WorkerLoop, simulated_disks
 from cache_support.simulated_workers import FakeListener
 from mesi_cache import CacheClient, config, server
-from mesi_cache.client import near_cache, write_ids
+from mesi_cache.client import near_cache, reader, write_ids
 from mesi_cache.core.placement import Placement
 from mesi_cache.node import member
 from mesi_cache.vendor.nodekit.http import health
@@ -279,6 +279,8 @@ def simulate(root: Path, script: Callable[[Servers], Coroutine[Any, Any, T]], se
             cleanup.enter_context(
                 mock.patch.multiple(near_cache, shared_loop=lambda: loop, **near_names)
             )
+            # The seed does not determine when the garbage collector finalizes a client.
+            cleanup.enter_context(mock.patch.object(reader, "weakref"))
             write_ids._idle_sessions.clear()  # The sessions of an earlier run would be reused.
             cluster = Servers(loop, root, cleanup)
             # Closing the tasks of killed processes after the run logs errors that mean nothing.

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 from urllib.parse import urlsplit
 
 import msgspec
 import pytest
 
-from cache_support.embedded_nodes import nodes, until_async
+from cache_support.embedded_nodes import nodes, until, until_async
 from mesi_cache import CacheClient, PickleSerializer, blocking
 from mesi_cache.client import near_cache
 from mesi_cache.core.near.messages import PROTOCOL
@@ -56,6 +57,16 @@ async def test_blocking_memoize_uses_copies(tmp_path):
         await node.delete(price.key())
         assert await asyncio.to_thread(price) == 2
         await asyncio.to_thread(cache.close)
+
+
+async def test_discarded_client_returns_its_copies(tmp_path):
+    async with nodes(1, tmp_path) as (node,):
+        await node.set("k", 1)
+        clients = [blocking.CacheClient(node.url, capacity=5)]
+        await until_local(node, lambda: clients[0].get("k"))
+        clients.clear()
+        gc.collect()
+        await until(lambda: not node.metrics()["near_clients"], "the session has ended")
 
 
 async def test_node_without_the_route_serves_ordinary_reads(tmp_path, monkeypatch, caplog):

@@ -103,6 +103,7 @@ def test_failed_worker_delays_writes_once(tmp_path, monkeypatch, fault):
         first_s = await duration_s(writer.set_many(dict.fromkeys(KEYS[:8], "new")))
         assert first_s < 0.05 if fault == "close" else 0.5 < first_s < 0.9
         assert await duration_s(writer.set_many(dict.fromkeys(KEYS, "new"))) < 0.05
+        assert await total(cluster, "near_slow_releases") == (0 if fault == "close" else 8)
         if fault != "kill":
             cluster.loop.net.heal()
             worker.process.resume()
@@ -249,6 +250,25 @@ def test_idle_client_ends_its_sessions(tmp_path, monkeypatch):
         assert await total(cluster, "near_clients") == await total(cluster, "near_copies") == 0
         assert await total(cluster, "near_hits") == len(KEYS)
         await worker.warm(KEYS)
+
+    simulate(tmp_path, script)
+
+
+def test_polling_task_lets_other_tasks_run(tmp_path):
+    async def script(cluster):
+        await start(cluster, size=1)
+        cache = (await Worker(cluster).warm(KEYS)).cache
+
+        @cache.memoize
+        async def price():
+            return 1
+
+        await cluster.until(lambda: duration_s(price()))
+        for poll in (lambda: cache.get(KEYS[0]), lambda: cache.get_many(KEYS), price):
+            other_task = asyncio.create_task(asyncio.sleep(0))
+            for _ in range(1_000):
+                await poll()
+            assert other_task.done()
 
     simulate(tmp_path, script)
 

@@ -45,6 +45,7 @@ def endings(monkeypatch):
         ("django", "gunicorn -k gevent --preload"),
         ("flask", "gunicorn --threads 4 --preload"),
         ("django", "uwsgi"),
+        ("django", "uwsgi --gevent 10 --gevent-early-monkey-patch --lazy-apps"),
         ("django", "uvicorn"),
     ],
 )

@@ -43,8 +43,7 @@ class HomeSession:
         self.outbox: list[ToLender] = []
         self.is_ended = False
         self.until_ms = -NEVER  # The end of the lease. There is none at first and after the end.
-        # When the latest answered `Keepalive` was sent. The home sent all later messages after it.
-        self.confirmed_ms = -NEVER
+        self.confirmed_ms = 0.0  # When the latest `Keepalive` that got a `Lease` was sent.
         self.keys: dict[str, None] = {}  # The keys whose copies came from this session.
         self.hits = 0  # This and `used_keys` cover the time since the latest `Keepalive`.
         self.used_keys: dict[str, None] = {}
@@ -55,16 +54,14 @@ class NearCopy:
 
     __slots__ = ("credit", "deadline_ms", "expires_ms", "session", "value", "version")
 
-    def __init__(self, session: HomeSession, lend: Lend, credit: float, now_ms: float) -> None:
+    def __init__(self, session: HomeSession, lend: Lend, credit: float) -> None:
         self.session = session
         self.value = lend.value
         self.version = lend.version
         self.credit = credit
-        self.deadline_ms = NEVER  # Hits stop at this time, which is certainly before the TTL ends.
-        self.expires_ms = NEVER  # The best estimate of the end of the TTL, for display.
-        if lend.ttl_left_ms:
-            self.deadline_ms = session.confirmed_ms + usable_ms(lend.ttl_left_ms)
-            self.expires_ms = now_ms + lend.ttl_left_ms
+        self.expires_ms = session.confirmed_ms + lend.ttl_ms
+        # Hits stop at this time, which is before the expiry even if the clocks drift.
+        self.deadline_ms = session.confirmed_ms + usable_ms(lend.ttl_ms)
 
 
 class Borrower:
@@ -121,7 +118,7 @@ class Borrower:
         session.outbox.append(Keepalive(now_ms, session.hits, used_keys[:MAX_BATCH]))
         session.hits = 0
 
-    def receive(self, session: HomeSession, message: ToBorrower, now_ms: float) -> None:
+    def receive(self, session: HomeSession, message: ToBorrower) -> None:
         """Handle a message from a home. An eviction may also add to another session's outbox."""
         if session.is_ended:
             return
@@ -129,7 +126,7 @@ class Borrower:
             if message.key in session.keys:
                 self._on_revoke(message.key)
         elif isinstance(message, Lend):
-            self._install(session, message, now_ms)
+            self._install(session, message)
         elif isinstance(message, Lease):
             session.confirmed_ms = message.sent_ms
             session.until_ms = message.sent_ms + usable_ms(message.duration_ms)
@@ -153,13 +150,13 @@ class Borrower:
             self._credits[key] = credit
         self._release(key, wants_next=credit > 0)
 
-    def _install(self, session: HomeSession, lend: Lend, now_ms: float) -> None:
+    def _install(self, session: HomeSession, lend: Lend) -> None:
         key = lend.key
         if key in self.copies:  # The key's previous home has failed.
             self._release(key)
         while self.copies and not self._has_room(len(lend.value)):
             self._release(self._choose_victim())
-        self.copies[key] = NearCopy(session, lend, self._credits.pop(key, INITIAL_CREDIT), now_ms)
+        self.copies[key] = NearCopy(session, lend, self._credits.pop(key, INITIAL_CREDIT))
         session.keys[key] = None
         self._bytes += len(lend.value)
 

@@ -24,9 +24,7 @@ class DelayBudget:
         self._debts: dict[str, _Debt] = {}
 
     def charge(self, account: str, revoked_ms: float, now_ms: float) -> bool:
-        """Record a revocation that has ended. Return whether its delay exceeds the budget."""
-        if now_ms <= revoked_ms + FREE_DELAY_MS:
-            return False
+        """Record a release that took over `FREE_DELAY_MS`. Return whether that bars the account."""
         self._debts = {
             name: debt for name, debt in self._debts.items() if debt.repaid_at_ms > now_ms
         }

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.controller import NEVER, Directory
 from mesi_cache.core.messages import CLIENTS, GetS, Grant, Inv, Message, NoData
-from mesi_cache.core.near.delay_budget import DelayBudget
+from mesi_cache.core.near.delay_budget import FREE_DELAY_MS, DelayBudget
 from mesi_cache.core.near.loan import ClientSession, Loan, LoanState
 from mesi_cache.core.near.messages import (
     MAX_COPY_BYTES,
@@ -101,7 +101,7 @@ class Lender:
             # A client that renews its lease but ignores a revocation must not block the write.
             start_ms = next(iter(session.revoked.values()), step.now_ms)
             until_ms = min(start_ms + self._lease_ms, limit_ms)
-            session.until_ms = max(session.until_ms, until_ms)
+            session.until_ms, session.renewed_ms = max(session.until_ms, until_ms), step.now_ms
             step.to_clients.append((session.id, Lease(keepalive.sent_ms, until_ms - step.now_ms)))
 
     def dismiss(self, step: Step, session_id: int) -> None:
@@ -169,23 +169,29 @@ class Lender:
     def _lend(self, step: Step, session: ClientSession, key: str, loan: Loan) -> None:
         record = loan.record
         if session.id in self._open and record.value is not None:
-            left_ms = max(1, record.expires_ms - int(step.cluster_ms)) if record.expires_ms else 0
+            left_ms = record.expires_ms - step.cluster_ms if record.expires_ms else NEVER
+            ttl_ms = left_ms + step.now_ms - session.renewed_ms
             loan.holders[session.id], session.keys[key] = session, None
             self.copy_count += 1
-            step.to_clients.append((session.id, Lend(key, record.value, record.version, left_ms)))
+            step.to_clients.append((session.id, Lend(key, record.value, record.version, ttl_ms)))
 
     def _remove_holder(self, step: Step, session: ClientSession, key: str) -> None:
         loan = self.loans[key]
         del loan.holders[session.id]
         session.keys.pop(key, None)
         self.copy_count -= 1
-        revoked_ms = session.revoked.pop(key, None)
-        if revoked_ms is not None and self._budget.charge(session.account, revoked_ms, step.now_ms):
-            for other in self.sessions.values():
-                if other.account == session.account:
-                    self.dismiss(step, other.id)
+        revoked_ms = session.revoked.pop(key, NEVER)
+        if step.now_ms > revoked_ms + FREE_DELAY_MS:
+            self._charge(step, session.account, revoked_ms)
         if not loan.holders:
             self._return(step, key, loan)
+
+    def _charge(self, step: Step, account: str, revoked_ms: float) -> None:
+        self._counts.near_slow_releases += 1
+        if self._budget.charge(account, revoked_ms, step.now_ms):
+            for session in self.sessions.values():
+                if session.account == account:
+                    self.dismiss(step, session.id)
 
     # --- The shared copy from the directory ---
 

@@ -8,12 +8,13 @@ from mesi_cache.core.records import ABSENT, Record
 class ClientSession:
     """The home's record of one client's connection. It outlives a connection that breaks."""
 
-    __slots__ = ("account", "id", "keys", "revoked", "until_ms")
+    __slots__ = ("account", "id", "keys", "renewed_ms", "revoked", "until_ms")
 
     def __init__(self, id: int, account: str, until_ms: float) -> None:
         self.id = id
         self.account = account  # See `delay_budget.py`.
         self.until_ms = until_ms  # The client serves no copy after this time. It never decreases.
+        self.renewed_ms = 0.0  # When the latest `Lease` was sent. A client requests one first.
         self.keys: dict[str, None] = {}  # Exactly the keys whose loans list this session as holder.
         self.revoked: dict[str, float] = {}  # Unreleased key -> time of its `Revoke`, oldest first.
 

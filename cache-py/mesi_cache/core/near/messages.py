@@ -56,7 +56,7 @@ class Lend(msgspec.Struct, frozen=True, array_like=True, tag=True):
     key: str
     value: bytes
     version: int
-    ttl_left_ms: int  # 0 if the value does not expire.
+    ttl_ms: float  # Counted from the `sent_ms` of the latest `Lease`. Infinite if there is no TTL.
 
 
 class Revoke(msgspec.Struct, frozen=True, array_like=True, tag=True):
