@@ -1,0 +1,1 @@
+"""The processes and files of the rehearsed installation."""

@@ -1,0 +1,43 @@
+"""The cache's cluster."""
+
+from __future__ import annotations
+
+from testkit.rehearsal.deployment.node import Node
+from testkit.rehearsal.deployment.quorum_service import QuorumService
+
+
+class CacheService(QuorumService):
+    """The cache.
+
+    Attributes:
+        copies: The value of `--copies` with which nodes start.
+    """
+
+    name = "cache"
+    copies = 2
+
+    def flags(self, node: Node) -> list[str]:
+        """Return a node's arguments, with the current addresses of the other members."""
+        urls = ",".join(other.url for other in self.others(node))
+        return [
+            *super().flags(node),
+            f"--addr={node.address()}",
+            f"--join={urls}" if node.has_joined else f"--peers={urls}",
+            f"--copies={self.copies}",
+        ]
+
+    async def find_missing_redundancy(self) -> str | None:
+        """Report a node that knows of a membership change, or of keys without their backup."""
+        for node in self.nodes:
+            body = await self.get(node, "/members")
+            if (
+                len(body.get("members", ())) != len(self.nodes)
+                or body["change"] is not None
+                or body["backups"]["state"] != ("in_sync" if self.copies == 2 else "off")
+            ):
+                return f"{node.id} reports {body}"
+        return None
+
+    async def main_node(self) -> Node:
+        """Return the first node. Each node is the home of some keys."""
+        return self.nodes[0]

@@ -1,0 +1,154 @@
+"""The application of all checks to a running installation."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import time
+from collections import defaultdict
+from typing import Final
+
+from testkit.checkers import linearizable
+from testkit.cluster import NodeProcess, until
+from testkit.history import Operation
+from testkit.rehearsal.checks import access, fencing, logs, old_data, outages, resources
+from testkit.rehearsal.deployment.service import POLL_S
+from testkit.rehearsal.production import Production
+from testkit.rehearsal.shop import LEASE_S, database
+from testkit.rehearsal.steps.step import Step
+from testkit.rehearsal.traffic import RECOVERY_TIMEOUT_S
+
+# The scheduler's lease, and the time for which the lock manager's guarantee 9 keeps a dead waiter.
+JOB_GAP_S: Final = LEASE_S + 10.0
+
+
+class Inspector:
+    """The checks that follow every step, and their measurements.
+
+    Attributes:
+        stalls: The periods in which the machine was too busy to run this process.
+        summary: The latest result of each measurement, for the report.
+    """
+
+    def __init__(self, production: Production) -> None:
+        self._production = production
+        self._logs = logs.LogScanner(production.workspace.secrets)
+        self._usage_by_role: dict[str, list[resources.Usage]] = defaultdict(list)
+        self._usage_by_process: dict[str, list[resources.Usage]] = defaultdict(list)
+        self._worker_exits = 0
+        self.stalls: list[outages.Interval] = []
+        self.summary: dict[str, str] = {}
+
+    async def check_after(self, step: Step) -> None:
+        """Wait until the installation has recovered from a step, and run the checks."""
+        for name, service in self._production.services.items():
+            if step.service in (name, "all"):
+                await service.wait_healthy()
+                await old_data.check(service)
+                await access.check(service)
+            for node in service.all_nodes:
+                assert node.process.running, f"{name} node {node.id} has exited: {node.process.log}"
+        await self._wait_for_application()
+        await self._production.wait_for_deliveries()
+        # The visitors continue while a thread checks a copy of their operations.
+        histories = self._production.traffic.histories
+        copies = {name: list(map(copy.copy, history)) for name, history in histories.items()}
+        await asyncio.to_thread(self._check_histories, copies)
+        self._check_outages()
+        self._check_logs(may_stop_celery=step.may_stop_celery)
+        await asyncio.to_thread(self._check_resources)
+
+    async def _wait_for_application(self) -> None:
+        production, now_s = self._production, time.monotonic()
+        await production.traffic.wait_for_success()
+        await until(
+            lambda: any(
+                job.end_s > now_s for job in database.read_jobs(production.application.database)
+            ),
+            "a scheduler to run a job",
+            timeout_s=RECOVERY_TIMEOUT_S,
+            poll_s=POLL_S,
+        )
+
+    def _check_histories(self, histories: dict[str, list[Operation]]) -> None:
+        for service in ("cache", "secure"):
+            linearizable.check(histories[service], linearizable.Register()).require()
+        fencing.check_tokens(histories["lock"])
+        jobs = database.read_jobs(self._production.application.database)
+        fencing.check_jobs(jobs, self._production.split_leadership)
+        self.summary["requests"] = ", ".join(
+            f"{name} {len(items)}" for name, items in histories.items()
+        )
+        self.summary["jobs"] = (
+            f"{len(jobs)}, of which {sum(not job.is_accepted for job in jobs)} were fenced"
+        )
+
+    def _check_outages(self) -> None:
+        production = self._production
+        gaps = fencing.find_gaps(database.read_jobs(production.application.database))
+        subjects = [("the scheduler", "lock", gaps, JOB_GAP_S)]
+        for visitor in production.traffic.visitors:
+            limit_s = outages.PROXY_FAILOVER_S if visitor.uses_proxy else outages.FAILOVER_S
+            subjects.append(
+                (
+                    str(visitor),
+                    visitor.service,
+                    list(outages.find_outages(visitor.attempts)),
+                    limit_s,
+                )
+            )
+        for name, service, periods, limit_s in subjects:
+            longest_s = outages.check(
+                name, periods, limit_s, production.downtimes[service], self.stalls
+            )
+            remark = ", exceeded while the machine stalled" if longest_s > limit_s else ""
+            self.summary[f"longest outage of {name}"] = (
+                f"{longest_s:.1f} s (limit {limit_s:g} s{remark})"
+            )
+
+    def _check_logs(self, *, may_stop_celery: bool) -> None:
+        production, root = self._production, self._production.workspace.root
+        for log in [*root.glob("*.log"), *root.glob("*/node*.log")]:
+            is_worker = log.name.startswith("worker")
+            self._logs.check(log, allow_foreign_tracebacks=is_worker and may_stop_celery)
+        exits = production.application.worker_exits
+        assert may_stop_celery or exits == self._worker_exits, "a Celery worker has exited"
+        self._worker_exits = exits
+        self.summary["Celery workers restarted by their supervisor"] = str(exits)
+
+    async def check_at_end(self) -> None:
+        """Require that Prometheus still scrapes every node, and that no audit log has a secret."""
+        node_count = sum(len(service.nodes) for service in self._production.services.values())
+
+        async def scrapes_all_nodes() -> bool:
+            return len(await self._production.prometheus.query("up == 1")) == node_count
+
+        await until(scrapes_all_nodes, "Prometheus to scrape all nodes", timeout_s=60, poll_s=1)
+        store = self._production.store
+        for node in store.nodes:
+            log = store.audit_files.get(node, node.data_dir / "audit/audit.log")
+            logs.check_secrets(log, log.read_text(), store.workspace.secrets)
+
+    def _check_resources(self) -> None:
+        """Check each process, and each role, because a restart would hide a process's growth."""
+        usages = {
+            name: [self._measure(name, process)]
+            for name, process in self._production.application.processes.items()
+        }
+        for name, service in self._production.services.items():
+            usages[f"the largest {name} node"] = [
+                self._measure(f"{name} node {node.id}", node.process)
+                | resources.measure_disk(node.data_dir)
+                for node in service.all_nodes
+            ]
+        for role, group in usages.items():
+            self._usage_by_role[role].append(
+                {key: max(usage[key] for usage in group) for key in group[0]}
+            )
+            self.summary[role] = resources.check(role, self._usage_by_role[role])
+
+    def _measure(self, name: str, process: NodeProcess) -> dict[str, float]:
+        name, usage = f"{name} (process {process.pid})", resources.measure_process(process.pid)
+        self._usage_by_process[name].append(usage)
+        resources.check(name, self._usage_by_process[name])
+        return usage

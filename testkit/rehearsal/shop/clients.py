@@ -1,0 +1,34 @@
+"""The clients that each process of the shop shares among its threads."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+from lock_manager.blocking import LockClient
+from message_queue.blocking import QueueClient
+from secure_store.blocking import SecureClient, Unauthenticated
+
+T = TypeVar("T")
+
+# A function as the token lets the operator replace the file without a restart.
+locks = LockClient(token=Path("lock.token").read_text)
+queue = QueueClient(token=Path("queue.token").read_text)
+store = SecureClient()
+
+
+def log_in() -> None:
+    """Log in to the secure store with the AppRole's current secret ID."""
+    credentials = json.loads(Path("shop.secret").read_text())
+    store.login(credentials["role_id"], credentials["secret_id"])
+
+
+def with_login(call: Callable[[], T]) -> T:
+    """Call the secure store, and log in again if the token has expired or was revoked."""
+    try:
+        return call()
+    except Unauthenticated:
+        log_in()
+        return call()

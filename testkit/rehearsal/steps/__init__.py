@@ -1,0 +1,1 @@
+"""The procedures of the manuals, the faults between them, and the drills for the alerts."""

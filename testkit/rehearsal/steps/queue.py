@@ -1,0 +1,124 @@
+"""The procedures in queue-py/docs/operating.md and queue-py/docs/backup.md."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from testkit.rehearsal.deployment.node import Node
+from testkit.rehearsal.production import Production
+from testkit.rehearsal.steps.step import steps
+
+
+async def _add_node(production: Production) -> None:
+    queue = production.queue
+    node = queue.add_node()
+    queue.start(node)
+    await node.process.wait_url(f"{node.url}/healthz")
+    await queue.run(f"message-queue join {node.address()} --url {queue.nodes[0].url}")
+    await production.publish_addresses()
+
+
+async def _remove_node(production: Production, node: Node) -> None:
+    queue = production.queue
+    await queue.run(f"message-queue leave {node.address()} --url {queue.others(node)[0].url}")
+    if node.process.running:
+        await queue.stop(node)
+    queue.discard(node)
+    await production.publish_addresses()
+
+
+async def add_and_remove_node(production: Production, rng: Random) -> None:
+    """Replace a running machine: add a node, and then remove an older one."""
+    node = rng.choice(production.queue.nodes)
+    await _add_node(production)
+    await _remove_node(production, node)
+
+
+async def replace_node(production: Production, rng: Random) -> None:
+    """Replace a failed machine: remove its node, and then add a new one."""
+    queue, node = production.queue, rng.choice(production.queue.nodes)
+    queue.kill(node)
+    await production.traffic.wait_for_success()
+    await queue.wait_ready(*queue.others(node))
+    await _remove_node(production, node)
+    await _add_node(production)
+
+
+async def move_node(production: Production, rng: Random) -> None:
+    """Start a node with a copy of its data at another address."""
+    queue, node = production.queue, rng.choice(production.queue.nodes)
+    await queue.stop(node)
+    node.move()
+    queue.start(node)
+    await queue.wait_ready(node)
+    await production.publish_addresses()
+
+
+async def change_all_addresses(production: Production, rng: Random) -> None:
+    """Move all nodes at once. The manual requires new URLs for the clients without a proxy."""
+    queue = production.queue
+    async with production.traffic.paused("queue"), production.downtime(queue):
+        await queue.stop(*queue.nodes)
+        for node in queue.nodes:
+            node.move()
+        queue.start(*queue.nodes)
+        await production.publish_addresses()
+        await production.application.deploy_site(production.application.sites[0])
+        await production.application.deploy_mailer()
+
+
+async def recover_lost_disk(production: Production, rng: Random) -> None:
+    """Start a node with an empty disk at its old address."""
+    queue, node = production.queue, rng.choice(production.queue.nodes)
+    queue.kill(node)
+    node.erase_disk()
+    queue.start(node)
+
+
+async def recover_lost_majority(production: Production, rng: Random) -> None:
+    """Start two nodes with empty disks."""
+    queue = production.queue
+    lost_nodes = queue.nodes[
+        1:
+    ]  # A node that has joined later finds the cluster at the first node.
+    async with production.downtime(queue):
+        # Unprocessed messages might exist only on the lost disks, and may then be lost.
+        async with production.traffic.paused("queue"):
+            await production.wait_for_deliveries()
+            queue.kill(*lost_nodes)
+        for node in lost_nodes:
+            node.erase_disk()
+        queue.start(*lost_nodes)
+
+
+async def back_up_and_restore(production: Production, rng: Random) -> None:
+    """Take a backup, lose all disks, and restore the backup into a new cluster."""
+    queue = production.queue
+    async with production.downtime(queue):
+        async with production.traffic.paused("queue"):
+            await queue.run("message-queue backup queues.jsonl")
+            queue.kill(*queue.nodes)
+        for node in queue.nodes:
+            node.erase_disk()
+            node.has_joined = False
+        queue.initial_nodes = list(queue.nodes)
+        queue.start(*queue.nodes)
+        await queue.wait_ready(*queue.nodes)
+        # The application is already producing to the new cluster.
+        await queue.run("message-queue restore queues.jsonl --merge")
+    (queue.directory / "queues.jsonl").unlink()
+
+
+PROCEDURES: Final = [
+    *steps("queue", add_and_remove_node, move_node),
+    *steps(
+        "queue",
+        replace_node,
+        change_all_addresses,
+        recover_lost_disk,
+        recover_lost_majority,
+        back_up_and_restore,
+        may_stop_celery=True,
+    ),
+]

@@ -1,0 +1,140 @@
+"""The rotations in the secure store's operating.md and tokens.md."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from random import Random
+from typing import Any, Final
+
+from testkit.rehearsal.deployment.node import Node
+from testkit.rehearsal.deployment.store import PUT_APPROLE, StoreService
+from testkit.rehearsal.deployment.workspace import replace_file
+from testkit.rehearsal.production import Production
+from testkit.rehearsal.steps.credentials import TOKENS_RELOADED, require_certificate
+from testkit.rehearsal.steps.step import steps
+
+CERTIFICATES_RELOADED: Final = "reloaded the changed certificate files"
+
+
+async def _renew_certificate(production: Production, node: Node) -> None:
+    store = production.store
+    directory = store.working_directory(node)
+    hosts = " ".join(f"--host {host}" for host in store.aliases)
+    await store.run(f"secure-store cert {hosts} --cert new.crt --key new.key", on=node)
+    certificate = (directory / "new.crt").read_text()
+    if node is store.witness:
+        pin_files = dict.fromkeys(store.nodes, "witness.crt")
+    else:
+        pin_files = {store.others(node)[0]: "peer.crt", store.witness: "nodes.crt"}
+        replace_file(store.trust_file, store.trust_file.read_text() + certificate)
+        await production.proxy.reload()
+    async with store.expect_log(CERTIFICATES_RELOADED, pin_files):
+        for other, name in pin_files.items():
+            with (store.working_directory(other) / name).open("a") as file:
+                file.write(certificate)
+    async with store.expect_log(CERTIFICATES_RELOADED, [node]):
+        (directory / "new.key").replace(directory / "node.key")
+        (directory / "new.crt").replace(directory / "node.crt")
+    store.register_keys()
+    await require_certificate(node, certificate)
+    await store.wait_healthy()
+
+
+async def renew_certificates(production: Production, rng: Random) -> None:
+    """Renew the certificates of both nodes and of the witness."""
+    store = production.store
+    for node in rng.sample(store.all_nodes, 3):
+        await _renew_certificate(production, node)
+    # Open connections would hide a client or a peer that does not trust a new certificate.
+    await store.restart(await store.main_node())
+
+
+async def rotate_keys(production: Production, rng: Random) -> None:
+    """Rotate the data key, and then the master key, of each node."""
+    store = production.store
+    for node in store.nodes:
+        command = f"secure-store key rotate --url {node.url} --cert node.crt"
+        await store.run(command, on=node)
+        await store.run(f"{command} --master", on=node)
+        (store.working_directory(node) / "master.key.old").unlink()
+    store.register_keys()
+
+
+async def replace_issued_token(production: Production, rng: Random) -> None:
+    """Replace Prometheus's token."""
+    store, old = production.store, production.store.monitoring_token
+    await store.issue_monitoring_token()
+    await store.run(f"secure-store token revoke {old['accessor']}")
+    store.revoked_tokens[old["accessor"]] = old["token"]
+
+
+async def _reissue_approle(store: StoreService) -> None:
+    old = store.secret_id
+    await store.run(PUT_APPROLE)
+    await store.issue_secret_id()
+    await store.run(f"secure-store approle destroy-secret-id shop {old['accessor']}")
+    await store.run("secure-store token revoke approle:shop")
+    store.revoked_secret_ids.append(old)
+
+
+async def reissue_approle(production: Production, rng: Random) -> None:
+    """Replace the application's secret ID, and revoke the tokens from its earlier logins."""
+    store = production.store
+    credentials = {name: store.secret_id[name] for name in ("role_id", "secret_id")}
+    login = await store.call("POST", "/login", credentials)
+    await _reissue_approle(store)
+    store.revoked_tokens[login["accessor"]] = store.workspace.add_secret(
+        "a login token", login["token"]
+    )
+
+
+async def _write_static_tokens(store: StoreService, entries: list[Any]) -> None:
+    async with store.expect_log(TOKENS_RELOADED, store.nodes):
+        for node in store.nodes:
+            replace_file(store.working_directory(node) / "tokens.json", json.dumps(entries))
+
+
+async def _add_successor(store: StoreService) -> tuple[Any, Any]:
+    """Give the operator a new static token. Return the entries of the old and the new token."""
+    draft = store.directory / "tokens.json"
+    replace_file(draft, (store.working_directory(store.nodes[0]) / "tokens.json").read_text())
+    name = f"ops-{secrets.token_hex(3)}"
+    token = await store.run(f"secure-store token bootstrap tokens.json --name {name} --role admin")
+    old, new = json.loads(draft.read_text())
+    await _write_static_tokens(store, [old, new])
+    store.revoked_tokens[old["name"]] = store.admin_token
+    store.admin_token = store.workspace.add_secret(f"the static token {name}", token)
+    return old, new
+
+
+async def retire_static_token(production: Production, rng: Random) -> None:
+    """Let a new static token adopt the descendants of the old one, and remove the old one."""
+    store = production.store
+    old, new = await _add_successor(store)
+    await store.run(f"secure-store token adopt file:{old['name']}")
+    await _write_static_tokens(store, [new])
+
+
+async def revoke_leaked_token(production: Production, rng: Random) -> None:
+    """Suspend a static token, and replace everything that descends from it."""
+    store, descendant = production.store, production.store.monitoring_token
+    old, new = await _add_successor(store)
+    async with production.downtime(store):  # The suspension includes the application's AppRole.
+        await _write_static_tokens(store, [{**old, "roles": []}, new])
+        await store.run(f"secure-store token revoke file:{old['name']}")
+        await _reissue_approle(store)
+    await _write_static_tokens(store, [new])
+    await store.issue_monitoring_token()
+    store.revoked_tokens[descendant["accessor"]] = descendant["token"]
+
+
+PROCEDURES: Final = steps(
+    "secure",
+    renew_certificates,
+    rotate_keys,
+    replace_issued_token,
+    reissue_approle,
+    retire_static_token,
+    revoke_leaked_token,
+)

@@ -1,0 +1,160 @@
+"""The procedures for nodes and their data in secure-app-py/docs/operating.md."""
+
+from __future__ import annotations
+
+import shutil
+from random import Random
+from typing import Final
+
+from testkit.cluster import until
+from testkit.rehearsal.deployment.node import Node
+from testkit.rehearsal.deployment.service import POLL_S
+from testkit.rehearsal.deployment.store import StoreService
+from testkit.rehearsal.production import Production
+from testkit.rehearsal.steps.step import steps
+
+
+def _data_flags(node: Node) -> str:
+    return f"--id {node.id} --data_dir {node.data_dir} --master_key_file master.key"
+
+
+def _erase(store: StoreService, node: Node) -> None:
+    node.erase_disk()
+    store.audit_files.pop(node, None)
+
+
+async def promote_replica(production: Production, rng: Random) -> None:
+    """Swap the roles of the two nodes."""
+    store = production.store
+    _, replica = await store.roles()
+    await store.run(
+        f"secure-store promote --url {replica.url} --cert node.crt --cert peer.crt", on=replica
+    )
+    await store.wait_healthy()
+
+
+async def force_promotion(production: Production, rng: Random) -> None:
+    """Continue without the witness and the primary, and then let both return."""
+    store = production.store
+    primary, replica = await store.roles()
+
+    async def reaches_witness() -> bool:
+        return bool((await store.get(replica, "/status"))["witness"]["reachable"])
+
+    async with production.downtime(store):
+        store.kill(store.witness, primary)
+        await store.run(f"secure-store promote --url {replica.url} --force")
+    store.start(store.witness)
+    await until(reaches_witness, "the new primary to reach the witness", poll_s=POLL_S)
+    store.start(primary)
+    await store.wait_healthy()
+    await store.run(f"secure-store quarantine {_data_flags(primary)}", on=primary)
+
+
+async def replace_node(production: Production, rng: Random) -> None:
+    """Replace a lost node with an empty one that has the same ID and address."""
+    store = production.store
+    node, survivor = rng.sample(await store.roles(), 2)
+    store.kill(node)
+    _erase(store, node)
+    await production.traffic.wait_for_success()
+    (survivor.data_dir / f"audit/anchors-{node.id}.jsonl").unlink()
+    store.configured_primary = survivor
+    store.start(node)
+
+
+async def move_node(production: Production, rng: Random) -> None:
+    """Move the replica to another address, and restart the primary with that address."""
+    store = production.store
+    primary, replica = await store.roles()
+    await store.stop(replica)
+    replica.move()
+    store.configured_primary = primary
+    store.start(replica)
+    await production.publish_addresses()
+    async with production.downtime(store):
+        await store.restart(primary)
+
+
+async def replace_witness(production: Production, rng: Random) -> None:
+    """Start a new witness with an empty directory."""
+    store = production.store
+    store.kill(store.witness)
+    store.witness.erase_disk()
+    store.start(store.witness)
+
+
+async def remove_and_add_witness(production: Production, rng: Random) -> None:
+    """Restart both nodes without the witness, and then with a new one."""
+    store = production.store
+    for store.uses_witness in (False, True):
+        primary, replica = await store.roles()
+        await store.restart(replica)
+        await store.main_node()
+        # No failover is possible while only one of the nodes has the witness.
+        async with production.downtime(store):
+            await store.restart(primary)
+        if not store.uses_witness:
+            await (await store.main_node()).process.wait_log("the pair's witness is now none")
+            await replace_witness(production, rng)
+        await store.wait_healthy()
+
+
+async def verify_data_and_audit_logs(production: Production, rng: Random) -> None:
+    """Run `doctor`, `audit archive` and `audit verify` for a running node."""
+    store = production.store
+    node, peer = rng.sample(store.nodes, 2)
+    flags = _data_flags(node)
+    if node in store.audit_files:
+        flags += f" --audit_file {store.audit_files[node]}"
+    await store.run(f"secure-store doctor {flags} --cert node.crt", on=node)
+    await store.run(f"secure-store audit archive {flags} --to archive", on=node)
+    await store.run(
+        f"secure-store audit verify {flags} --peer {peer.url} --peer_cert peer.crt", on=node
+    )
+
+
+async def move_audit_log(production: Production, rng: Random) -> None:
+    """Move a node's audit log to another disk."""
+    store, node = production.store, rng.choice(production.store.nodes)
+    old_file = store.audit_files.get(node, node.data_dir / "audit/audit.log")
+    directory = store.directory / f"audit-{rng.getrandbits(32):x}"
+    store.workspace.mount_disk(directory)
+    await store.stop(node)
+    for path in list(old_file.parent.glob("audit.log*")):
+        shutil.move(path, directory)
+    store.audit_files[node] = directory / "audit.log"
+    store.start(node)
+
+
+async def back_up_and_restore(production: Production, rng: Random) -> None:
+    """Take a backup, let the visitors change their vouchers, and restore it as a new pair."""
+    store, traffic = production.store, production.traffic
+    node = rng.choice(store.nodes)
+    async with traffic.paused("secure"):
+        vouchers = await traffic.write_all("secure")
+        await store.run(f"secure-store backup {_data_flags(node)} --out backup", on=node)
+    await store.run("secure-store backup --verify backup --master_key_file master.key", on=node)
+    await traffic.write_all("secure")
+    async with traffic.rolled_back("secure", vouchers), production.downtime(store):
+        await store.stop(*store.all_nodes)
+        for old_node in store.all_nodes:
+            _erase(store, old_node)
+        await store.run(f"secure-store restore {_data_flags(node)} --from backup", on=node)
+        store.configured_primary = node
+        store.start(store.witness, node, *store.others(node))
+    (store.working_directory(node) / "backup").unlink()
+
+
+PROCEDURES: Final = steps(
+    "secure",
+    promote_replica,
+    force_promotion,
+    replace_node,
+    move_node,
+    replace_witness,
+    remove_and_add_witness,
+    verify_data_and_audit_logs,
+    move_audit_log,
+    back_up_and_restore,
+)

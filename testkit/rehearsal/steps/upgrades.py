@@ -1,0 +1,35 @@
+"""The rolling upgrade of each service from the previous release."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from testkit.fault_table.workloads import ROOT
+from testkit.rehearsal.deployment.proxy import proxy_url
+from testkit.rehearsal.production import Production
+from testkit.rehearsal.steps.step import steps_for_each
+from testkit.rehearsal.steps.store_nodes import promote_replica
+
+
+async def upgrade(name: str, production: Production, rng: Random) -> None:
+    """Restart the nodes one at a time with the current code, and the main node last."""
+    service = production.services[name]
+    main = await service.main_node()
+    others = [node for node in service.all_nodes if node is not main]
+    for node in [*rng.sample(others, len(others)), main]:
+        if service is production.store:
+            await service.wait_healthy()
+            if node is main:
+                await promote_replica(production, rng)
+        node.release = ROOT
+        await service.restart(node)
+        await production.traffic.wait_for_success()
+    if service is production.queue:
+        production.application.sqs_url = proxy_url(service)
+
+
+# A stopping queue node of the previous release fails its long polls.
+UPGRADES: Final = steps_for_each(
+    ("lock", "queue", "cache", "secure"), upgrade, may_stop_celery=True
+)
