@@ -19,7 +19,7 @@ from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal import plan
 from testkit.rehearsal.run import rehearse
 
-PROGRAMS: Final = ("git", "haproxy", "openssl", "prometheus", "setpriv", "unshare")
+PROGRAMS: Final = ("git", "haproxy", "openssl", "prometheus", "setsid", "unshare")
 SEARCH_PATH: Final = os.pathsep.join((os.environ.get("PATH", ""), "/usr/sbin", "/sbin"))
 ISOLATED: Final = "REHEARSAL_IS_ISOLATED"
 

@@ -71,7 +71,7 @@ class Production:
         await self.proxy.reload()
 
     async def wait_for_deliveries(self) -> None:
-        """Require that the accepted orders and mails are processed, and none that was never sent."""
+        """Require that all accepted orders and mails are processed, and no invented ones."""
         history, deadline_s = self.traffic.histories["queue"], time.monotonic() + RECOVERY_TIMEOUT_S
         accepted = [operation for operation in history if operation.status == "ok"]
         numbers = {operation.argument for operation in accepted}

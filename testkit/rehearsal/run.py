@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import shutil
 import tempfile
 import time
@@ -63,7 +64,8 @@ async def _run(production: Production, seed: int, steps: Iterable[Step]) -> None
         tasks.append(group.create_task(record_stalls(inspector.stalls)))
         await traffic.wait_for_success()
         for number, step in enumerate(steps, 1):
-            production.timeline.announce(f"step {number}: {step}")
+            production.timeline.announce(f"step {number}: {step} (load {os.getloadavg()[0]:.1f})")
+            traffic.focus_on(step.service)
             await step.run(production, Random(f"{seed} {number}"))
             await inspector.check_after(step)
             finished.append(step)
@@ -75,9 +77,10 @@ async def _run(production: Production, seed: int, steps: Iterable[Step]) -> None
 
 def _report(inspector: Inspector, steps: list[Step], alerts: set[str]) -> None:
     skipped = [str(step) for step in (*plan.PROCEDURES, *DRILLS) if step not in steps]
+    stalled_s = sum(end_s - start_s for start_s, end_s in inspector.stalls)
     summary = {
         **inspector.summary,
-        "stalls of the machine": f"{sum(end_s - start_s for start_s, end_s in inspector.stalls):.1f} s",
+        "stalls of the machine": f"{stalled_s:.1f} s",
         "alerts that fired": ", ".join(sorted(alerts)),
         "alerts that did not fire": ", ".join(sorted(alert_names() - alerts)),
         "procedures and drills not reached": ", ".join(skipped),

@@ -7,7 +7,7 @@ import itertools
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from http.cookies import SimpleCookie
 from random import Random
@@ -19,7 +19,9 @@ from testkit.history import History
 from testkit.rehearsal.deployment.application import Site
 from testkit.rehearsal.deployment.workspace import Workspace
 
-PAUSE_S: Final = 0.5  # Between two visits of one visitor.
+# The pause between two visits. To save CPU time, it is short only for the current step's service.
+FOCUSED_PAUSE_S: Final = 0.4
+PAUSE_S: Final = 2.0
 REQUEST_TIMEOUT_S: Final = 120.0  # Longer than the timeouts of all clients in the site.
 RECOVERY_TIMEOUT_S: Final = 60.0
 SESSION_COUNT: Final = 6  # Enough for most cache nodes to be the home of a session.
@@ -41,6 +43,7 @@ class Visitor:
         visit: Sends the requests of one visit.
         attempts: The finished visits.
         turn: Held during each visit, and while the visitor is paused.
+        wakeup: Ends the pause between two visits early.
     """
 
     page: str
@@ -50,6 +53,7 @@ class Visitor:
     visit: Callable[[Site], Awaitable[None]]
     attempts: list[Attempt] = field(default_factory=list)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __str__(self) -> str:
         return f"/{self.page} on the {self.site.route} site"
@@ -70,6 +74,7 @@ class Traffic:
     def __init__(self, workspace: Workspace, sites: Sequence[Site]) -> None:
         self._workspace = workspace
         self._sites = sites
+        self._focus = ""
         self._numbers = itertools.count(1)  # Makes every written value unique.
         self._session_ids: dict[str, str] = {}  # By customer.
         self._customers = {
@@ -103,7 +108,21 @@ class Traffic:
             async with visitor.turn:
                 if visitor.site.is_serving:
                     await self._attempt(visitor)
-            await asyncio.sleep(PAUSE_S)
+            is_urgent = visitor.service == self._focus or not visitor.has_succeeded_since(0)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(
+                    visitor.wakeup.wait(), FOCUSED_PAUSE_S if is_urgent else PAUSE_S
+                )
+            visitor.wakeup.clear()
+
+    def focus_on(self, service: str) -> None:
+        """Make a service's visitors return more often, which measures its outages more exactly."""
+        self._focus = service
+        self._wake_visitors()
+
+    def _wake_visitors(self) -> None:
+        for visitor in self.visitors:
+            visitor.wakeup.set()
 
     async def _attempt(self, visitor: Visitor) -> None:
         start_s, error = time.monotonic(), ""
@@ -122,6 +141,7 @@ class Traffic:
     async def wait_for_success(self) -> None:
         """Wait until every visitor has made a new, successful visit."""
         start_s = time.monotonic()
+        self._wake_visitors()
         while failing := [
             str(item) for item in self.visitors if not item.has_succeeded_since(start_s)
         ]:

@@ -17,7 +17,7 @@ from testkit.cluster import NodeProcess, until
 from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal.deployment.proxy import UNPREFIXED_QUEUE_URL, Proxy, proxy_url
 from testkit.rehearsal.deployment.service import Service
-from testkit.rehearsal.deployment.workspace import Workspace, import_path
+from testkit.rehearsal.deployment.workspace import OWN_SESSION, Workspace, import_path
 from testkit.rehearsal.shop import database
 
 SHOP: Final = "testkit.rehearsal.shop"
@@ -122,7 +122,7 @@ class Application:
         self._workspace.timeline.note(f"start {name}")
         self.processes[name] = NodeProcess(
             name,
-            [sys.executable, "-m", *command.split()],
+            [OWN_SESSION, sys.executable, "-m", *command.split()],
             log=self._workspace.root / f"{name}.log",
             cwd=self._workspace.shop,
             env=self._environment(name, route),

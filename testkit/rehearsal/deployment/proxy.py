@@ -12,7 +12,7 @@ from testkit.cluster import NodeProcess, until
 from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal.deployment.authority import Authority
 from testkit.rehearsal.deployment.service import Service
-from testkit.rehearsal.deployment.workspace import Workspace, replace_file
+from testkit.rehearsal.deployment.workspace import OWN_SESSION, Workspace, replace_file
 
 # The previous release ignores X-Forwarded-Prefix, so it rejects SQS signatures behind a prefix.
 UNPREFIXED_QUEUE_URL: Final = "https://127.0.0.1:8443"
@@ -43,7 +43,7 @@ class Proxy:
         self._directory = workspace.root / "proxy"
         self._authority = Authority(workspace, self._directory)
         self.trust_file = self._directory / "ca.crt"
-        argv = ["haproxy", "-W", "-db", "-n", "500", "-f", "haproxy.cfg"]
+        argv = [OWN_SESSION, "haproxy", "-W", "-db", "-n", "500", "-f", "haproxy.cfg"]
         self._process = NodeProcess(
             "proxy", argv, log=workspace.root / "proxy.log", cwd=self._directory
         )
@@ -73,10 +73,13 @@ class Proxy:
     def _configure(self) -> None:
         text = (ROOT / "deploy/haproxy.cfg").read_text() + _UNPREFIXED_FRONTEND
         for service in self._services:
+            # The shop reaches the cache directly, and health checks over TLS cost CPU time.
+            nodes = [] if service.name == "cache" else service.nodes
             lines = [
                 f"backend {_backend(service)}",
-                f"default-server ssl verify required ca-file {service.trust_file} verifyhost localhost",
-                *(f"server {node.id} {node.address()}" for node in service.nodes),
+                f"default-server ssl verify required ca-file {service.trust_file}",
+                "default-server verifyhost localhost",
+                *(f"server {node.id} {node.address()}" for node in nodes),
             ]
             text, count = re.subn(rf"(?m)^{lines[0]}(\n +.*)+", "\n    ".join(lines), text)
             assert count == 1, f"deploy/haproxy.cfg has no {lines[0]}"

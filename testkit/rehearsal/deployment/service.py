@@ -17,7 +17,7 @@ from testkit.fault_table.workloads import WORKLOADS
 from testkit.fixtures.services import LAYOUTS
 from testkit.rehearsal.deployment.machines import Machines
 from testkit.rehearsal.deployment.node import Node
-from testkit.rehearsal.deployment.workspace import Workspace
+from testkit.rehearsal.deployment.workspace import OWN_SESSION, Workspace
 
 HEALTH_TIMEOUT_S: Final = 90.0
 POLL_S: Final = 0.3
@@ -94,7 +94,7 @@ class Service(ABC):
         """Update the command line for a node's next start."""
         program = [sys.executable, str(node.release / WORKLOADS[self.name].main_file)]
         directory = str(self.working_directory(node))
-        node.process.argv = ["env", "-C", directory, *program, *self.flags(node)]
+        node.process.argv = [OWN_SESSION, "env", "-C", directory, *program, *self.flags(node)]
 
     def start(self, *nodes: Node) -> None:
         """Start nodes without waiting for them."""

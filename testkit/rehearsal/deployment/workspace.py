@@ -19,6 +19,9 @@ from testkit.rehearsal.timeline import Timeline
 
 PREVIOUS_RELEASE: Final = "2dff7b7d"
 COMMAND_TIMEOUT_S: Final = 90.0
+# Linux divides CPU time among sessions first. With a session for each server, a process that is
+# starting or a busy neighbor does not starve the servers, as if they had separate machines.
+OWN_SESSION: Final = "setsid"
 DISK_BYTES: Final = 128 << 20
 _PACKAGES: Final = {layout.package.replace("_", "-"): layout.package for layout in LAYOUTS.values()}
 
@@ -89,7 +92,7 @@ class Workspace:
             argv[:1] = [sys.executable, "-m", _PACKAGES[argv[0]]]
         result = await asyncio.to_thread(
             subprocess.run,
-            argv,
+            ["nice", *argv],
             cwd=cwd,
             env={**os.environ, "PYTHONPATH": import_path(ROOT), **(env or {})},
             input=stdin,
