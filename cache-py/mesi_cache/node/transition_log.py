@@ -9,6 +9,7 @@ from collections.abc import Callable
 from mesi_cache import explain
 from mesi_cache.core.messages import Message
 from mesi_cache.core.step import Transition
+from mesi_cache.log_labels import redact_long_key
 from mesi_cache.vendor.nodekit.observability.explain import Explainer
 
 TRANSITIONS_PER_S = 50
@@ -82,9 +83,8 @@ class TransitionLogger:
             source_text = f" from={transition.caused_by}" if transition.caused_by else ""
             before = explain.mesi_letter(transition.before)
             after = "M" if label == "UPGRADE" else explain.mesi_letter(transition.after)
-            self._log.log(
-                self._level, "%s key=%s %s->%s%s", label, transition.key, before, after, source_text
-            )
+            key = redact_long_key(transition.key)
+            self._log.log(self._level, "%s key=%s %s->%s%s", label, key, before, after, source_text)
 
     def log_message(self, member: str, message: Message) -> None:
         """Explain an outgoing message. This is used only at the `lecture` log level."""

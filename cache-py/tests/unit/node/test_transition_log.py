@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from types import SimpleNamespace
 
@@ -28,3 +29,12 @@ def test_transitions_are_rate_limited(
     logger.log_transition(Transition("next", "M", "S", "fetch_keep", ""))
     assert caplog.messages[-2:] == ["… and 25 more transitions", "DOWNGRADE key=next M->S"]
     assert len(published) == TRANSITIONS_PER_S + 26  # Events are not rate limited.
+
+
+@pytest.mark.parametrize("prefix", ["", "django::1:django.contrib.sessions.cache"])
+def test_session_ids_are_not_logged(caplog: pytest.LogCaptureFixture, prefix: str) -> None:
+    caplog.set_level(logging.INFO)
+    key = f"{prefix}3f9a0c17d2b84e65"
+    TransitionLogger(lambda *_, **fields: None).log_transition(Transition(key, "S", "I", "inv", ""))
+    digest = hashlib.sha256(key.encode()).hexdigest()[:12]
+    assert caplog.messages == [f"INVALIDATE key=sha256:{digest} S->I"]
