@@ -114,6 +114,11 @@ class ClusterMembership:
         """The latest ring that the replication core knows to be committed."""
         return self._node.replicator.ring
 
+    @property
+    def _announced_ring(self) -> Membership:
+        """The ring with current addresses. `ring` keeps a moved node's old one until a change."""
+        return with_announced(self.ring, self._announced)
+
     def urls(self) -> dict[int, str]:
         """Return the base URLs of the other members, by position."""
         config = self._node.config
@@ -143,7 +148,7 @@ class ClusterMembership:
     def record_announcement(self, position: int, addr: str, node_id: str) -> None:
         """Record the address and ID that a peer has announced, and save them if they are new."""
         self._announced[position] = Member(addr, node_id)
-        if with_announced(self.ring, self._announced) != self._saved_ring:
+        if self._announced_ring != self._saved_ring:
             self._node.spawn(self._save_ring())
 
     # --- Address changes and ring updates ---------------------------------------------------------
@@ -236,7 +241,7 @@ class ClusterMembership:
             return
         self._saving = True
         try:
-            while (ring := with_announced(self.ring, self._announced)) != self._saved_ring:
+            while (ring := self._announced_ring) != self._saved_ring:
                 await asyncio.to_thread(save_ring, self._data_dir, ring)
                 self._saved_ring = ring
         except OSError as error:
@@ -292,7 +297,7 @@ class ClusterMembership:
 
     def progress(self) -> dict[str, object] | None:
         """Describe the ring change in progress for `/ring` and `/events`, or return None."""
-        ring = self.ring
+        ring = self._announced_ring
         if not is_changing(ring):
             return None
         moved, total = self._node.replicator.progress
@@ -372,7 +377,7 @@ class ClusterMembership:
 
     def _build_accepted_response(self, op: ChangeRing) -> Response:
         """Build the response to an accepted change from the node's state in the current ring."""
-        ring = self.ring
+        ring = self._announced_ring
         status, http_status, position = "left", 200, None
         for member_position, member in nodes(ring).items():
             if member.addr == op.addr:
@@ -394,19 +399,19 @@ class ClusterMembership:
             return error_response(400, str(e), field="addr")
         if request.position >= 0:  # Only an existing member sends a position.
             return self._handle_address_update(request)
-        for position, member in self.ring.members:
+        for position, member in self._announced_ring.members:
             if member.addr == addr and member.id == request.id:
                 # The node is a member that has lost its disk. Admit it without a ring change,
                 # because the quorum for that change might need this very node.
-                return RingAssignment(position, self._assignment.cluster, self.ring)
+                return RingAssignment(position, self._assignment.cluster, self._announced_ring)
         response = await self._node.execute(ChangeRing(True, addr, request.id))
         if response.status not in (200, 202):
             return response
         if not await self.wait_for_ring(response, COMMIT_TIMEOUT_S):
             return definite_failure("The ring has not arrived here yet")
-        for position, member in self.ring.members:
+        for position, member in self._announced_ring.members:
             if member.addr == addr:
-                return RingAssignment(position, self._assignment.cluster, self.ring)
+                return RingAssignment(position, self._assignment.cluster, self._announced_ring)
         return definite_failure("It has left again")
 
 
