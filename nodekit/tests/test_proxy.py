@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 
+import pytest
+
 from nodekit.http.application import Api
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
+from nodekit.peers.forwarding import Forwarder
 from nodekit.peers.proxy import PeerProxy
 from nodekit.tests.support import Counters, send_raw, serving
 from testkit.cluster import free_port
@@ -77,3 +80,20 @@ async def test_proxy_queries_and_forwards_with_client_token() -> None:
             status, error = await send("POST /c/do")
             assert (status, error["definite"]) == (503, True)  # The request was never sent.
         await proxy.close()
+
+
+@pytest.mark.parametrize("create_proxy", [Forwarder, lambda: PeerProxy(dict)])
+async def test_request_during_shutdown_gets_503(create_proxy) -> None:
+    proxy = create_proxy()
+    async with serving(peer_api([])) as (_, peer_port):
+
+        async def forward(request: Request) -> None:
+            path = "" if isinstance(proxy, Forwarder) else request.target
+            await proxy.forward(request, f"http://127.0.0.1:{peer_port}{path}")
+
+        routes = [Route("GET", "/status", forward, "")]
+        async with serving(Api("node", routes, Counters())) as (_, port):
+            request = b"GET /status HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+            for status in (b"200", b"503"):
+                assert (await send_raw(port, request)).split()[1] == status
+                await proxy.close()

@@ -50,6 +50,8 @@ class Forwarder:
                 timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
                 skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             )
+        if self._session.closed:  # This node is shutting down.
+            raise _unreachable_error(definite=True)
         abort = asyncio.timeout(None)
         try:
             async with abort:

@@ -58,6 +58,8 @@ class PeerProxy:
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         if self._session is None:
             self._session = aiohttp.ClientSession()
+        if self._session.closed:
+            raise aiohttp.ClientConnectionError("this node is shutting down")
         async with self._session.get(
             self._url() + target,
             ssl=self._tls.anonymous,

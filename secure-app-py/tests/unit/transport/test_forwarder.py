@@ -10,6 +10,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from secure_store.transport.forwarder import Forwarder
+from secure_store.transport.peer_proxy import PeerProxy
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 
 async def test_replica_waits_while_its_link_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -28,3 +30,19 @@ async def test_replica_waits_while_its_link_is_up(monkeypatch: pytest.MonkeyPatc
         async with forwarder.request("POST", "/terraform/a", {}, b"{}") as response:
             assert response.status == 200
         await forwarder.stop()
+
+
+async def test_peer_is_unreachable_during_shutdown() -> None:
+    async def respond(request: web.BaseRequest) -> web.Response:
+        return web.Response()
+
+    async with RawTestServer(respond) as primary:
+        arguments = SimpleNamespace(anonymous=True), lambda: str(primary.make_url("")).rstrip("/")
+        forwarder, proxy = Forwarder(*arguments), PeerProxy(*arguments)
+        async with forwarder.request("GET", "/status", {}, b""):
+            assert await proxy.get("/status", "") == (200, b"")
+        await forwarder.stop()
+        await proxy.stop()
+        assert await proxy.get("/status", "") is None
+        with pytest.raises(ApiError, match="Primary is not reached"):
+            await forwarder.request("GET", "/status", {}, b"").__aenter__()
