@@ -118,12 +118,7 @@ class Inspector:
 
     async def check_at_end(self) -> None:
         """Require that Prometheus still scrapes every node, and that no audit log has a secret."""
-        node_count = sum(len(service.nodes) for service in self._production.services.values())
-
-        async def scrapes_all_nodes() -> bool:
-            return len(await self._production.prometheus.query("up == 1")) == node_count
-
-        await until(scrapes_all_nodes, "Prometheus to scrape all nodes", timeout_s=60, poll_s=1)
+        await self._production.prometheus.wait_for_scrapes()
         store = self._production.store
         for node in store.nodes:
             log = store.audit_files.get(node, node.data_dir / "audit/audit.log")

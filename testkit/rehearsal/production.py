@@ -63,7 +63,7 @@ class Production:
             self.prometheus.start(),
         )
         await self.application.start()
-        await self.traffic.prepare()
+        await self.traffic.log_in()
 
     async def publish_addresses(self) -> None:
         """Give the proxy and Prometheus the current members. Clients find them by themselves."""

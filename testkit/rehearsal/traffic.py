@@ -93,14 +93,13 @@ class Traffic:
                 Visitor("mail", "queue", site, uses_proxy, self._mail),
             ]
 
-    async def prepare(self) -> None:
-        """Log the customers in, and give every register its first value."""
+    async def log_in(self) -> None:
+        """Give each customer a new session with a known cart."""
         for customer in self._customers["cache"]:
             reply = await self._request(self._sites[0], "login")
             session_id = SimpleCookie(reply.headers["set-cookie"])["sessionid"].value
             self._session_ids[customer] = self._workspace.add_secret("a session ID", session_id)
-        for service in self._customers:
-            await self.write_all(service)
+        await self.write_all("cache")
 
     async def run(self, visitor: Visitor) -> None:
         """Repeat a visitor's visits until the task is canceled."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.quorum_service import QuorumService
+from testkit.rehearsal.deployment.workspace import Workspace
 
 
 class CacheService(QuorumService):
@@ -14,11 +15,17 @@ class CacheService(QuorumService):
     """
 
     name = "cache"
-    copies = 2
+
+    def __init__(self, workspace: Workspace) -> None:
+        super().__init__(workspace)
+        self.copies = 2
+        self._first_peers = [node.url for node in self.nodes[1:]]
 
     def flags(self, node: Node) -> list[str]:
         """Return a node's arguments, with the current addresses of the other members."""
         urls = ",".join(other.url for other in self.others(node))
+        if node is self.nodes[0]:  # After a lost disk, it needs the list of its first start.
+            urls = ",".join(self._first_peers)
         return [
             *super().flags(node),
             f"--addr={node.address()}",
@@ -33,7 +40,8 @@ class CacheService(QuorumService):
             if (
                 len(body.get("members", ())) != len(self.nodes)
                 or body["change"] is not None
-                or body["backups"]["state"] != ("in_sync" if self.copies == 2 else "off")
+                or body["backups"]["state"]
+                != ("in_sync" if self.copies == 2 and len(self.nodes) > 2 else "off")
             ):
                 return f"{node.id} reports {body}"
         return None

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from testkit.cluster import HttpClient, NodeProcess, Reply
+from testkit.cluster import HttpClient, NodeProcess, Reply, until
 from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal.deployment.service import Service
 from testkit.rehearsal.deployment.workspace import Workspace, replace_file
@@ -68,6 +69,16 @@ class Prometheus:
             reply = await client.get("/api/v1/query", query=expression)
         assert isinstance(reply, Reply), f"Prometheus did not respond: {reply}"
         return [series["metric"] for series in reply.json["data"]["result"]]
+
+    async def wait_for_scrapes(self) -> None:
+        """Wait until the server has scraped every current member again."""
+        addresses = {node.address() for service in self._services for node in service.nodes}
+        expression = f"up == 1 and timestamp(up) > {time.time()}"
+
+        async def has_scraped() -> bool:
+            return addresses <= {labels["instance"] for labels in await self.query(expression)}
+
+        await until(has_scraped, "Prometheus to scrape all nodes", timeout_s=60, poll_s=1)
 
     async def firing(self) -> set[tuple[str, str]]:
         """Return the name and the job of each alert that is firing now."""

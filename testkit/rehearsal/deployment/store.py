@@ -21,6 +21,7 @@ class StoreService(Service):
     Attributes:
         witness: The witness.
         uses_witness: Whether nodes start with `--witness`.
+        relay_address: The witness's `--relay_addr`, or None while it has no relay.
         configured_primary: The node that starts with `--replica`. A failover does not change it.
         secret_id: The application's current credentials, as `approle secret-id` prints them.
         revoked_secret_ids: The earlier credentials, with which no login may succeed.
@@ -35,6 +36,7 @@ class StoreService(Service):
         self.nodes = [self.create_node(name, workspace.previous_release) for name in "ab"]
         self.witness = self.create_node("witness", workspace.previous_release)
         self.uses_witness = True
+        self.relay_address: str | None = None
         self.configured_primary = self.nodes[0]
         self.trust_file = self.directory / "setup/client/nodes.crt"
         self.secret_id: dict[str, str] = {}
@@ -108,6 +110,9 @@ class StoreService(Service):
         flags = [f"--addr={node.address()}", f"--data_dir={node.data_dir}"]
         flags += ["--cert=node.crt", "--key=node.key"]
         if node is self.witness:
+            if self.relay_address:
+                flags.append(f"--relay_addr={self.relay_address}")
+                flags += [f"--node={member.id}={member.url}" for member in self.nodes]
             return ["witness", *flags, "--peer_cert=nodes.crt"]
         peer_role = "replica" if node is self.configured_primary else "primary"
         if self.uses_witness:

@@ -1,14 +1,31 @@
 """The Celery application, which reaches the queue through its SQS API."""
 
+import functools
+import threading
+
 from celery import Celery
+from kombu import Producer
 
 from . import database
 
 app = Celery("shop")
 app.config_from_object(f"{__package__}.settings", namespace="CELERY")
+_producer_lock = threading.Lock()
 
 
 @app.task  # type: ignore[untyped-decorator]  # Celery has no type information.
 def ship(order: int) -> None:
     """Ship an order."""
     database.record_delivery(order)
+
+
+def submit(order: int) -> None:
+    """Send an order to the workers. boto3 retries a failed request."""
+    with _producer_lock:
+        ship.apply_async([order], producer=_get_producer(), retry=False)
+
+
+@functools.cache
+def _get_producer() -> Producer:
+    # After each error, Celery's own pool loads a new boto3 session, which takes many megabytes.
+    return Producer(app.connection_for_write())

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from botocore.exceptions import BotoCoreError, ClientError
 from django.http import HttpRequest, JsonResponse
-from django.urls import path
+from django.urls import URLPattern, path
 from kombu.exceptions import OperationalError
 
 import lock_manager
@@ -17,7 +17,7 @@ import secure_store
 
 from . import LEASE_S
 from .clients import locks, queue, store, with_login
-from .tasks import ship
+from .tasks import submit
 
 SERVICE_ERRORS = (
     lock_manager.LockError,
@@ -30,7 +30,7 @@ SERVICE_ERRORS = (
     ConnectionError,
 )
 
-urlpatterns = []
+urlpatterns: list[URLPattern] = []
 
 
 def page(function: Callable[[HttpRequest], object]) -> None:
@@ -97,7 +97,7 @@ def reserve(request: HttpRequest) -> int:
 @page
 def order(request: HttpRequest) -> None:
     """Pass an order to the Celery workers."""
-    ship.delay(int(request.body))
+    submit(int(request.body))
 
 
 @page

@@ -5,14 +5,19 @@ The first node is never moved or removed, because only such a node can recover f
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from random import Random
 from typing import Final
 
 from testkit.cluster import Reply, until
+from testkit.damage import Damage, apply_damage
+from testkit.rehearsal.checks import old_data
 from testkit.rehearsal.deployment.machines import copy_directory
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.production import Production
+from testkit.rehearsal.steps.faults import delete_damaged_files
 from testkit.rehearsal.steps.step import steps
 
 
@@ -22,9 +27,11 @@ async def _add_node(production: Production) -> None:
     await production.publish_addresses()
 
 
-async def _remove_node(production: Production, node: Node) -> None:
+async def _remove_nodes(production: Production, *nodes: Node) -> None:
+    """Remove a running node, or declare stopped nodes lost."""
     cache, member = production.cache, production.cache.nodes[0]
-    body = {"addr": node.address(), "lost": not node.process.running}
+    are_lost = not nodes[0].process.running
+    body = {"addr": ",".join(node.address() for node in nodes), "lost": are_lost}
 
     async def is_accepted() -> bool:
         headers = {"X-Cluster-Secret": cache.cluster_secret}
@@ -36,13 +43,17 @@ async def _remove_node(production: Production, node: Node) -> None:
 
     async def has_left() -> bool:
         state = await cache.get(member, "/members")
-        return len(state.get("members", ())) == len(cache.nodes) - 1 and state["change"] is None
+        return (
+            len(state.get("members", ())) == len(cache.nodes) - len(nodes)
+            and state["change"] is None
+        )
 
     await until(is_accepted, "the cache to accept the removal", poll_s=1)
-    await until(has_left, f"{node.id} to leave the cache", poll_s=POLL_S)
-    if node.process.running:
-        await cache.stop(node)
-    cache.discard(node)
+    await until(has_left, "the removal to finish", poll_s=POLL_S)
+    if not are_lost:
+        await cache.stop(*nodes)
+    for node in nodes:
+        cache.discard(node)
     await production.publish_addresses()
 
 
@@ -50,7 +61,7 @@ async def add_and_remove_node(production: Production, rng: Random) -> None:
     """Add a node, and then remove an older one."""
     node = rng.choice(production.cache.nodes[1:])
     await _add_node(production)
-    await _remove_node(production, node)
+    await _remove_nodes(production, node)
 
 
 async def replace_node(production: Production, rng: Random) -> None:
@@ -58,7 +69,7 @@ async def replace_node(production: Production, rng: Random) -> None:
     node = rng.choice(production.cache.nodes[1:])
     production.cache.kill(node)
     await production.traffic.wait_for_success()
-    await _remove_node(production, node)
+    await _remove_nodes(production, node)
     await _add_node(production)
 
 
@@ -77,6 +88,38 @@ async def recover_lost_disk(production: Production, rng: Random) -> None:
     cache.kill(node)
     node.erase_disk()
     cache.start(node)
+
+
+@asynccontextmanager
+async def _loss_of_values(production: Production) -> AsyncIterator[None]:
+    """Allow a block to lose any value. The customers log in again afterward."""
+    async with production.traffic.paused("cache"):
+        yield
+        await production.cache.wait_healthy()
+        await old_data.write(production.cache)
+        await production.traffic.log_in()
+
+
+async def recover_lost_majority(production: Production, rng: Random) -> None:
+    """Declare two nodes lost, and add two new ones."""
+    lost_nodes = production.cache.nodes[1:]
+    async with _loss_of_values(production):
+        production.cache.kill(*lost_nodes)
+        await _remove_nodes(production, *lost_nodes)
+    for _ in lost_nodes:
+        await _add_node(production)
+
+
+async def accept_data_loss(production: Production, rng: Random) -> None:
+    """Start all nodes without their databases, and with the file `accept-data-loss`."""
+    cache = production.cache
+    async with _loss_of_values(production):
+        await cache.stop(*cache.nodes)
+        for node in cache.nodes:
+            apply_damage(node.data_dir / "memory.db", Damage.MISSING, rng)
+            (node.data_dir / "accept-data-loss").touch()
+        cache.start(*cache.nodes)
+    delete_damaged_files(cache)
 
 
 async def turn_backups_off_and_on(production: Production, rng: Random) -> None:
@@ -120,6 +163,8 @@ PROCEDURES: Final = steps(
     replace_node,
     move_node,
     recover_lost_disk,
+    recover_lost_majority,
+    accept_data_loss,
     turn_backups_off_and_on,
     back_up_and_restore,
 )

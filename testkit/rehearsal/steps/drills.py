@@ -102,7 +102,30 @@ async def delete_data_files(production: Production, rng: Random) -> None:
         delete_damaged_files(service)
 
 
+async def let_certificates_age(production: Production, rng: Random) -> None:
+    """Install certificates that expire tomorrow, and renew them after the alerts."""
+    services = production.quorum_services.values()
+    names = ("CertificateExpiresSoon", "CertificateExpiryImminent")
+    alerts = {(name, service.command) for name in names for service in services}
+    for days in (1, 825):
+        for service in services:
+            await service.issue_certificate(days)
+        await _wait_for(production, alerts, firing=days == 1)
+
+
+async def abandon_message(production: Production, rng: Random) -> None:
+    """Reject a message until it becomes a dead letter."""
+    queue = production.queue
+    await production.prometheus.wait_for_scrapes()  # An increase needs an earlier sample.
+    await queue.call("PUT", "/queues/refunds", {"max_deliveries": 1})
+    await queue.call("POST", "/produce", {"queue": "refunds", "body": "unreadable"})
+    while message := await queue.call("GET", "/consume?queue=refunds&wait_ms=1000"):
+        await queue.call("POST", "/nack", {"message_id": message["id"], "delay_ms": 0})
+    await _wait_for(production, {("MessageQueueDeadLetters", queue.command)}, firing=True)
+
+
 DRILLS: Final = [
-    *steps("all", stop_nodes),
+    *steps("all", stop_nodes, let_certificates_age),
+    *steps("queue", abandon_message),
     *steps("all", lose_quorums, fill_disks, delete_data_files, may_stop_celery=True),
 ]

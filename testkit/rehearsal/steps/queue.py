@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
+from testkit.rehearsal.deployment.machines import copy_directory
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.step import steps
@@ -110,6 +111,17 @@ async def back_up_and_restore(production: Production, rng: Random) -> None:
     (queue.directory / "queues.jsonl").unlink()
 
 
+async def restore_copied_directories(production: Production, rng: Random) -> None:
+    """Stop all nodes, and start them on copies of their data directories."""
+    queue = production.queue
+    async with production.downtime(queue):
+        await queue.stop(*queue.nodes)
+        for node in queue.nodes:
+            copy_directory(node.data_dir, queue.directory / "copy")
+            copy_directory(queue.directory / "copy", node.data_dir)
+        queue.start(*queue.nodes)
+
+
 PROCEDURES: Final = [
     *steps("queue", add_and_remove_node, move_node),
     *steps(
@@ -119,6 +131,7 @@ PROCEDURES: Final = [
         recover_lost_disk,
         recover_lost_majority,
         back_up_and_restore,
+        restore_copied_directories,
         may_stop_celery=True,
     ),
 ]

@@ -138,12 +138,48 @@ async def back_up_and_restore(production: Production, rng: Random) -> None:
     await traffic.write_all("secure")
     async with traffic.rolled_back("secure", vouchers), production.downtime(store):
         await store.stop(*store.all_nodes)
-        for old_node in store.all_nodes:
-            _erase(store, old_node)
-        await store.run(f"secure-store restore {_data_flags(node)} --from backup", on=node)
-        store.configured_primary = node
-        store.start(store.witness, node, *store.others(node))
+        await _restore(store, node)
+
+
+async def salvage_database(production: Production, rng: Random) -> None:
+    """Back up a copy of the primary's files, and restore it without tokens and secret IDs."""
+    store, node = production.store, await production.store.main_node()
+    directory = node.data_dir / "damaged-1"
+    async with production.downtime(store):
+        store.kill(*store.all_nodes)
+        directory.mkdir()
+        for path in [*node.data_dir.glob("store.db*"), node.data_dir / "keyring.json"]:
+            shutil.copy(path, directory)
+        flags = f"--data_dir {directory} --master_key_file master.key"
+        await store.run(f"secure-store backup {flags} --out backup", on=node)
+        await _restore(store, node, "--without_tokens")
+        await store.wait_healthy()
+        store.revoked_secret_ids.append(store.secret_id)
+        store.revoked_tokens[store.monitoring_token["accessor"]] = store.monitoring_token["token"]
+        await store.issue_secret_id()
+    await store.issue_monitoring_token()
+
+
+async def _restore(store: StoreService, node: Node, flags: str = "") -> None:
+    """Replace the stopped pair with a new one, from the backup in a node's directory."""
+    for old_node in store.all_nodes:
+        _erase(store, old_node)
+    await store.run(f"secure-store restore {_data_flags(node)} --from backup {flags}", on=node)
     (store.working_directory(node) / "backup").unlink()
+    store.configured_primary = node
+    store.start(store.witness, node, *store.others(node))
+
+
+async def add_relay(production: Production, rng: Random) -> None:
+    """Restart the witness with its relay, and write through it before and after a promotion."""
+    store = production.store
+    store.relay_address = f"{store.machines.hosts[store.witness.machine]}:8200"
+    await store.restart(store.witness)
+    await store.wait_healthy()
+    command = f"secure-store set relayed --url https://{store.relay_address}"
+    await store.run(command, stdin="before")
+    await promote_replica(production, rng)
+    await store.run(command, stdin="after")
 
 
 PROCEDURES: Final = steps(
@@ -157,4 +193,6 @@ PROCEDURES: Final = steps(
     verify_data_and_audit_logs,
     move_audit_log,
     back_up_and_restore,
+    salvage_database,
+    add_relay,
 )
