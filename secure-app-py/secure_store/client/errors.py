@@ -32,7 +32,7 @@ class Refused(SecureError):
 
 
 class Unauthenticated(Refused):
-    """The token is unknown, expired, exhausted or revoked (HTTP 401)."""
+    """The token is unknown, expired, exhausted or revoked (HTTP 401, or 429 if repeated)."""
 
 
 class Forbidden(Refused):

@@ -70,6 +70,11 @@ class NodeResponse:
         return int(etag) if etag.isascii() and etag.isdigit() else None
 
 
+def is_throttled_token(response: Response) -> bool:
+    """Return whether a 429 stands for a 401, because an address has sent many invalid tokens."""
+    return response.status == 429 and response.fields().get("error") == "Too many invalid tokens"
+
+
 def raise_for_status(response: Response, *, is_read: bool) -> None:
     """Raise the matching subclass of `Refused` if the response is an error."""
     if response.status < 400:
@@ -77,4 +82,7 @@ def raise_for_status(response: Response, *, is_read: bool) -> None:
     fields = response.fields()
     is_rejection = "error" in fields and response.status not in (500, 502, 504)
     definite = is_read or (response.definite and bool(fields.get("definite", is_rejection)))
-    raise _ERROR_CLASSES.get(response.status, Refused)(response.status, fields, definite=definite)
+    error_class = _ERROR_CLASSES.get(response.status, Refused)
+    if is_throttled_token(response):
+        error_class = Unauthenticated
+    raise error_class(response.status, fields, definite=definite)

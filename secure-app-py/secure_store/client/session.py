@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Literal
 
 from secure_store.client.errors import SecureError, Unavailable, Untrusted, WrongService
-from secure_store.client.response import NodeResponse, raise_for_status
+from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.credentials import Token
 from secure_store.vendor.nodekit.client.failover import Limits, limits_for
@@ -54,6 +54,8 @@ class _Pair(NodeGroup):
     def review(self, response: Response) -> Verdict:
         if response.header("Server") == "secure-store-witness":
             return WrongServiceVerdict("this is a witness, not a secure-store node")
+        if is_throttled_token(response) and not self.settings.token.is_dynamic:
+            return None  # Waiting cannot make the token valid, and would delay the next login.
         return super().review(response)
 
 
