@@ -119,6 +119,7 @@ nav:
           - Proxies: deploy/proxies.md
           - Clocks: docs/clocks.md
       - Testing your program: testkit/README.md
+      - Rehearsing production: testkit/rehearsal/README.md
   - Reference:
       - Lock manager:
           - Guarantees: distributed-lock-py/docs/guarantees.md

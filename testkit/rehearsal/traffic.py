@@ -1,4 +1,4 @@
-"""The shop's visitors, who send a light and steady load and record what they see."""
+"""The shop's simulated visitors, which send a light and steady load and record what they see."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class PageError(Exception):
 
 @dataclass(eq=False)
 class Visitor:
-    """A user who visits one page of one site again and again.
+    """A simulated user that repeatedly visits one page of one site.
 
     Attributes:
         page: The name of the page.

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from testkit.cluster import Outcome, Reply
+from testkit.cluster import Outcome, Reply, until
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.queue import QueueService
 from testkit.rehearsal.deployment.service import Service
@@ -30,7 +32,9 @@ async def check(service: Service) -> None:
         place = f"on {service.name} node {node.id}"
         for name, token in list(service.revoked_tokens.items())[-MAX_CREDENTIALS:]:
             headers = {"Authorization": f"Bearer {token}"}
-            reply = await service.request(node, "GET", "/status", headers=headers)
+            reply = await _send_unthrottled(
+                partial(service.request, node, "GET", "/status", None, headers)
+            )
             require_status(reply, 401, f"the revoked token {name} {place}")
         if isinstance(service, QueueService):
             # The current key shows that the request is signed correctly.
@@ -40,8 +44,21 @@ async def check(service: Service) -> None:
     if isinstance(service, StoreService):
         for credentials in service.revoked_secret_ids[-MAX_CREDENTIALS:]:
             body = {name: credentials[name] for name in ("role_id", "secret_id")}
-            reply = await service.request(await service.main_node(), "POST", "/login", body)
+            primary = await service.main_node()
+            reply = await _send_unthrottled(
+                partial(service.request, primary, "POST", "/login", body)
+            )
             require_status(reply, 401, "a login with a destroyed secret ID")
+
+
+async def _send_unthrottled(send: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    """Repeat a request until the store's rate limit no longer hides its result."""
+
+    async def attempt() -> Outcome | None:
+        outcome = await send()
+        return None if isinstance(outcome, Reply) and outcome.status == 429 else outcome
+
+    return await until(attempt, "the rate limit to end", poll_s=1)
 
 
 async def _list_queues(node: Node, key: dict[str, str]) -> Outcome:

@@ -12,7 +12,7 @@ from testkit.cluster.disks import SyncDelays
 from testkit.cluster.wall_clocks import WallClocks
 from testkit.rehearsal.deployment.workspace import Workspace
 
-MACHINE_COUNT: Final = 7  # Enough to move three nodes to unused addresses at once.
+MACHINE_COUNT: Final = 7  # Enough to move three nodes to unused addresses.
 
 
 def erase(directory: Path) -> None:

@@ -1,4 +1,4 @@
-"""What an operator can do with the cluster of any service."""
+"""The operations that all services' clusters support."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def replace_file(path: Path, text: str) -> None:
 
 
 class Workspace:
-    """What all parts of the installation share.
+    """The directories and records that all parts of the installation share.
 
     Attributes:
         root: The directory of the run.

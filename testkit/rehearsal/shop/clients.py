@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from lock_manager.blocking import LockClient
 from message_queue.blocking import QueueClient
-from secure_store.blocking import SecureClient, Unauthenticated
+from secure_store.blocking import SecureClient, Unauthenticated, Unavailable
 
 T = TypeVar("T")
 
@@ -23,6 +24,17 @@ def log_in() -> None:
     """Log in to the secure store with the AppRole's current secret ID."""
     credentials = json.loads(Path("shop.secret").read_text())
     store.login(credentials["role_id"], credentials["secret_id"])
+
+
+def read_setting(key: str) -> Any:
+    """Return a secret without which a process cannot start. Wait for the store if necessary."""
+    while True:
+        try:
+            log_in()
+            return store.get(key).value
+        except Unavailable as error:
+            print(f"waiting for the secure store: {error}")
+            time.sleep(1)
 
 
 def with_login(call: Callable[[], T]) -> T:

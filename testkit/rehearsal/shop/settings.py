@@ -5,9 +5,8 @@ from pathlib import Path
 
 from . import clients
 
-clients.log_in()
-SECRET_KEY, *SECRET_KEY_FALLBACKS = clients.store.get("shop/signing-keys").value
-_sqs = clients.store.get("shop/sqs").value
+SECRET_KEY, *SECRET_KEY_FALLBACKS = clients.read_setting("shop/signing-keys")
+_sqs = clients.read_setting("shop/sqs")
 
 ALLOWED_HOSTS = ["127.0.0.1"]
 ROOT_URLCONF = f"{__package__}.views"
@@ -18,7 +17,7 @@ CACHES = {
     "default": {
         "BACKEND": "mesi_cache.django.ClientCache",
         "LOCATION": os.environ["MESI_CACHE_URL"],
-        "OPTIONS": {"token": Path("cache.token").read_text},
+        "OPTIONS": {"capacity": 1000, "token": Path("cache.token").read_text},
     }
 }
 LOGGING = {

@@ -4,7 +4,6 @@ import functools
 import threading
 
 from celery import Celery
-from kombu import Producer
 
 from . import database
 
@@ -26,6 +25,6 @@ def submit(order: int) -> None:
 
 
 @functools.cache
-def _get_producer() -> Producer:
+def _get_producer() -> object:
     # After each error, Celery's own pool loads a new boto3 session, which takes many megabytes.
-    return Producer(app.connection_for_write())
+    return app.amqp.Producer(app.connection_for_write())

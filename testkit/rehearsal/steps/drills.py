@@ -6,6 +6,7 @@ The rules wait for up to a minute, so each drill affects all services at the sam
 from __future__ import annotations
 
 import asyncio
+import shutil
 import time
 from contextlib import AsyncExitStack
 from random import Random
@@ -23,6 +24,7 @@ from testkit.rehearsal.steps.faults import (
 from testkit.rehearsal.steps.step import steps
 
 ALERT_TIMEOUT_S: Final = 150.0
+AUDIT_SPACE_BYTES: Final = 6 << 20
 
 Alerts = set[tuple[str, str]]  # The name and the job of each alert.
 
@@ -83,7 +85,11 @@ async def fill_disks(production: Production, rng: Random) -> None:
     """Fill one disk of each service."""
     alerts, fault = _for_all_jobs(production, "DiskSlowOrFull"), DISK_FAULTS["full"]
     async with AsyncExitStack() as faults:
-        for service in production.services.values():
+        # With no space for its audit log, a store node rejects scrapes, and NodeDown fires instead.
+        filler = (await production.store.main_node()).data_dir / "filler"
+        filler.write_bytes(bytes(shutil.disk_usage(filler.parent).free - AUDIT_SPACE_BYTES))
+        faults.callback(filler.unlink)
+        for service in production.quorum_services.values():
             await faults.enter_async_context(fault.apply(await choose_target(service, fault, rng)))
         await _wait_for(production, alerts, firing=True)
     for service in production.services.values():

@@ -57,7 +57,7 @@ async def move_node(production: Production, rng: Random) -> None:
 
 
 async def change_all_addresses(production: Production, rng: Random) -> None:
-    """Move all nodes at once. The manual requires new URLs for the clients without a proxy."""
+    """Move all nodes together. The manual requires new URLs for the clients without a proxy."""
     queue = production.queue
     async with production.traffic.paused("queue"), production.downtime(queue):
         await queue.stop(*queue.nodes)

@@ -29,7 +29,4 @@ async def upgrade(name: str, production: Production, rng: Random) -> None:
         production.application.sqs_url = proxy_url(service)
 
 
-# A stopping queue node of the previous release fails its long polls.
-UPGRADES: Final = steps_for_each(
-    ("lock", "queue", "cache", "secure"), upgrade, may_stop_celery=True
-)
+UPGRADES: Final = steps_for_each(("lock", "queue", "cache", "secure"), upgrade)
