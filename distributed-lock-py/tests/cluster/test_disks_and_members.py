@@ -42,6 +42,7 @@ async def test_damaged_node_is_repaired_and_votes_again(tmp_path: Path) -> None:
         cluster.start(victim)
         await until(lambda: "the repair is complete" in cluster.nodes[victim].output())
         assert (wal.parent / "damaged-1" / wal.name).read_bytes() == damaged_content
+        assert (await cluster.request(victim, "/metrics")).json["disk_damage_found"] == 1
         await until(lambda: is_fully_replicated(cluster, leader))
         other_node = next(index for index in range(3) if index not in (leader, victim))
         cluster.kill(other_node)

@@ -296,7 +296,7 @@ class NodeMetrics(msgspec.Struct):
         peer_messages_sent: Raft messages sent to other nodes. Example: 950
         peer_messages_dropped: Raft messages dropped because a link was down or full. Example: 0
         disk_scans: Completed passes of the background scan of the store. Example: 12
-        disk_damage_found: How often the running node has found its store damaged. Example: 0
+        disk_damage_found: How often the store was found damaged, at startup or later. Example: 0
         is_leader: 1 if this node is the leader, and otherwise 0. Example: 1
         term: The current Raft term. Example: 2
         applied_index: The last log entry that was applied. Example: 402

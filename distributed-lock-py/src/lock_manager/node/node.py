@@ -822,7 +822,7 @@ class LockNode:
             self._repair.phase is RepairPhase.ACTIVE or self._store.is_rewriting
         )
         metrics.disk_scans = self._store.scan_count
-        metrics.disk_damage_found = self._store.damage_count
+        metrics.disk_damage_found = self._store.damage_count + self._store.replaces_damaged_store
         if self.links is not None:
             self.links.update_metrics(metrics)
         return metrics
