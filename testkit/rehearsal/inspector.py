@@ -20,6 +20,7 @@ from testkit.rehearsal.traffic import RECOVERY_TIMEOUT_S
 
 # The scheduler's lease, and the time for which the lock manager's guarantee 9 keeps a dead waiter.
 JOB_GAP_S: Final = LEASE_S + 10.0
+CELERY_POLL_TIMEOUT_S: Final = 20.0  # A poll that began during a fault can fail this much later.
 
 
 class Inspector:
@@ -36,11 +37,15 @@ class Inspector:
         self._usage_by_role: dict[str, list[resources.Usage]] = defaultdict(list)
         self._usage_by_process: dict[str, list[resources.Usage]] = defaultdict(list)
         self._worker_exits = 0
+        self._celery_may_stop_until_s = 0.0
+        self._last_inspection_s = time.monotonic()
         self.stalls: list[outages.Interval] = []
         self.summary: dict[str, str] = {}
 
     async def check_after(self, step: Step) -> None:
         """Wait until the installation has recovered from a step, and run the checks."""
+        if step.may_stop_celery:
+            self._celery_may_stop_until_s = time.monotonic() + CELERY_POLL_TIMEOUT_S
         for name, service in self._production.services.items():
             if step.service in (name, "all"):
                 await service.wait_healthy()
@@ -55,12 +60,14 @@ class Inspector:
         copies = {name: list(map(copy.copy, history)) for name, history in histories.items()}
         await asyncio.to_thread(self._check_histories, copies)
         self._check_outages()
-        self._check_logs(may_stop_celery=step.may_stop_celery)
+        self._check_logs(may_stop_celery=self._last_inspection_s < self._celery_may_stop_until_s)
+        self._last_inspection_s = time.monotonic()
         await asyncio.to_thread(self._check_resources)
 
     async def _wait_for_application(self) -> None:
         production, now_s = self._production, time.monotonic()
         await production.traffic.wait_for_success()
+        await production.application.wait_for_workers()
         await until(
             lambda: any(
                 job.end_s > now_s for job in database.read_jobs(production.application.database)

@@ -16,11 +16,12 @@ import certifi
 from testkit.cluster import NodeProcess, until
 from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal.deployment.proxy import UNPREFIXED_QUEUE_URL, Proxy, proxy_url
-from testkit.rehearsal.deployment.service import Service
+from testkit.rehearsal.deployment.service import POLL_S, Service
 from testkit.rehearsal.deployment.workspace import OWN_SESSION, Workspace, import_path
 from testkit.rehearsal.shop import database
 
 SHOP: Final = "testkit.rehearsal.shop"
+WORKERS: Final = ("worker-1", "worker-2")
 START_TIMEOUT_S: Final = 90.0
 
 
@@ -91,9 +92,19 @@ class Application:
     async def deploy_workers(self) -> None:
         """Start or restart the Celery workers one at a time."""
         command = f"celery --app {SHOP}.tasks worker --concurrency 1 --loglevel INFO"
-        for name in ("worker-1", "worker-2"):
-            process = await self._replace(name, command, "proxied")
-            await process.wait_log(" ready.", START_TIMEOUT_S)
+        for name in WORKERS:
+            await self._replace(name, command, "proxied")
+            await self.wait_for_workers()
+
+    async def wait_for_workers(self) -> None:
+        """Wait until the Celery workers that have been started are ready."""
+        workers = [self.processes[name] for name in WORKERS if name in self.processes]
+        await until(
+            lambda: all(worker.running and " ready." in worker.output() for worker in workers),
+            "the Celery workers to be ready",
+            timeout_s=START_TIMEOUT_S,
+            poll_s=POLL_S,
+        )
 
     async def deploy_mailer(self) -> None:
         """Start or restart the mailer."""
@@ -106,7 +117,7 @@ class Application:
                 for name, process in self.processes.items():
                     if process.running:
                         continue
-                    assert name.startswith("worker"), f"{name} exited:\n{process.output()[-3000:]}"
+                    assert name in WORKERS, f"{name} exited:\n{process.output()[-3000:]}"
                     self._workspace.timeline.note(f"{name} exited, and its supervisor restarts it")
                     self.worker_exits += 1
                     process.start()
