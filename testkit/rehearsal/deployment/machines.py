@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from collections import deque
 from pathlib import Path
 from typing import Final
@@ -35,6 +36,9 @@ class Machines:
     """A pool of machines, which are identified by their index in `cluster`."""
 
     def __init__(self, workspace: Workspace, root: Path, channels: tuple[str, ...]) -> None:
+        self._real_sleep = root / "real_sleep.so"
+        source = Path(__file__).with_name("real_sleep.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", self._real_sleep, source], check=True)
         self.sync_delays = SyncDelays(root)
         self.clocks = WallClocks(root, MACHINE_COUNT)
         self.cluster = Cluster(
@@ -57,7 +61,7 @@ class Machines:
         disk, clock = self.sync_delays.environment(view.index), self.clocks.environment(view.index)
         # Reading the clock's file once per second instead of for every call saves CPU time.
         del clock["FAKETIME_NO_CACHE"]
-        libraries = f"{disk['LD_PRELOAD']} {clock['LD_PRELOAD']}"
+        libraries = f"{self._real_sleep} {disk['LD_PRELOAD']} {clock['LD_PRELOAD']}"
         return {**disk, **clock, "LD_PRELOAD": libraries, "FAKETIME_CACHE_DURATION": "1"}
 
     def allocate(self) -> int:
