@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import gc
 import os
 import sys
 import tempfile
+import weakref
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -19,6 +21,7 @@ from cryptography.x509.oid import NameOID
 from nodekit.config.settings import ConfigError, TlsFiles
 from nodekit.config.tls import TlsContexts, load_certificate
 from nodekit.tests.support import FakeNode, serving
+from testkit.cluster import until
 
 Credentials = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
@@ -135,3 +138,25 @@ def test_temporary_key_copy_is_private_and_deleted(
     with pytest.raises(OSError, match="refused"):
         load_certificate(Mock(load_cert_chain=load), pem, pem)
     assert list(tmp_path.iterdir()) == [pem]
+
+
+async def test_closed_connection_is_freed_while_its_handler_is_referenced(tmp_path: Path) -> None:
+    """The traceback of a failed request refers to the handler until the next garbage collection."""
+    pem = save_pem(tmp_path, "own", make_certificate("own"))
+    tls = TlsContexts(TlsFiles(pem, pem, None))
+    async with serving(FakeNode().api(), tls.server) as (server, port):
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", port, ssl=tls.client, server_hostname="localhost"
+        )
+        writer.write(b"GET /read?key=a HTTP/1.1\r\nHost: a\r\nCookie: a=b\r\n\r\n")
+        await reader.readuntil(b'"a"')
+        (transport,) = server.transports
+        handler, reference = transport.get_protocol(), weakref.ref(transport)
+        del transport
+        writer.close()
+
+        def is_freed() -> bool:
+            gc.collect()
+            return reference() is None
+
+        await until(is_freed, f"{handler} to release its transport", poll_s=0.1)
