@@ -151,7 +151,8 @@ async def test_closed_connection_is_freed_while_its_handler_is_referenced(tmp_pa
         writer.write(b"GET /read?key=a HTTP/1.1\r\nHost: a\r\nCookie: a=b\r\n\r\n")
         await reader.readuntil(b'"a"')
         (transport,) = server.transports
-        handler, reference = transport.get_protocol(), weakref.ref(transport)
+        handler = transport.get_protocol()
+        reference = weakref.ref(transport.get_extra_info("ssl_object"))
         del transport
         writer.close()
 

@@ -16,6 +16,7 @@ from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.shop import LEASE_S, database
 from testkit.rehearsal.steps.step import Step
+from testkit.rehearsal.steps.upgrades import UPGRADES
 from testkit.rehearsal.traffic import RECOVERY_TIMEOUT_S
 
 # The scheduler's lease, and the time for which the lock manager's guarantee 9 keeps a dead waiter.
@@ -62,7 +63,8 @@ class Inspector:
         self._check_outages()
         self._check_logs(may_stop_celery=self._last_inspection_s < self._celery_may_stop_until_s)
         self._last_inspection_s = time.monotonic()
-        await asyncio.to_thread(self._check_resources)
+        if step not in UPGRADES:  # Two releases need different amounts.
+            await asyncio.to_thread(self._check_resources)
 
     async def _wait_for_application(self) -> None:
         production, now_s = self._production, time.monotonic()

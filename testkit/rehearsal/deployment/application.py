@@ -84,7 +84,7 @@ class Application:
         site.is_serving = False
         await until(lambda: not site.in_flight, "the site's requests to end", timeout_s=60)
         address = f"127.0.0.1:{site.port}"
-        command = f"gunicorn --bind {address} --threads 8 django.core.wsgi:get_wsgi_application()"
+        command = f"gunicorn --bind {address} --threads 5 django.core.wsgi:get_wsgi_application()"
         process = await self._replace(f"site-{site.route}", command, site.route)
         await process.wait_url(f"http://{address}/health", timeout_s=START_TIMEOUT_S)
         site.is_serving = True

@@ -72,6 +72,7 @@ class Proxy:
 
     def _configure(self) -> None:
         text = (ROOT / "deploy/haproxy.cfg").read_text() + _UNPREFIXED_FRONTEND
+        text = f"global\n    nbthread 1\n{text}"  # Its threads spin if the machine preempts one.
         for service in self._services:
             # The shop reaches the cache directly, and health checks over TLS cost CPU time.
             nodes = [] if service.name == "cache" else service.nodes
