@@ -6,7 +6,9 @@ import threading
 from celery import Celery
 
 from . import database
+from .failed_polls import treat_failed_polls_as_empty
 
+treat_failed_polls_as_empty()
 app = Celery("shop")
 app.config_from_object(f"{__package__}.settings", namespace="CELERY")
 _producer_lock = threading.Lock()

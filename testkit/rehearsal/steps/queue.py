@@ -91,6 +91,7 @@ async def recover_lost_majority(production: Production, rng: Random) -> None:
         for node in lost_nodes:
             node.erase_disk()
         queue.start(*lost_nodes)
+        await queue.wait_healthy()  # An emptied node counts toward no quorum until it has the data.
 
 
 async def back_up_and_restore(production: Production, rng: Random) -> None:
@@ -108,6 +109,7 @@ async def back_up_and_restore(production: Production, rng: Random) -> None:
         await queue.wait_ready(*queue.nodes)
         # The application is already producing to the new cluster.
         await queue.run("message-queue restore queues.jsonl --merge")
+    await production.application.deploy_workers()  # As coming-from-sqs.md requires.
     (queue.directory / "queues.jsonl").unlink()
 
 

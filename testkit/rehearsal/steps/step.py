@@ -20,8 +20,8 @@ class Step:
         service: The service that it affects, or "all".
         action: What it does, such as "move-node".
         run: Carries it out, and makes its choices with the given generator.
-        may_stop_celery: Whether a poll of the queue can fail. As the queue's manual documents,
-            a Celery worker then logs a traceback and exits.
+        may_stop_celery: Whether requests to the queue can fail. A Celery worker may then log a
+            traceback, and exit.
     """
 
     service: str
