@@ -335,12 +335,11 @@ def _get_node(
 def _get_client(addresses: list[str], arguments: dict[str, Any]) -> BlockingCache:
     """Return this process's client for `addresses` and `arguments`."""
     clients = _clients.setdefault(tuple(addresses), [])
-    for shared in clients:
-        if shared.arguments == arguments:
-            return shared.cache
-    client = CacheClient(addresses or None, **arguments)
-    clients.append(_SharedCache(arguments, client))
-    return client
+    if all(shared.arguments != arguments for shared in clients):
+        clients.append(_SharedCache(arguments, CacheClient(addresses or None, **arguments)))
+    # Threads that start together may each add a client. All of them use the first one, so the
+    # others never connect.
+    return next(shared.cache for shared in clients if shared.arguments == arguments)
 
 
 def _create_serializer(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -276,3 +277,21 @@ def test_delete_pattern_accepts_only_a_prefix(create_backend: CreateBackend, url
     assert cache.delete_pattern("a\\*\\[*") == 1
     assert cache.get_many(keys) == {"ab": 1}
     assert cache.delete_pattern("*") == 1
+
+
+def test_threads_that_start_together_share_one_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    barrier, client_class = threading.Barrier(2), web_cache.CacheClient
+
+    def create_client_together(*args, **kwargs):
+        barrier.wait(60)
+        return client_class(*args, **kwargs)
+
+    def create_backend(_):
+        return web_cache.WebCache(
+            "127.0.0.1:1", {}, "shop:", lambda: ("secret", []), is_embedded=False
+        )
+
+    monkeypatch.setattr(web_cache, "CacheClient", create_client_together)
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(create_backend, range(2))
+    assert first.cache is second.cache
