@@ -89,6 +89,7 @@ async def fill_disks(production: Production, rng: Random) -> None:
         filler = (await production.store.main_node()).data_dir / "filler"
         filler.write_bytes(bytes(shutil.disk_usage(filler.parent).free - AUDIT_SPACE_BYTES))
         faults.callback(filler.unlink)
+        service: Service
         for service in production.quorum_services.values():
             await faults.enter_async_context(fault.apply(await choose_target(service, fault, rng)))
         await _wait_for(production, alerts, firing=True)
