@@ -1,4 +1,4 @@
-"""Each check of the rehearsal accepts a correct run and rejects a violation."""
+"""The rehearsal's checks reject violations."""
 
 from __future__ import annotations
 

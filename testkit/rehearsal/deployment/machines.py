@@ -42,7 +42,7 @@ class Machines:
         self.sync_delays = SyncDelays(root)
         self.clocks = WallClocks(root, MACHINE_COUNT)
         self.cluster = Cluster(
-            lambda _: [],  # Service.start() sets the command line.
+            lambda _: [],  # Service.configure() sets the command line.
             MACHINE_COUNT,
             root=root,
             channels=channels,
