@@ -15,7 +15,7 @@ Values are pickled and signed with `SECRET_KEY`. `SECRET_KEY_FALLBACKS` are acce
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar
 
 from asgiref.sync import sync_to_async
@@ -132,17 +132,35 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
 
         Returns:
             The number of deleted keys.
+
+        Raises:
+            ImproperlyConfigured: `KEY_FUNCTION` hashes the key, or appends text to it.
         """
-        return self._web_cache.clear(self.make_key(prefix, version))
+        return self._delete_prefix(lambda key: self.make_key(key, version), prefix)
+
+    def _delete_prefix(self, make_key: Callable[[str], str], prefix: str) -> int:
+        full_prefix = make_key(prefix)
+        if not all(make_key(f"{prefix}{ending}").startswith(full_prefix) for ending in "ab"):
+            raise ImproperlyConfigured(
+                "cannot delete keys by their prefix, because KEY_FUNCTION does not keep the key at "
+                "the end of its result: change that function, or use delete_many() or clear()"
+            )
+        return self._web_cache.clear(full_prefix)
 
     def delete_pattern(
-        self, pattern: str, version: int | None = None, *, itersize: int | None = None
+        self,
+        pattern: str,
+        version: int | None = None,
+        *,
+        prefix: str | None = None,
+        itersize: int | None = None,
     ) -> int:
         """Delete all keys that match a pattern with a trailing `*`, as django-redis does.
 
         Args:
             pattern: A prefix followed by `*`. A backslash makes the next character literal.
             version: The version of the keys. The default is the `VERSION` setting.
+            prefix: Replaces the `KEY_PREFIX` setting.
             itersize: Accepted for compatibility with django-redis, and ignored.
 
         Returns:
@@ -150,6 +168,7 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
 
         Raises:
             ValueError: The pattern has another wildcard, or does not end with `*`.
+            ImproperlyConfigured: `KEY_FUNCTION` hashes the key, or appends text to it.
         """
         match = _PREFIX_PATTERN.fullmatch(pattern)
         if match is None:
@@ -157,7 +176,11 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
                 f"delete_pattern: {pattern!r} is not supported: use a prefix followed by '*', "
                 "without '?', '[' or another '*'"
             )
-        return self.delete_prefix(_ESCAPE.sub(r"\1", match[1]), version)
+        key_prefix = self.key_prefix if prefix is None else prefix
+        key_version = self.version if version is None else version
+        return self._delete_prefix(
+            lambda key: self.key_func(key, key_prefix, key_version), _ESCAPE.sub(r"\1", match[1])
+        )
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
         """Return the remaining time to live of a value, as django-redis does.

@@ -272,7 +272,7 @@ def test_delete_pattern_accepts_only_a_prefix(create_backend: CreateBackend, url
     for pattern in ("", "ab", "*b", "a*1*", "a?*", "a[:b]*", "a\\*"):
         with pytest.raises(ValueError, match=re.escape(repr(pattern))):
             cache.delete_pattern(pattern)
-    assert cache.delete_pattern("a:*", version=2) == 0
+    assert cache.delete_pattern("a:*", version=2) == cache.delete_pattern("*", prefix="x") == 0
     assert cache.delete_pattern("a:*", itersize=10) == 2
     assert cache.delete_pattern("a\\*\\[*") == 1
     assert cache.get_many(keys) == {"ab": 1}
@@ -295,3 +295,14 @@ def test_threads_that_start_together_share_one_client(monkeypatch: pytest.Monkey
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(create_backend, range(2))
     assert first.cache is second.cache
+
+
+@pytest.mark.parametrize("template", ["{key}:1", "{key}a", "{digest}"])
+def test_key_function_that_hides_prefixes_is_reported(create_backend, url, template):
+    from django.core.exceptions import ImproperlyConfigured
+
+    cache = create_backend(url)
+    cache.key_func = lambda key, *_: template.format(key=key, digest=hash(key))
+    for delete in (cache.delete_prefix, cache.delete_pattern):
+        with pytest.raises(ImproperlyConfigured, match="KEY_FUNCTION"):
+            delete("a*")
