@@ -54,7 +54,10 @@ class HealthLog:
         reason = self._not_ready_reason()
         self._outage_log.update(reason, now_s)
         if not self._outage_log.is_starting:
-            self._warning_log.update(self._warnings(), now_s, is_ready=reason is None)
+            # The outage's own message covers a warning that is also its reason.
+            cause = _strip_quantities(reason or "")
+            warnings = [text for text in self._warnings() if _strip_quantities(text) != cause]
+            self._warning_log.update(warnings, now_s, is_ready=reason is None)
 
 
 class _OutageLog:

@@ -80,7 +80,9 @@ async def test_one_bad_disk_costs_at_most_three_seconds(
     await time_until(service, lambda: not service.cluster.nodes[victim].warnings(), 12)
     await until_all_vote(service)
     assert service.term == term + (role == "leader")
-    assert caplog.text.count("is hung or slow") <= 1
+    # The disk monitor reports the cause once, and the health log reports the outage once.
+    loggers = [name for name, _, text in caplog.record_tuples if "is hung or slow" in text]
+    assert len(loggers) == len(set(loggers))
     next(machine for machine in followers(service) if machine is not victim).kill()
     await Ledger(service).check()
 
