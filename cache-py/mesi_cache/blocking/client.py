@@ -66,7 +66,7 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     def __enter__(self) -> Self:
         return self  # The base class would start the background thread.
 
-    def get(self, /, key: str, default: Any = None) -> Any:
+    def get(self, key: str, default: Any = None) -> Any:
         """Read a value.
 
         Args:

@@ -253,7 +253,7 @@ class Lender:
         del self.loans[key]
         self._loan_bytes -= len(loan.record.value or b"")
         self._directory.release(step, CLIENTS, key)
-        # Only an open session proves that this member may still start requests as a home.
+        # `Machine` dismisses all sessions before it calls the lender of a member that cannot serve.
         if loan.state is LoanState.INVALIDATED and not self._open.keys().isdisjoint(loan.waiting):
             self._request(step, key, loan.waiting)
 
