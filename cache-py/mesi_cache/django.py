@@ -134,16 +134,19 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
             The number of deleted keys.
 
         Raises:
-            ImproperlyConfigured: `KEY_FUNCTION` hashes the key, or appends text to it.
+            ImproperlyConfigured: `KEY_FUNCTION` hashes, shortens or appends to the key.
         """
         return self._delete_prefix(lambda key: self.make_key(key, version), prefix)
 
     def _delete_prefix(self, make_key: Callable[[str], str], prefix: str) -> int:
         full_prefix = make_key(prefix)
-        if not all(make_key(f"{prefix}{ending}").startswith(full_prefix) for ending in "ab"):
+        covers_keys = all(make_key(f"{prefix}{end}").startswith(full_prefix) for end in "ab")
+        # Without its colon, for example, the prefix "user:7:" would also match "user:70:name".
+        is_shortened = len(full_prefix) < len(f"{make_key('')}{prefix}")
+        if is_shortened or not covers_keys:
             raise ImproperlyConfigured(
-                "cannot delete keys by their prefix, because KEY_FUNCTION does not keep the key at "
-                "the end of its result: change that function, or use delete_many() or clear()"
+                "cannot delete keys by their prefix, because KEY_FUNCTION does not return a fixed "
+                "text followed by the whole key: change it, or use delete_many() or clear()"
             )
         return self._web_cache.clear(full_prefix)
 
@@ -168,7 +171,7 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
 
         Raises:
             ValueError: The pattern has another wildcard, or does not end with `*`.
-            ImproperlyConfigured: `KEY_FUNCTION` hashes the key, or appends text to it.
+            ImproperlyConfigured: `KEY_FUNCTION` hashes, shortens or appends to the key.
         """
         match = _PREFIX_PATTERN.fullmatch(pattern)
         if match is None:

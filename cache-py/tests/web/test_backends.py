@@ -297,12 +297,14 @@ def test_threads_that_start_together_share_one_client(monkeypatch: pytest.Monkey
     assert first.cache is second.cache
 
 
-@pytest.mark.parametrize("template", ["{key}:1", "{key}a", "{digest}"])
+@pytest.mark.parametrize("template", ["{key}:1", "{key}a", "{digest}", "{letters}"])
 def test_key_function_that_hides_prefixes_is_reported(create_backend, url, template):
     from django.core.exceptions import ImproperlyConfigured
 
     cache = create_backend(url)
-    cache.key_func = lambda key, *_: template.format(key=key, digest=hash(key))
+    cache.key_func = lambda key, *_: template.format(
+        key=key, digest=hash(key), letters=key.replace(":", "")
+    )
     for delete in (cache.delete_prefix, cache.delete_pattern):
         with pytest.raises(ImproperlyConfigured, match="KEY_FUNCTION"):
-            delete("a*")
+            delete("a:*")
