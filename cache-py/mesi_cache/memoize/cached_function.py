@@ -55,6 +55,11 @@ def is_in_progress(key: str) -> bool:
     return key in _keys_in_progress.get()
 
 
+def is_nested_call() -> bool:
+    """Return whether the caller is running inside the computation of any key."""
+    return bool(_keys_in_progress.get())
+
+
 @contextmanager
 def mark_in_progress(key: str) -> Iterator[None]:
     """Record that the block computes the result of `key`."""

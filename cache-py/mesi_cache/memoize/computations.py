@@ -40,7 +40,7 @@ from mesi_cache.core.step import Found
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES
 from mesi_cache.errors import CacheUnavailable, ValueTooLarge
 from mesi_cache.log_labels import label_key
-from mesi_cache.memoize.cached_function import CachedFunction
+from mesi_cache.memoize.cached_function import CachedFunction, is_nested_call
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.validation import MAX_TTL_S
@@ -50,6 +50,9 @@ log = logging.getLogger(__name__)
 CLAIM_TTL_S = 5.0
 GENERATION_MARGIN_MS = 3_600_000  # A generation outlives its results by one or two of these.
 MAX_RESULT_BYTES = MAX_VALUE_BYTES
+# Two computations that need each other's results would wait forever, and a cycle across processes
+# cannot be detected. A call from inside a computation therefore runs its function after this time.
+NESTED_WAIT_S = 30.0
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
 Compute = Callable[[], Awaitable[bytes]]
@@ -117,6 +120,14 @@ class Computations:
                 source = await self._find_or_start(function, key, compute, unusable)
             except CacheUnavailable:
                 break
+            if source is None:
+                log.warning(
+                    "%s: calling the function directly after %.0f s, because memoized calls may be "
+                    "waiting for each other",
+                    label_key(key),
+                    NESTED_WAIT_S,
+                )
+                break
             if isinstance(source, bytes):
                 return source
             try:
@@ -128,8 +139,13 @@ class Computations:
 
     async def _find_or_start(
         self, function: CachedFunction, key: str, compute: Compute, unusable: bytes | None
-    ) -> bytes | asyncio.Task[bytes]:
-        """Return the cached result, or a computation in this process that will produce it."""
+    ) -> bytes | asyncio.Task[bytes] | None:
+        """Return the cached result, or a computation in this process that will produce it.
+
+        Return None if a nested call has waited too long for another caller's computation.
+        """
+        loop, is_nested = asyncio.get_running_loop(), is_nested_call()
+        deadline_s = loop.time() + NESTED_WAIT_S
         while True:
             found, generation = await asyncio.gather(
                 self._breaker.read(key), self._read_generation(function)
@@ -138,7 +154,10 @@ class Computations:
             if token is None and found is not None and found.value != unusable:
                 return found.value
             if token in self._running:
-                return self._running[token]
+                running = self._running[token]
+                if is_nested:
+                    await asyncio.wait((running,), timeout=deadline_s - loop.time())
+                return running if running.done() or not is_nested else None
             if key in self._claims:
                 # Another task in this process is claiming the key. Its result may be invalidated
                 # before this task resumes, so read the key again.
@@ -146,6 +165,8 @@ class Computations:
             elif token and not token.startswith(self._token_prefix):
                 # Wait only for a claim of another process. A token of this process that has no
                 # running computation was orphaned by an outage, so it is replaced below.
+                if is_nested and loop.time() >= deadline_s:
+                    return None
                 await self._cache.changed(key, RECHECK_INTERVAL_S)
             else:
                 call = _Call(key, generation, function.ttl_ms, compute)
