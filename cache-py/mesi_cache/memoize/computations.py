@@ -52,7 +52,7 @@ GENERATION_MARGIN_MS = 3_600_000  # A generation outlives its results by one or 
 MAX_RESULT_BYTES = MAX_VALUE_BYTES
 # Two computations that need each other's results would wait forever, and a cycle across processes
 # cannot be detected. A call from inside a computation therefore runs its function after this time.
-NESTED_WAIT_S = 30.0
+NESTED_WAIT_S = 20.0  # Shorter than gunicorn's worker timeout.
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
 Compute = Callable[[], Awaitable[bytes]]
