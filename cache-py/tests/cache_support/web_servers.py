@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -34,7 +35,7 @@ class Server(NamedTuple):
 
 def command_line(server: str, address: str, application: str) -> list[str]:
     """Return the command for `server`, which is a program's name followed by flags."""
-    name, *flags = server.split()
+    name, *flags = shlex.split(server)
     if name == "gunicorn":
         return [sys.executable, "-m", name, "-b", address, "-w", str(WORKERS), *flags, application]
     if name == "uvicorn":

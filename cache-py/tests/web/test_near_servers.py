@@ -19,6 +19,9 @@ from mesi_cache.transport.near_connection import NearConnection
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster, REQUIRES_SERVERS]
 
+# By default, SIGTERM kills a worker that is still closing its last request, without any exit hook.
+GRACEFUL_UWSGI = "uwsgi --hook-master-start 'unix_signal:15 gracefully_kill_them_all'"
+
 
 @pytest.fixture
 def endings(monkeypatch):
@@ -44,8 +47,8 @@ def endings(monkeypatch):
         ("django", "gunicorn --max-requests 60"),
         ("django", "gunicorn -k gevent --preload"),
         ("flask", "gunicorn --threads 4 --preload"),
-        ("django", "uwsgi"),
-        ("django", "uwsgi --gevent 10 --gevent-early-monkey-patch --lazy-apps"),
+        ("django", GRACEFUL_UWSGI),
+        ("django", f"{GRACEFUL_UWSGI} --gevent 10 --gevent-early-monkey-patch --lazy-apps"),
         ("django", "uvicorn"),
     ],
 )
