@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from testkit.checkers.models import ILLEGAL, Lock, Model, Register, VersionedRegister
+from testkit.checkers.models import ILLEGAL, Lock, Model, Register, VersionedRegister, freeze
 from testkit.checkers.verdict import Verdict
 from testkit.history import History, Operation
 
@@ -39,7 +39,6 @@ def check(
     """Check that the operations on every key are linearizable.
 
     For the first key that is not, the verdict contains a minimized counterexample.
-
 
     A *configuration* is a set of linearized operations together with the resulting model state. If
     the search visits more than `max_configurations` of them without finding an invalid key, the
@@ -90,6 +89,25 @@ class _SearchResult:
     visited: int
 
 
+def _relevant_operations(operations: Sequence[Operation], model: Model) -> list[Operation]:
+    """Leave out the operations with an unknown outcome that cannot change the verdict.
+
+    Such an operation is concurrent with all later ones, so each can double the search, and an
+    outage produces dozens of them. A read without a result constrains nothing. In a register that
+    is only read and overwritten, a value that no read has returned need never have been written.
+    """
+    relevant = [item for item in operations if item.status == "ok" or not model.is_read(item)]
+    kinds = {item.kind for item in relevant}
+    if not isinstance(model, Register) or not kinds <= {"read", "write", "delete"}:
+        return relevant
+    read_values = {freeze(item.result) for item in relevant if item.kind == "read"}
+    return [
+        item
+        for item in relevant
+        if item.status == "ok" or item.kind != "write" or freeze(item.argument) in read_values
+    ]
+
+
 def _search(operations: Sequence[Operation], model: Model, budget: int) -> _SearchResult:
     """Search depth-first for a valid linearization, visiting at most `budget` configurations.
 
@@ -98,6 +116,7 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
     first remaining return are candidates, because an operation that was invoked after that return
     cannot be ordered before it.
     """
+    operations = _relevant_operations(operations, model)
     entries: list[tuple[int, int, int]] = []  # (time, _CALL or _RETURN, operation number)
     for number, operation in enumerate(operations):
         entries.append((operation.invoked_us, _CALL, number))

@@ -262,11 +262,12 @@ def _is_valid_order(order: tuple[Operation, ...], model: Model) -> bool:
 @st.composite
 def tiny_histories(draw: st.DrawFn) -> list[Operation]:
     rows: list[Row] = []
+    kinds = ["read", "write", "delete", *draw(st.sampled_from([[], ["cas", "incr"]]))]
     for number in range(draw(st.integers(1, 6))):
         start = draw(st.integers(0, 12))
         end = draw(st.one_of(st.none(), st.integers(1, 6)))
         value = st.integers(0, 2)
-        kind = draw(st.sampled_from(["read", "write", "cas", "incr", "delete"]))
+        kind = draw(st.sampled_from(kinds))
         argument: Any = None
         result: Any = None
         match kind:
@@ -289,7 +290,7 @@ def tiny_histories(draw: st.DrawFn) -> list[Operation]:
 
 
 @given(tiny_histories())
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=400, deadline=None)
 def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
     verdict = linearizable.check(operations, Register())
     assert verdict.valid is is_linearizable_by_brute_force(operations, Register())
@@ -348,6 +349,20 @@ def test_large_history_stays_within_the_search_limit() -> None:
             ("d", "cas", [step, step], base + 61, base + 95, True),
         ]
     linearizable.check(make_history(*rows), Register()).require()
+
+
+@pytest.mark.parametrize("kind", ["read", "write"])
+@pytest.mark.parametrize(("last_value", "is_valid"), [("new", True), ("old", False)])
+def test_history_with_a_long_outage_is_decided(kind: str, last_value: str, is_valid: bool) -> None:
+    operations = make_history(
+        ("a", "write", "old", 0, 1, None),
+        ("a", "write", "lost", 2, None, None),
+        *(("b", kind, number, 10 + number, None, None) for number in range(100)),
+        ("a", "read", None, 200, 201, "old"),
+        ("a", "write", "new", 202, 203, None),
+        ("a", "read", None, 204, 205, last_value),
+    )
+    assert linearizable.check(operations, Register(), max_configurations=1000).valid is is_valid
 
 
 def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
