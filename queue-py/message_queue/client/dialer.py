@@ -6,6 +6,9 @@ parallel.
 NAT or a load balancer may make the address that a node reports unreachable, or give it to another
 cluster. The client therefore learns addresses only if a listed URL is a node's own address, and
 uses them only while no listed URL can serve it.
+
+A load balancer's URL leads to several nodes. If none of its links can serve the client, the URL is
+dialed again, and the client keeps one link to each node that it reaches.
 """
 
 from __future__ import annotations
@@ -36,6 +39,8 @@ log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 2.5
 MIN_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
+REDIAL_INTERVAL_S = 1.0
+"""How often a URL that already has a responsive link is dialed in search of another node."""
 AUTH_ERRORS = {401: "Authorization token required or invalid", 403: "Insufficient permissions"}
 _NOT_A_NODE_STATUSES = (200, 400, 404, 405)
 """Statuses for `GET /stream` which indicate that the URL does not lead to a queue node."""
@@ -46,7 +51,8 @@ class _Endpoint:
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.link: Link | None = None
+        self.links: list[Link] = []
+        """The links that were opened to this URL, oldest first. Some may be late or lost."""
         self.address: str | None = None
         """The address by which the cluster knows the node, as far as the client has learned it."""
         self.attempt: asyncio.Task[None] | None = None
@@ -59,7 +65,17 @@ class _Endpoint:
     @property
     def needs_link(self) -> bool:
         """Whether the endpoint has no responsive link."""
-        return self.link is None or self.link.is_late or self.link.is_lost
+        return not self.responsive_links
+
+    @property
+    def responsive_links(self) -> list[Link]:
+        """The links that are neither late nor lost."""
+        return [link for link in self.links if not (link.is_late or link.is_lost)]
+
+    @property
+    def may_have_other_nodes(self) -> bool:
+        """Whether the URL is connected to a node with another address, as a load balancer is."""
+        return any(link.address and not _is_direct(link) for link in self.responsive_links)
 
     @property
     def is_hopeless(self) -> bool:
@@ -105,13 +121,16 @@ class Dialer:
         """Make progress toward one more responsive link."""
         self._follow_node_list()
         self._dial([endpoint for endpoint in self._endpoints if endpoint.needs_link])
+        cutoff_s = self._loop.time() - REDIAL_INTERVAL_S
+        due = [endpoint for endpoint in self._endpoints if endpoint.started_s <= cutoff_s]
+        self._dial([endpoint for endpoint in due if endpoint.may_have_other_nodes])
 
     def learn_addresses(self, link: Link) -> None:
         """Add the owners that a node has reported to the client's list of nodes."""
         node, nodes = link.node, self._group.nodes
         if link.owners is None or link.address is None or link.is_lost:
             return
-        if _normalize(link.address) == _normalize(node.address) and not node.path_prefix:
+        if _is_direct(link):
             nodes.is_direct = True
         if nodes.is_direct:
             scheme = node.url.partition("://")[0]
@@ -207,12 +226,13 @@ class Dialer:
         endpoint.backoff_s, endpoint.retry_at_s = MIN_BACKOFF_S, now_s + MIN_BACKOFF_S
         endpoint.node.record_response(now_s)
         self._has_connected, self._first_rejection_s = True, None
-        if endpoint.needs_link:
-            previous, endpoint.link = endpoint.link, link
-            self.learn_addresses(link)
-            self._on_link(link, previous)
-        else:  # The late link has recovered in the meantime.
-            link.close()
+        if any(other.address == link.address for other in endpoint.responsive_links):
+            link.close()  # A late link has recovered, or a load balancer chose the same node again.
+            return
+        open_links = [other for other in endpoint.links if not other.is_lost]
+        endpoint.links = [*open_links, link]
+        self.learn_addresses(link)
+        self._on_link(link, next((other for other in reversed(open_links) if other.is_late), None))
 
     def _record_failure(
         self, endpoint: _Endpoint, error: OSError | HandshakeRejected, token: str | None
@@ -289,6 +309,12 @@ def _rank(endpoint: _Endpoint) -> tuple[bool, bool, float]:
     """Order endpoints: healthy ones first, with the listed among them, and then in rotation."""
     is_up = endpoint.node.health is Health.UP
     return not is_up, is_up and not endpoint.node.is_configured, endpoint.started_s
+
+
+def _is_direct(link: Link) -> bool:
+    """Return whether a link's URL is the address by which the cluster knows its node."""
+    node = link.node
+    return _normalize(link.address or "") == _normalize(node.address) and not node.path_prefix
 
 
 def _normalize(address: str) -> str:

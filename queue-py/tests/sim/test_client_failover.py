@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from message_queue.api import frames
-from message_queue.client import OutcomeUnknown, QueueClient, Unavailable, dialer
+from message_queue.client import OutcomeUnknown, QueueClient, QueueError, Unavailable, dialer
 from queue_support.sim.client_world import World, simulate
 from queue_support.sim.full_node import Machine
 
@@ -74,6 +74,8 @@ def _connect_in_listed_order(monkeypatch: pytest.MonkeyPatch) -> None:
         *(("owner", fault) for fault in FAULTS if not fault.startswith("other")),
         *(("other", fault) for fault in FAULTS if "vanishes" in fault),
         *(("other, and the owner is not listed", fault) for fault in list(FAULTS)[:5]),
+        *(("owner, through a balancer", fault) for fault in FAULTS if fault.startswith("owner")),
+        *(("other, through a balancer", fault) for fault in list(FAULTS)[:5]),
     ],
 )
 def test_every_message_is_processed_soon_and_in_order_during_a_fault(
@@ -82,7 +84,7 @@ def test_every_message_is_processed_soon_and_in_order_during_a_fault(
     async def scenario(world: World) -> None:
         owner, other, third = await placement(world)
         listed = {"owner": [owner, other, third], "other": [other, third, owner]}
-        urls = [machine.addr for machine in listed.get(first_node, [other, third])]
+        machines = listed.get(first_node.removesuffix(", through a balancer"), [other, third])
         now = world.loop.time
         sent_s: dict[int, float] = {}
         received_s: dict[int, float] = {}
@@ -99,8 +101,13 @@ def test_every_message_is_processed_soon_and_in_order_during_a_fault(
                     assert message.attempt == 1
                     received_s.setdefault(message.body, now())
 
+        async def create_client() -> QueueClient:
+            if first_node.endswith("balancer"):
+                return QueueClient(await world.start_balancer(machines))
+            return QueueClient([machine.addr for machine in machines])
+
         async def work() -> None:
-            async with QueueClient(urls) as producer, QueueClient(urls) as consumer:
+            async with await create_client() as producer, await create_client() as consumer:
                 await asyncio.gather(produce(producer), consume(consumer))
 
         task = world.program().run(work())
@@ -203,6 +210,26 @@ def test_dead_connection_to_the_only_url_is_replaced(tmp_path: Path) -> None:
         assert await world.counts("jobs") == (2, 0, 0)
 
     simulate(1, tmp_path, scenario)
+
+
+def test_long_outage_leaves_one_connection_per_node_behind_a_balancer(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        address = await world.start_balancer(await placement(world))
+        port = int(address.partition(":")[2])
+
+        async def work() -> None:
+            async with QueueClient(address, timeout=30) as client:
+                await client.produce("jobs", 0)
+                for machine in world.machines:
+                    world.blackhole(machine)
+                with pytest.raises(QueueError):
+                    await client.produce("jobs", 1)
+                await asyncio.sleep(2)
+                assert world.net.reset(lambda connection: connection.address[1] == port) == 3
+
+        await world.program().run(work())
+
+    simulate(1, tmp_path, scenario, initial_nodes=3)
 
 
 def test_unrepeatable_produce_fails_soon_if_its_node_is_silent(tmp_path: Path) -> None:

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import closing, suppress
 from contextvars import Context
+from itertools import cycle
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
@@ -122,6 +124,24 @@ class World(SimCluster):
         return QueueClient(
             [*extra_addresses, *(machine.addr for machine in self.machines)], **options
         )
+
+    async def start_balancer(self, machines: Sequence[Machine]) -> str:
+        """Start a round-robin TCP load balancer without health checks, and return its address."""
+        backends, port = cycle(machines), self.net.free_port()
+
+        async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with closing(writer), suppress(ConnectionError):
+                while data := await reader.read(1 << 16):
+                    writer.write(data)
+
+        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            node_reader, node_writer = await asyncio.open_connection(
+                *next(backends).addr.split(":")
+            )
+            await asyncio.gather(copy(reader, node_writer), copy(node_reader, writer))
+
+        await self.program("balancer").run(asyncio.start_server(relay, "127.0.0.1", port))
+        return f"127.0.0.1:{port}"
 
     def start_lease_thread(self, keeper: LeaseKeeper) -> None:
         """Run the lease thread as a simulated process. This replaces `LeaseKeeper.start`."""
