@@ -16,6 +16,7 @@ import os
 import random
 import time
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -131,14 +132,15 @@ class FaultInjector:
             case "packet loss":
                 self.cluster.lose_packets(victim, percent=20)
 
-    async def run_for(self, seconds: float) -> None:
+    async def run_for(self, seconds: float, has_retried: Callable[[], bool]) -> None:
         """Inject faults for at least `seconds`, and usually wait for progress after a fault.
 
         Without the waits, clients on a slow machine might never succeed, and the test would prove
-        nothing.
+        nothing. Faults also continue until a client has retried a request, because a short loss of
+        packets that causes no election only delays the requests.
         """
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline or self.required_faults:
+        while time.monotonic() < deadline or self.required_faults or not has_retried():
             await self.inject()
             if self.rng.random() < 0.7:
                 history_size = len(self.history)
@@ -206,7 +208,7 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
                 for name in ("ann", "bob"):
                     tasks.create_task(use_lock_client(cluster, name, history, stop, counts))
                 await until(lambda: len(history) > 100, PROGRESS_TIMEOUT_S)
-                await injector.run_for(SOAK_S)
+                await injector.run_for(SOAK_S, lambda: total_counts()["retries"] > 0)
                 history_size = len(history)
                 await until(lambda: len(history) > history_size + 100, PROGRESS_TIMEOUT_S)
                 # The clients choose their actions at random, so a slow run may lack one so far.
