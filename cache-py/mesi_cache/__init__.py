@@ -1,4 +1,4 @@
-"""A distributed cache that never returns stale values, based on directory MESI.
+"""A coherent distributed cache, based on directory MESI.
 
 Use `CacheNode` to run a node inside your program, or `CacheClient` to use a running cluster over
 HTTP. `mesi_cache.blocking` has the same classes for programs without asyncio.

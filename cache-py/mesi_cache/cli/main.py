@@ -50,7 +50,7 @@ main = commands.create_program(
         plan=_plan_dev_cluster,
         example_command="mesi-cache set city Balikpapan && mesi-cache get city",
     ),
-    "A distributed cache that never returns stale values.",
+    "A coherent distributed cache.",
 )
 token_commands.add_to(main)
 
