@@ -43,6 +43,7 @@ class Cluster:
         self.server_names: dict[int, str] = {}
         self.tokens: set[str] | None = None
         self.released = asyncio.Event()
+        self.frozen_requests = 0  # How many of the next requests get no response.
 
     async def start(self):
         self.processes = [self.loop.process(f"node{index}") for index in range(3)]
@@ -72,9 +73,12 @@ class Cluster:
 
     async def _handle(self, index, request):
         headers = {"Server": self.server_names.get(index, "lock_manager")}
-        if request.path == "/healthz":
+        if request.path.endswith("/healthz"):
             return web.json_response({}, headers=headers)
         self.received.append((index, request.path))
+        if self.frozen_requests:
+            self.frozen_requests -= 1
+            await self.loop.create_future()
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
         if self.tokens is not None and token not in self.tokens:
             return web.json_response({"error": "Unauthorized"}, status=401, headers=headers)
@@ -366,3 +370,32 @@ async def test_wait_survives_any_number_of_token_rotations(cluster):
         cluster.tokens = {tokens[-1]}
     cluster.released.set()
     assert (await wait).status == 200
+
+
+async def connect_through_proxy(cluster):
+    """Return a group for which the first node acts as a proxy."""
+    group = NodeGroup(Settings("lock_manager", (f"{cluster.urls[0]}/lock",)), AsyncioTransport())
+    await group.send(READ, LIMITS)
+    group.nodes.update(cluster.urls[1:], is_complete=True)
+    cluster.received.clear()
+    return group
+
+
+@pytest.mark.parametrize("message", [READ, WRITE, WAIT])
+@simulated
+async def test_request_is_resent_promptly_if_a_proxy_keeps_choosing_a_frozen_node(cluster, message):
+    group = await connect_through_proxy(cluster)
+    cluster.frozen_requests = 3
+    response, elapsed_s = await cluster.timed(group.send(message, LIMITS))
+    assert response.url == f"{cluster.urls[0]}/lock"
+    assert elapsed_s < (3.1 if message is WAIT else 1.5)
+
+
+@pytest.mark.parametrize("message", [WRITE, UNSAFE_WRITE])
+@simulated
+async def test_resends_to_a_silent_proxy_are_limited(cluster, message):
+    group = await connect_through_proxy(cluster)
+    cluster.frozen_requests = 100
+    with pytest.raises(UnavailableError):
+        await group.send(message, Limits(8))
+    assert len(cluster.received) == (8 if message is WRITE else 1)

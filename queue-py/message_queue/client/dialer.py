@@ -314,7 +314,7 @@ def _rank(endpoint: _Endpoint) -> tuple[bool, bool, float]:
 def _is_direct(link: Link) -> bool:
     """Return whether a link's URL is the address by which the cluster knows its node."""
     node = link.node
-    return _normalize(link.address or "") == _normalize(node.address) and not node.path_prefix
+    return _normalize(link.address or "") == _normalize(node.address) and not node.is_proxy
 
 
 def _normalize(address: str) -> str:
