@@ -31,6 +31,7 @@ from secure_store.core.effects import Effects
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.pair import PairState
 from secure_store.core.records import Record
+from secure_store.metrics import Metrics
 from secure_store.node import lost_files, status
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
@@ -215,6 +216,9 @@ async def serve(
     stop = process.create_stop_event()
     with reporting_file_errors(config):
         repair.check_or_repair(config.data_dir, keyring)
+    # A repair assembles the node again, usually before the next scrape. The counters must outlive
+    # it, or no alert would report the damaged read that caused it.
+    metrics = Metrics()
     with ExitStack() as locks:
         while True:
             outcome = Outcome()
@@ -226,6 +230,7 @@ async def serve(
                 stop=stop,
                 outcome=outcome,
                 locks=locks,
+                metrics=metrics,
                 generated_cert=generated_cert,
             )
             marker, generated_cert = outcome.marker, False
@@ -264,6 +269,7 @@ async def run_node(
     stop: asyncio.Event,
     outcome: Outcome,
     locks: ExitStack,
+    metrics: Metrics,
     generated_cert: bool,
 ) -> None:
     """Assemble the node, and serve until `stop` is set or `outcome` reports a failure."""
@@ -287,6 +293,7 @@ async def run_node(
         database,
         tls,
         clock=clock,
+        metrics=metrics,
         witness_tls=witness_tls,
         access_files=access_files,
         on_fatal=on_fatal,

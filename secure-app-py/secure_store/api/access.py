@@ -194,6 +194,7 @@ def audit_request(
     if status == 401:
         service.authorizer.log_unauthenticated(context.action)
     if status == 503 and service.audit.unavailable_reason() is not None:
+        service.metrics.audit_refusals += 1
         service.audit.count_rejection()
         return None
     principal, key = context.principal, service.audit_access.audit_key(context.key)

@@ -82,6 +82,7 @@ class StoreNode:
         tls: Tls,
         *,
         clock: ClusterClock,
+        metrics: Metrics,
         witness_tls: Tls | None,
         access_files: AccessFiles,
         on_fatal: Callable[[str], None],
@@ -94,7 +95,7 @@ class StoreNode:
         self.clock = clock
         self.on_fatal = on_fatal
         self.request_repair = request_repair
-        self.metrics = Metrics()
+        self.metrics = metrics
         self.events = EventHub()
         self.watches = WatchHub()
         self.limiter = AuthFailureLimiter()

@@ -60,6 +60,7 @@ class WriteGate:
             try:
                 await audit_written
             except AuditUnavailableError:
+                metrics.writes_unknown += 1
                 raise plan.OutcomeUnknownError("Audit log unavailable") from None
         return result
 

@@ -436,6 +436,8 @@ def test_running_node_repairs_damaged_value(
         assert max(durations) <= MAX_REPAIR_PAUSE_S
         assert await pair.read(node, "k3") == 3
         assert (await pair.get(node, "/readyz")).status == 200
+        if finder == "read":
+            assert (await pair.get(node, "/metrics")).json["damaged_reads"] >= 1
 
     with mock.patch.object(disk_monitor, "SCAN_INTERVAL_S", 2 if finder == "scan" else 60):
         simulate(tmp_path, Random(1), script, has_witness=has_witness)

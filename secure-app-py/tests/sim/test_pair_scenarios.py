@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+from unittest import mock
 
 import pytest
 
+from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from store_support.simulated_pair import PORT, SimulatedPair, simulated
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -317,5 +319,17 @@ async def test_requests_are_rejected_while_audit_log_is_unwritable(
     a.sync_error, a.sync_s = None, sync_s
     # The sync that hangs still takes its two seconds, during which the replica takes over.
     await pair.until_written(pair.b if fault == "hangs" else a, "k", 1, 2)
+    if fault == "fails":
+        assert (await pair.get(a, "/metrics")).json["audit_refusals"] >= 2
     await pair.stop(*pair.nodes)
     assert pair.run_command(a, "audit", "verify").returncode == 0
+
+
+@simulated()
+async def test_write_whose_audit_entry_fails_counts_as_unknown(pair: SimulatedPair) -> None:
+    failure = asyncio.get_running_loop().create_future()
+    failure.set_exception(AuditUnavailableError("No space left on device"))
+    with mock.patch.object(AuditLog, "wait_written", return_value=failure):
+        reply = await pair.set(pair.a, "k", 1)
+    assert (reply.status, reply.json["definite"]) == (503, False)
+    assert (await pair.get(pair.a, "/metrics")).json["writes_unknown"] == 1
