@@ -39,7 +39,10 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} has restarted more than three times in 15 minutes."
           runbook_url: deploy/runbook.md#a-node-is-down
       - alert: VersionsDiffer
-        expr: count by (job) (count by (job, version) (service_build_info)) > 1
+        # Releases up to 0.3.0 have no service_build_info, so they count as one unnamed version.
+        expr: >-
+          count by (job) (count by (job, version) (service_build_info
+          or on (job, instance) up{job=~"lock-manager|message-queue|mesi-cache|secure-store"} == 1)) > 1
         for: 1h
         labels: {severity: info}
         annotations:
@@ -263,7 +266,8 @@ groups:
           summary: "{{ $labels.instance }} found a stored value that is corrupt or has been tampered with."
           runbook_url: deploy/runbook.md#stored-data-is-damaged
       - alert: SecureStoreGuessing
-        expr: rate(secure_store_unauthenticated_total[5m]) > 1
+        # After 20 invalid tokens in 10 s, a sender's further ones count only as throttled.
+        expr: rate(secure_store_unauthenticated_total[5m]) + rate(secure_store_throttled_total[5m]) > 1
         for: 5m
         labels: {severity: warning}
         annotations:

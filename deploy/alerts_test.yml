@@ -240,6 +240,20 @@ tests:
           - {labels: '{alertname="VersionsDiffer"}', value: 1}
           - {labels: '{alertname="NodeWarning", instance="a"}', value: 1}
           - {labels: '{alertname="RepairUnfinished", instance="b"}', value: 1}
+  - name: a node without a version runs an earlier release, unless it is down
+    interval: 1m
+    input_series:
+      - {series: 'service_build_info{job="lock-manager", instance="a", version="1"}', values: 1x70}
+      - {series: 'up{job="lock-manager", instance="a"}', values: 1x70}
+      - {series: 'up{job="lock-manager", instance="b"}', values: 1x70}
+      - {series: 'service_build_info{job="mesi-cache", instance="a", version="1"}', values: 1x70}
+      - {series: 'up{job="mesi-cache", instance="a"}', values: 1x70}
+      - {series: 'up{job="mesi-cache", instance="b"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="VersionsDiffer", alertstate="firing"})
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{job="lock-manager"}', value: 1}
   - name: commits are slow and leaders change, until the cluster is idle
     interval: 1m
     input_series:
@@ -341,6 +355,10 @@ tests:
       - {series: 'secure_store_damaged_reads_total{job="secure-store", instance="a"}', values: 0 1x14}
       - {series: 'secure_store_unauthenticated_total{job="secure-store", instance="a"}', values: 0+120x15}
       - {series: 'secure_store_unauthenticated_total{job="secure-store", instance="b"}', values: 0+30x15}
+      - {series: 'secure_store_unauthenticated_total{job="secure-store", instance="c"}', values: 0+20x15}
+      - {series: 'secure_store_throttled_total{job="secure-store", instance="a"}', values: 0x15}
+      - {series: 'secure_store_throttled_total{job="secure-store", instance="b"}', values: 0x15}
+      - {series: 'secure_store_throttled_total{job="secure-store", instance="c"}', values: 0+980x15}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 12m
@@ -348,3 +366,4 @@ tests:
           - {labels: '{alertname="SecureStoreAuditRefusals", instance="a"}', value: 1}
           - {labels: '{alertname="SecureStoreDamage", instance="a"}', value: 1}
           - {labels: '{alertname="SecureStoreGuessing", instance="a"}', value: 1}
+          - {labels: '{alertname="SecureStoreGuessing", instance="c"}', value: 1}
