@@ -108,12 +108,15 @@ class Inspector:
             )
         for name, service, periods, limit_s in subjects:
             longest_s = outages.check(
-                name, periods, limit_s, production.downtimes[service], self.stalls
+                name, periods, limit_s, list(production.downtimes[service]), self.stalls
             )
             remark = ", exceeded while the machine stalled" if longest_s > limit_s else ""
             self.summary[f"longest outage of {name}"] = (
                 f"{longest_s:.1f} s (limit {limit_s:g} s{remark})"
             )
+        for service in production.services:
+            longest_s = outages.check_downtimes(service, production.downtimes[service], self.stalls)
+            self.summary[f"longest documented downtime of {service}"] = f"{longest_s:.1f} s"
 
     def _check_logs(self, *, may_stop_celery: bool) -> None:
         production, root = self._production, self._production.workspace.root

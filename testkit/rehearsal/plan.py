@@ -10,12 +10,15 @@ from testkit.rehearsal.steps import (
     cache,
     clocks,
     credentials,
+    drills,
     lock,
+    lock_drills,
     queue,
+    queue_drills,
     store_credentials,
+    store_drills,
     store_nodes,
 )
-from testkit.rehearsal.steps.drills import DRILLS
 from testkit.rehearsal.steps.faults import FAULTS_BY_KIND
 from testkit.rehearsal.steps.step import Step
 from testkit.rehearsal.steps.upgrades import UPGRADES
@@ -31,6 +34,7 @@ PROCEDURES: Final = [
     *credentials.PROCEDURES,
     *clocks.PROCEDURES,
 ]
+DRILLS: Final = [*drills.DRILLS, *lock_drills.DRILLS, *queue_drills.DRILLS, *store_drills.DRILLS]
 FAULTS: Final = [fault for faults in FAULTS_BY_KIND.values() for fault in faults]
 STEPS: Final = {str(step): step for step in (*PROCEDURES, *DRILLS, *FAULTS)}
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from testkit.checkers import sets
-from testkit.rehearsal.checks.outages import Interval
+from testkit.rehearsal.checks.outages import DOWNTIME_S, Interval
 from testkit.rehearsal.deployment.application import Application
 from testkit.rehearsal.deployment.cache import CacheService
 from testkit.rehearsal.deployment.lock import LockService
@@ -29,7 +29,8 @@ class Production:
 
     Attributes:
         signing_key: Django's current `SECRET_KEY`.
-        downtimes: For each service, the periods in which its manual promises no availability.
+        downtimes: For each service, the periods in which its manual promises no availability,
+            each with the number of seconds that it may last.
         split_leadership: The periods in which the lock manager allows two active schedulers:
             while one is frozen, and for one lease after locks were lost in a disaster.
     """
@@ -49,7 +50,7 @@ class Production:
         self.application = Application(workspace, services, self.proxy)
         self.traffic = Traffic(workspace, self.application.sites)
         self.signing_key = workspace.add_secret("a SECRET_KEY", secrets.token_hex())
-        self.downtimes: dict[str, list[Interval]] = defaultdict(list)
+        self.downtimes: dict[str, dict[Interval, float]] = defaultdict(dict)
         self.split_leadership: list[Interval] = []
 
     async def start(self) -> None:
@@ -84,11 +85,11 @@ class Production:
         sets.check(accepted, deliveries - optional).require()
 
     @asynccontextmanager
-    async def downtime(self, service: Service) -> AsyncIterator[None]:
+    async def downtime(self, service: Service, limit_s: float = DOWNTIME_S) -> AsyncIterator[None]:
         """Allow a service to be unavailable during a block, and until its nodes are ready again."""
         self.timeline.note(f"the documented downtime of {service.name} begins")
         start_s = time.monotonic()
         yield
         await service.wait_ready(*(node for node in service.nodes if node.process.running))
-        self.downtimes[service.name].append(Interval(start_s, time.monotonic()))
+        self.downtimes[service.name][Interval(start_s, time.monotonic())] = limit_s
         self.timeline.note(f"the documented downtime of {service.name} ends")

@@ -18,11 +18,10 @@ from testkit.cluster.namespace_network import stay_in_client_namespace
 from testkit.rehearsal import plan
 from testkit.rehearsal.checks import old_data
 from testkit.rehearsal.checks.outages import record_stalls
-from testkit.rehearsal.deployment.prometheus import alert_names
+from testkit.rehearsal.deployment.prometheus import alert_names, shortened
 from testkit.rehearsal.deployment.workspace import Workspace
 from testkit.rehearsal.inspector import Inspector
 from testkit.rehearsal.production import Production
-from testkit.rehearsal.steps.drills import DRILLS
 from testkit.rehearsal.steps.step import Step
 from testkit.rehearsal.timeline import Timeline
 
@@ -76,13 +75,16 @@ async def _run(production: Production, seed: int, steps: Iterable[Step]) -> None
 
 
 def _report(inspector: Inspector, steps: list[Step], alerts: set[str]) -> None:
-    skipped = [str(step) for step in (*plan.PROCEDURES, *DRILLS) if step not in steps]
+    skipped = [str(step) for step in (*plan.PROCEDURES, *plan.DRILLS) if step not in steps]
     stalled_s = sum(end_s - start_s for start_s, end_s in inspector.stalls)
+    names = alert_names()
+    early_alerts = {name for name in names - alerts if shortened(name) in alerts}
     summary = {
         **inspector.summary,
         "stalls of the machine": f"{stalled_s:.1f} s",
-        "alerts that fired": ", ".join(sorted(alerts)),
-        "alerts that did not fire": ", ".join(sorted(alert_names() - alerts)),
+        "alerts that fired": ", ".join(sorted(alerts & names)),
+        "alerts that fired only with a shortened wait": ", ".join(sorted(early_alerts)),
+        "alerts that did not fire": ", ".join(sorted(names - alerts - early_alerts)),
         "procedures and drills not reached": ", ".join(skipped),
     }
     print()

@@ -46,6 +46,13 @@ def test_long_outage_fails(downtimes, stalls):
         outages.check("page", [Interval(10, 20)], 3, downtimes, stalls)
 
 
+def test_each_downtime_has_its_own_limit():
+    limits_s = {Interval(0, 50): 90, Interval(100, 140): 30}
+    assert outages.check_downtimes("queue", limits_s, [Interval(110, 125)]) == 50
+    with pytest.raises(AssertionError, match="queue"):
+        outages.check_downtimes("queue", limits_s, [])
+
+
 def test_stall_excuses_an_outage_but_stays_in_the_measurement():
     assert outages.check("page", [Interval(10, 20)], 3, [Interval(5, 16)], [Interval(17, 18)]) == 4
 

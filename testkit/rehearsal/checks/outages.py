@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from testkit.fault_table.outages import Attempt
@@ -13,6 +13,8 @@ from testkit.rehearsal.timeline import format_time
 
 FAILOVER_S: Final = 3.0  # From each service's guarantees.md.
 PROXY_FAILOVER_S: Final = 10.0  # From deploy/proxies.md.
+# The manuals give no figure. Restarting nodes and running a few commands takes far less than this.
+DOWNTIME_S: Final = 45.0
 STALL_S: Final = 0.1  # A timer that is later than this shows that the machine is overloaded.
 
 
@@ -55,6 +57,19 @@ def find_outages(attempts: Iterable[Attempt]) -> Iterator[Interval]:
             outage = None
     if outage:
         yield outage
+
+
+def check_downtimes(
+    name: str, limits_s: Mapping[Interval, float], stalls: Sequence[Interval]
+) -> float:
+    """Require that each downtime is within its own limit, apart from stalls. Return the longest."""
+    for downtime, limit_s in limits_s.items():
+        duration_s = downtime.duration_without(stalls)
+        assert duration_s <= limit_s, (
+            f"{name} was down for {duration_s:.1f} s until {format_time(downtime.end_s)}, but its "
+            f"procedure explains at most {limit_s:g} s."
+        )
+    return max((end_s - start_s for start_s, end_s in limits_s), default=0.0)
 
 
 def check(

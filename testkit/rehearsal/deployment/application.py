@@ -71,7 +71,7 @@ class Application:
         copy = shutil.copytree(bundle.parent, self._workspace.shop / "certifi")
         shutil.copy(self._proxy.trust_file, copy / bundle.name)
         for route in ("direct", "proxied"):
-            self._start(f"scheduler-{route}", f"{SHOP}.scheduler", route)
+            await self.deploy_scheduler(route)
         await asyncio.gather(self.deploy_sites(), self.deploy_workers(), self.deploy_mailer())
 
     async def deploy_sites(self) -> None:
@@ -105,6 +105,10 @@ class Application:
             timeout_s=START_TIMEOUT_S,
             poll_s=POLL_S,
         )
+
+    async def deploy_scheduler(self, route: str) -> None:
+        """Start or restart the "direct" or the "proxied" scheduler."""
+        await self._replace(f"scheduler-{route}", f"{SHOP}.scheduler", route)
 
     async def deploy_mailer(self) -> None:
         """Start or restart the mailer."""

@@ -19,12 +19,13 @@ class CacheService(QuorumService):
     def __init__(self, workspace: Workspace) -> None:
         super().__init__(workspace)
         self.copies = 2
+        self._first_url = self.nodes[0].url
         self._first_peers = [node.url for node in self.nodes[1:]]
 
     def flags(self, node: Node) -> list[str]:
         """Return a node's arguments, with the current addresses of the other members."""
         urls = ",".join(other.url for other in self.others(node))
-        if node is self.nodes[0]:  # After a lost disk, it needs the list of its first start.
+        if node.url == self._first_url:  # After a lost disk, it needs the list of its first start.
             urls = ",".join(self._first_peers)
         return [
             *super().flags(node),

@@ -64,9 +64,11 @@ class Machines:
         libraries = f"{self._real_sleep} {disk['LD_PRELOAD']} {clock['LD_PRELOAD']}"
         return {**disk, **clock, "LD_PRELOAD": libraries, "FAKETIME_CACHE_DURATION": "1"}
 
-    def allocate(self) -> int:
-        """Return the machine that has been unused for longest. Its disk is empty."""
-        return self._unused.popleft()
+    def allocate(self, machine: int | None = None) -> int:
+        """Take a machine with an empty disk, by default the one that has been unused longest."""
+        machine = self._unused[0] if machine is None else machine
+        self._unused.remove(machine)
+        return machine
 
     def release(self, machine: int) -> None:
         """Erase a stopped machine's disk, and return the machine to the pool."""

@@ -50,9 +50,9 @@ class Node:
         """Delete the data of a stopped node."""
         erase(self.data_dir)
 
-    def move(self) -> None:
-        """Move a stopped node, with its data, to another machine."""
+    def move(self, machine: int | None = None) -> None:
+        """Move a stopped node, with its data, to the given machine or to any unused one."""
         old_machine, old_data_dir = self.machine, self.data_dir
-        self.machine = self.machines.allocate()
+        self.machine = self.machines.allocate(machine)
         copy_directory(old_data_dir, self.data_dir)
         self.machines.release(old_machine)

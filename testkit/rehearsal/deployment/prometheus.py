@@ -1,12 +1,15 @@
-"""A real Prometheus that scrapes all nodes and evaluates deploy/alerts.yml unchanged."""
+"""A real Prometheus that scrapes all nodes and evaluates deploy/alerts.yml."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import time
 from collections.abc import Sequence
 from typing import Any, Final
+
+import yaml
 
 from testkit.cluster import HttpClient, NodeProcess, Reply, until
 from testkit.fault_table.workloads import ROOT
@@ -15,11 +18,34 @@ from testkit.rehearsal.deployment.workspace import Workspace, replace_file
 
 ADDRESS: Final = "127.0.0.1:9090"
 RULES: Final = ROOT / "deploy/alerts.yml"
+ALERT_TIMEOUT_S: Final = 150.0
+
+Alerts = set[tuple[str, str]]  # The name and the job of each alert.
 
 
 def alert_names() -> set[str]:
     """Return the names of all alerting rules."""
     return set(re.findall(r"- alert: (\w+)", RULES.read_text()))
+
+
+def shortened(name: str) -> str:
+    """Return the name by which drills and the report refer to a rule's copy that waits only 5 s."""
+    return f"{name} (shortened)"
+
+
+def _copy_slow_rules() -> dict[str, Any]:
+    """Return a rule file with a shortened copy of each rule that waits for minutes or hours."""
+    rules = [
+        {**rule, "for": "5s", "labels": {**rule["labels"], "wait": "shortened"}}
+        for group in yaml.safe_load(RULES.read_text())["groups"]
+        for rule in group["rules"]
+        if not rule["for"].endswith("s")
+    ]
+    return {"groups": [{"name": "shortened", "interval": "1s", "rules": rules}]}
+
+
+def _alert_name(labels: dict[str, str]) -> str:
+    return shortened(labels["alertname"]) if "wait" in labels else labels["alertname"]
 
 
 class Prometheus:
@@ -45,7 +71,9 @@ class Prometheus:
             for service in self._services
         ]
         intervals = {"scrape_interval": "5s", "evaluation_interval": "5s"}
-        configuration = {"global": intervals, "rule_files": [str(RULES)], "scrape_configs": jobs}
+        replace_file(self._directory / "shortened.yml", json.dumps(_copy_slow_rules()))
+        rule_files = [str(RULES), "shortened.yml"]
+        configuration = {"global": intervals, "rule_files": rule_files, "scrape_configs": jobs}
         replace_file(self._directory / "prometheus.yml", json.dumps(configuration))
         argv = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data"]
         process = NodeProcess(
@@ -80,12 +108,27 @@ class Prometheus:
 
         await until(has_scraped, "Prometheus to scrape all nodes", timeout_s=60, poll_s=1)
 
-    async def firing(self) -> set[tuple[str, str]]:
+    async def firing(self) -> Alerts:
         """Return the name and the job of each alert that is firing now."""
         alerts = await self.query('ALERTS{alertstate="firing"}')
-        return {(labels["alertname"], labels.get("job", "")) for labels in alerts}
+        return {(_alert_name(labels), labels.get("job", "")) for labels in alerts}
+
+    async def wait_for(self, alerts: Alerts, *, firing: bool = True) -> None:
+        """Wait until all of some alerts are firing, or until none of them is."""
+        deadline_s, verb = time.monotonic() + ALERT_TIMEOUT_S, "fire" if firing else "end"
+        while True:
+            current = await self.firing()
+            if not (remaining := alerts - current if firing else alerts & current):
+                break
+            assert time.monotonic() < deadline_s, (
+                f"these alerts did not {verb}: {sorted(remaining)}"
+            )
+            await asyncio.sleep(1)
+        self._workspace.timeline.note(
+            f"these alerts {verb}: {sorted({name for name, _ in alerts})}"
+        )
 
     async def ever_fired(self) -> set[str]:
         """Return the names of the alerts that have fired during this run."""
         alerts = await self.query('max_over_time(ALERTS{alertstate="firing"}[1w])')
-        return {labels["alertname"] for labels in alerts}
+        return {_alert_name(labels) for labels in alerts}

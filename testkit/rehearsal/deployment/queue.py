@@ -69,5 +69,9 @@ class QueueService(QuorumService):
 
     async def main_node(self) -> Node:
         """Return the preferred owner of the queue `mail`."""
-        (partition,) = (await self.call("GET", "/ring?queue=mail"))["partitions"]
+        return await self.preferred_owner("mail")
+
+    async def preferred_owner(self, queue: str) -> Node:
+        """Return the node that owns a queue while all nodes are healthy."""
+        (partition,) = (await self.call("GET", f"/ring?queue={queue}"))["partitions"]
         return next(node for node in self.nodes if node.address() == partition["replicas"][0])

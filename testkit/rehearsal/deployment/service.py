@@ -7,12 +7,12 @@ import json
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from testkit.cluster import Outcome, Reply, until
+from testkit.cluster import HttpClient, Outcome, Reply, until
 from testkit.fault_table.workloads import ROOT, WORKLOADS
 from testkit.fixtures.services import LAYOUTS
 from testkit.rehearsal.deployment.machines import Machines
@@ -125,6 +125,15 @@ class Service(ABC):
         self.start(node)
         await self.wait_ready(node)
 
+    @contextmanager
+    def slow_disks(self, delay_ms: int) -> Iterator[None]:
+        """Delay every sync of every member during a block."""
+        for node in self.nodes:
+            self.machines.sync_delays.set(node.machine, delay_ms)
+        yield
+        for node in self.nodes:
+            self.machines.sync_delays.set(node.machine, 0)
+
     def _note(self, action: str, node: Node) -> None:
         log = node.process.log.relative_to(self.workspace.root)
         self.workspace.timeline.note(f"{action} {node.id} at {node.address()} ({log})")
@@ -136,15 +145,27 @@ class Service(ABC):
         urls = ",".join(node.url for node in self.nodes)
         return {self.variable("URL"): urls, self.variable("CA"): str(self.trust_file)}
 
+    def operator_environment(self) -> dict[str, str]:
+        """Return the variables of the operator's shell."""
+        return {**self.client_environment(), self.variable("TOKEN"): self.admin_token}
+
     def variable(self, suffix: str) -> str:
         """Return the name of one of the service's environment variables."""
         return f"{LAYOUTS[self.name].package.upper()}_{suffix}"
 
-    async def run(self, command: str, *, on: Node | None = None, stdin: str = "") -> str:
+    async def run(
+        self, command: str, *, on: Node | None = None, stdin: str = "", exit_code: int = 0
+    ) -> str:
         """Run a command as the operator, optionally in a node's directory. Return its output."""
-        env = {**self.client_environment(), self.variable("TOKEN"): self.admin_token}
         directory = self.directory if on is None else self.working_directory(on)
-        return await self.workspace.run(command, directory, env, stdin)
+        return await self.workspace.run(
+            command, directory, self.operator_environment(), stdin, exit_code
+        )
+
+    def connect(self, node: Node, headers: dict[str, str] | None = None) -> HttpClient:
+        """Return a client that sends the operator's token, unless `headers` has another one."""
+        headers = {"Authorization": f"Bearer {self.admin_token}", **(headers or {})}
+        return self.machines.cluster.client(node.machine, headers)
 
     async def request(
         self,
@@ -155,9 +176,8 @@ class Service(ABC):
         headers: dict[str, str] | None = None,
     ) -> Outcome:
         """Send one request with the operator's token, unless `headers` has another one."""
-        headers = {"Authorization": f"Bearer {self.admin_token}", **(headers or {})}
         data = None if body is None else json.dumps(body).encode()
-        async with self.machines.cluster.client(node.machine, headers) as client:
+        async with self.connect(node, headers) as client:
             return await client.request(method, path, body=data)
 
     async def get(self, node: Node, path: str) -> Any:

@@ -31,6 +31,19 @@ def import_path(checkout: Path) -> str:
     return os.pathsep.join(str((checkout / item.main_file).parent) for item in WORKLOADS.values())
 
 
+def parse_command(command: str) -> list[str]:
+    """Return the arguments that run a command or a pipeline without installing the packages."""
+    stages = []
+    for stage in command.split(" | "):
+        program, _, arguments = stage.partition(" ")
+        if program in _PACKAGES:
+            program = shlex.join([sys.executable, "-m", _PACKAGES[program]])
+        stages.append(f"{program} {arguments}")
+    if len(stages) == 1:
+        return shlex.split(stages[0])
+    return ["bash", "-o", "pipefail", "-c", " | ".join(stages)]
+
+
 def replace_file(path: Path, text: str) -> None:
     """Replace a file atomically with one that only its owner can read."""
     temporary = path.with_name(f"{path.name}.partial")
@@ -83,16 +96,18 @@ class Workspace:
         self.add_secret("a private key", file.read_text().splitlines()[1])
 
     async def run(
-        self, command: str, cwd: Path, env: Mapping[str, str] | None = None, stdin: str = ""
+        self,
+        command: str,
+        cwd: Path,
+        env: Mapping[str, str] | None = None,
+        stdin: str = "",
+        exit_code: int = 0,
     ) -> str:
-        """Run a command as the manuals write it, require exit code 0, and return its output."""
+        """Run a command as the manuals write it, check its exit code, and return its output."""
         self.timeline.note(f"$ {command}")
-        argv = shlex.split(command)
-        if argv[0] in _PACKAGES:
-            argv[:1] = [sys.executable, "-m", _PACKAGES[argv[0]]]
         result = await asyncio.to_thread(
             subprocess.run,
-            ["nice", *argv],
+            ["nice", *parse_command(command)],
             cwd=cwd,
             env={**os.environ, "PYTHONPATH": import_path(ROOT), **(env or {})},
             input=stdin,
@@ -102,7 +117,7 @@ class Workspace:
         )
         with (self.root / "commands.log").open("a") as log:
             log.write(f"$ {command}\n{result.stderr}")
-        assert result.returncode == 0, (
+        assert result.returncode == exit_code, (
             f"`{command}` exited with code {result.returncode}:\n{result.stdout}{result.stderr}"
         )
         return str(result.stdout)

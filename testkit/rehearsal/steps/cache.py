@@ -1,6 +1,7 @@
 """The procedures in cache-py/docs/operating.md.
 
-The first node is never moved or removed, because only such a node can recover from a lost disk.
+Every step leaves the first node at its first address, because only such a node can recover from a
+lost disk.
 """
 
 from __future__ import annotations
@@ -82,6 +83,24 @@ async def move_node(production: Production, rng: Random) -> None:
     await production.publish_addresses()
 
 
+async def change_all_addresses(production: Production, rng: Random) -> None:
+    """Move all nodes together, and give the sites the new URLs. Then move the first node back."""
+    cache, first_node = production.cache, production.cache.nodes[0]
+    first_machine = first_node.machine
+    async with production.traffic.paused("cache"), production.downtime(cache):
+        await cache.stop(*cache.nodes)
+        for node in cache.nodes:
+            node.move()
+        cache.start(*cache.nodes)
+        await production.application.deploy_sites()
+    await cache.wait_healthy()
+    await production.traffic.wait_for_success()
+    await cache.stop(first_node)
+    first_node.move(first_machine)
+    cache.start(first_node)
+    await production.publish_addresses()
+
+
 async def recover_lost_disk(production: Production, rng: Random) -> None:
     """Start a node with an empty disk at its old address."""
     cache, node = production.cache, production.cache.nodes[0]
@@ -93,7 +112,7 @@ async def recover_lost_disk(production: Production, rng: Random) -> None:
 @asynccontextmanager
 async def _loss_of_values(production: Production) -> AsyncIterator[None]:
     """Allow a block to lose any value. The customers log in again afterward."""
-    async with production.traffic.paused("cache"):
+    async with production.traffic.paused("cache"), production.downtime(production.cache):
         yield
         await production.cache.wait_healthy()
         await old_data.write(production.cache)
@@ -162,6 +181,7 @@ PROCEDURES: Final = steps(
     add_and_remove_node,
     replace_node,
     move_node,
+    change_all_addresses,
     recover_lost_disk,
     recover_lost_majority,
     accept_data_loss,

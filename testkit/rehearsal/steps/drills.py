@@ -5,15 +5,14 @@ The rules wait for up to a minute, so each drill affects all services at the sam
 
 from __future__ import annotations
 
-import asyncio
 import shutil
-import time
 from contextlib import AsyncExitStack
 from random import Random
 from typing import Final
 
 from testkit.fault_table.disk_faults import DISK_FAULTS
 from testkit.rehearsal.deployment.node import Node
+from testkit.rehearsal.deployment.prometheus import Alerts, shortened
 from testkit.rehearsal.deployment.service import Service
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.faults import (
@@ -23,21 +22,9 @@ from testkit.rehearsal.steps.faults import (
 )
 from testkit.rehearsal.steps.step import steps
 
-ALERT_TIMEOUT_S: Final = 150.0
+# The rules for quorums wait for 30 s, in addition to the scrapes and the restart.
+DRILL_DOWNTIME_S: Final = 90.0
 AUDIT_SPACE_BYTES: Final = 6 << 20
-
-Alerts = set[tuple[str, str]]  # The name and the job of each alert.
-
-
-async def _wait_for(production: Production, alerts: Alerts, *, firing: bool) -> None:
-    deadline_s, verb = time.monotonic() + ALERT_TIMEOUT_S, "fire" if firing else "end"
-    while True:
-        current = await production.prometheus.firing()
-        if not (remaining := alerts - current if firing else alerts & current):
-            break
-        assert time.monotonic() < deadline_s, f"these alerts did not {verb}: {sorted(remaining)}"
-        await asyncio.sleep(1)
-    production.timeline.note(f"these alerts {verb}: {sorted({name for name, _ in alerts})}")
 
 
 def _for_all_jobs(production: Production, *names: str) -> Alerts:
@@ -53,6 +40,15 @@ async def lose_quorums(production: Production, rng: Random) -> None:
         ("CacheQuorumLost", "mesi-cache"),
         ("SecureStoreWithoutPrimary", "secure-store"),
     }
+    side_effects = {
+        (shortened(name), service.command)
+        for name in ("NodeNotReady", "NoNodeReady")
+        for service in production.quorum_services.values()
+    }
+    side_effects |= {
+        (shortened("CacheBackupsOutOfSync"), "mesi-cache"),
+        (shortened("SecureStoreReplicaDisconnected"), "secure-store"),
+    }
     store = production.store
     victims: dict[Service, list[Node]] = {store: [store.witness, await store.main_node()]}
     victims |= {
@@ -60,30 +56,38 @@ async def lose_quorums(production: Production, rng: Random) -> None:
     }
     async with AsyncExitStack() as downtimes:
         for service, nodes in victims.items():
-            await downtimes.enter_async_context(production.downtime(service))
+            await downtimes.enter_async_context(production.downtime(service, DRILL_DOWNTIME_S))
             service.kill(*nodes)
-        await _wait_for(production, alerts, firing=True)
+        await production.prometheus.wait_for(alerts | side_effects)
         for service, nodes in victims.items():
             service.start(*nodes)
-    await _wait_for(production, alerts, firing=False)
+    await production.prometheus.wait_for(alerts, firing=False)
 
 
 async def stop_nodes(production: Production, rng: Random) -> None:
     """Stop one node of each service."""
     alerts = _for_all_jobs(production, "NodeDown") | {("SecureStoreDegraded", "secure-store")}
+    alerts.add((shortened("SecureStoreCannotFailOver"), "secure-store"))
+    # Earlier repairs and removals of members can keep these alerts firing after the drill.
+    side_effects = {
+        (shortened("NodeWarning"), "mesi-cache"),
+        (shortened("NodeWarning"), "secure-store"),
+        (shortened("CachePeersAway"), "mesi-cache"),
+    }
     victims = {service: rng.choice(service.nodes) for service in production.services.values()}
     for service, node in victims.items():
         await service.stop(node)
-    await _wait_for(production, alerts, firing=True)
+    await production.prometheus.wait_for(alerts | side_effects)
     for service, node in victims.items():
         service.start(node)
         await service.wait_healthy()
-    await _wait_for(production, alerts, firing=False)
+    await production.prometheus.wait_for(alerts, firing=False)
 
 
 async def fill_disks(production: Production, rng: Random) -> None:
     """Fill one disk of each service."""
-    alerts, fault = _for_all_jobs(production, "DiskSlowOrFull"), DISK_FAULTS["full"]
+    alerts = _for_all_jobs(production, "DiskSlowOrFull", shortened("DiskSpaceLow"))
+    fault = DISK_FAULTS["full"]
     async with AsyncExitStack() as faults:
         # With no space for its audit log, a store node rejects scrapes, and NodeDown fires instead.
         filler = (await production.store.main_node()).data_dir / "filler"
@@ -92,10 +96,10 @@ async def fill_disks(production: Production, rng: Random) -> None:
         service: Service
         for service in production.quorum_services.values():
             await faults.enter_async_context(fault.apply(await choose_target(service, fault, rng)))
-        await _wait_for(production, alerts, firing=True)
+        await production.prometheus.wait_for(alerts)
     for service in production.services.values():
         await service.wait_healthy(DISK_RECOVERY_TIMEOUT_S)
-    await _wait_for(production, alerts, firing=False)
+    await production.prometheus.wait_for(alerts, firing=False)
 
 
 async def delete_data_files(production: Production, rng: Random) -> None:
@@ -104,9 +108,28 @@ async def delete_data_files(production: Production, rng: Random) -> None:
     for service in production.services.values():
         async with fault.apply(await choose_target(service, fault, rng)):
             await service.wait_healthy()
-    await _wait_for(production, _for_all_jobs(production, "DiskDamageFound"), firing=True)
+    await production.prometheus.wait_for(_for_all_jobs(production, "DiskDamageFound"))
     for service in production.services.values():
         delete_damaged_files(service)
+
+
+async def block_repairs(production: Production, rng: Random) -> None:
+    """Restart nodes without their data files while the peers that have the data are down."""
+    services, fault = production.quorum_services.values(), DISK_FAULTS["missing"]
+    alerts = {(shortened("RepairUnfinished"), service.command) for service in services}
+    async with AsyncExitStack() as stack:
+        for service in services:
+            target = await choose_target(service, fault, rng)
+            await stack.enter_async_context(production.downtime(service, DRILL_DOWNTIME_S))
+            service.kill(*service.nodes)
+            await stack.enter_async_context(fault.apply(target))
+        await production.prometheus.wait_for(alerts)
+        for service in services:
+            service.start(*(node for node in service.nodes if not node.process.running))
+    for service in services:
+        await service.wait_healthy()
+        delete_damaged_files(service)
+    await production.prometheus.wait_for(alerts, firing=False)
 
 
 async def let_certificates_age(production: Production, rng: Random) -> None:
@@ -117,22 +140,10 @@ async def let_certificates_age(production: Production, rng: Random) -> None:
     for days in (1, 825):
         for service in services:
             await service.issue_certificate(days)
-        await _wait_for(production, alerts, firing=days == 1)
-
-
-async def abandon_message(production: Production, rng: Random) -> None:
-    """Reject a message until it becomes a dead letter."""
-    queue = production.queue
-    await production.prometheus.wait_for_scrapes()  # An increase needs an earlier sample.
-    await queue.call("PUT", "/queues/refunds", {"max_deliveries": 1})
-    await queue.call("POST", "/produce", {"queue": "refunds", "body": "unreadable"})
-    while message := await queue.call("GET", "/consume?queue=refunds&wait_ms=1000"):
-        await queue.call("POST", "/nack", {"message_id": message["id"], "delay_ms": 0})
-    await _wait_for(production, {("MessageQueueDeadLetters", queue.command)}, firing=True)
+        await production.prometheus.wait_for(alerts, firing=days == 1)
 
 
 DRILLS: Final = [
     *steps("all", stop_nodes, let_certificates_age),
-    *steps("queue", abandon_message),
-    *steps("all", lose_quorums, fill_disks, delete_data_files, may_stop_celery=True),
+    *steps("all", lose_quorums, fill_disks, delete_data_files, block_repairs, may_stop_celery=True),
 ]

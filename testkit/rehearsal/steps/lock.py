@@ -71,6 +71,19 @@ async def move_node(production: Production, rng: Random) -> None:
     await production.publish_addresses()
 
 
+async def change_all_addresses(production: Production, rng: Random) -> None:
+    """Move all nodes together, and give the new URLs to the clients without a proxy."""
+    lock = production.lock
+    async with production.traffic.paused("lock"), production.downtime(lock):
+        await lock.stop(*lock.nodes)
+        for node in lock.nodes:
+            node.move()
+        lock.start(*lock.nodes)
+        await production.publish_addresses()
+        await production.application.deploy_scheduler("direct")
+        await production.application.deploy_site(production.application.sites[0])
+
+
 async def transfer_leadership(production: Production, rng: Random) -> None:
     """Make a follower the leader."""
     lock = production.lock
@@ -141,6 +154,7 @@ PROCEDURES: Final = steps(
     add_and_remove_node,
     replace_node,
     move_node,
+    change_all_addresses,
     transfer_leadership,
     recover_lost_disk,
     recover_lost_majority,

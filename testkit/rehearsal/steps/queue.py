@@ -5,10 +5,17 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
+from testkit.cluster import NodeProcess, until
+from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal.deployment.machines import copy_directory
 from testkit.rehearsal.deployment.node import Node
+from testkit.rehearsal.deployment.queue import QueueService
+from testkit.rehearsal.deployment.workspace import import_path, parse_command
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.step import steps
+
+BATCH_SIZE: Final = 1000  # The most messages that one request can produce or restore.
+BACKLOG_SIZE: Final = 8 * BATCH_SIZE
 
 
 async def _add_node(production: Production) -> None:
@@ -80,9 +87,8 @@ async def recover_lost_disk(production: Production, rng: Random) -> None:
 async def recover_lost_majority(production: Production, rng: Random) -> None:
     """Start two nodes with empty disks."""
     queue = production.queue
-    lost_nodes = queue.nodes[
-        1:
-    ]  # A node that has joined later finds the cluster at the first node.
+    # A node that has joined later finds the cluster at the first node.
+    lost_nodes = queue.nodes[1:]
     async with production.downtime(queue):
         # Unprocessed messages might exist only on the lost disks, and may then be lost.
         async with production.traffic.paused("queue"):
@@ -94,6 +100,15 @@ async def recover_lost_majority(production: Production, rng: Random) -> None:
         await queue.wait_healthy()  # An emptied node counts toward no quorum until it has the data.
 
 
+async def _start_empty_cluster(queue: QueueService) -> None:
+    for node in queue.nodes:
+        node.erase_disk()
+        node.has_joined = False
+    queue.initial_nodes = list(queue.nodes)
+    queue.start(*queue.nodes)
+    await queue.wait_ready(*queue.nodes)
+
+
 async def back_up_and_restore(production: Production, rng: Random) -> None:
     """Take a backup, lose all disks, and restore the backup into a new cluster."""
     queue = production.queue
@@ -101,16 +116,56 @@ async def back_up_and_restore(production: Production, rng: Random) -> None:
         async with production.traffic.paused("queue"):
             await queue.run("message-queue backup queues.jsonl")
             queue.kill(*queue.nodes)
-        for node in queue.nodes:
-            node.erase_disk()
-            node.has_joined = False
-        queue.initial_nodes = list(queue.nodes)
-        queue.start(*queue.nodes)
-        await queue.wait_ready(*queue.nodes)
+        await _start_empty_cluster(queue)
         # The application is already producing to the new cluster.
         await queue.run("message-queue restore queues.jsonl --merge")
     await production.application.deploy_workers()  # As coming-from-sqs.md requires.
     (queue.directory / "queues.jsonl").unlink()
+
+
+async def _count_backlog(queue: QueueService) -> int:
+    rows = (await queue.call("GET", "/queues"))["queues"]
+    return sum(row["ready"] for row in rows if row["queue"] == "backlog")
+
+
+async def _interrupt_restore(queue: QueueService) -> str:
+    """Kill a restore that has stored a part of the backlog. Return its number for `--resume`."""
+    process = NodeProcess(
+        "restore",
+        parse_command("message-queue restore queues.jsonl --merge"),
+        log=queue.workspace.root / "restore.log",
+        cwd=queue.directory,
+        env={**queue.operator_environment(), "PYTHONPATH": import_path(ROOT)},
+    )
+    with queue.slow_disks(200), process:  # The delay leaves time to kill the command midway.
+        line = await process.wait_log("--resume")
+        await until(lambda: _count_backlog(queue), "the restore to store some messages")
+    count = await _count_backlog(queue)
+    queue.workspace.timeline.note(f"a restore was killed after {count} messages of the backlog")
+    assert count < BACKLOG_SIZE, "the restore finished before it was killed"
+    return line.split()[-1].rstrip(".")
+
+
+async def resume_compressed_restore(production: Production, rng: Random) -> None:
+    """Back up through gzip, lose all disks, interrupt the restore, and resume it from a pipe."""
+    queue = production.queue
+    for _ in range(BACKLOG_SIZE // BATCH_SIZE):
+        messages = [{"body": number} for number in range(BATCH_SIZE)]
+        await queue.call("POST", "/produce", {"queue": "backlog", "messages": messages})
+    expected_count = await _count_backlog(queue)
+    async with production.downtime(queue):
+        async with production.traffic.paused("queue"):
+            await queue.run("message-queue backup - | gzip > queues.jsonl.gz")
+            queue.kill(*queue.nodes)
+        await _start_empty_cluster(queue)
+        await queue.run("gzip -dk queues.jsonl.gz")
+        number = await _interrupt_restore(queue)
+        await queue.run(f"gzip -dc queues.jsonl.gz | message-queue restore - --resume {number}")
+    await production.application.deploy_workers()
+    count = await _count_backlog(queue)
+    assert count == expected_count, f"{count} messages were restored instead of {expected_count}"
+    await queue.call("DELETE", "/queues/backlog")
+    await queue.run("rm queues.jsonl queues.jsonl.gz")
 
 
 async def restore_copied_directories(production: Production, rng: Random) -> None:
@@ -133,6 +188,7 @@ PROCEDURES: Final = [
         recover_lost_disk,
         recover_lost_majority,
         back_up_and_restore,
+        resume_compressed_restore,
         restore_copied_directories,
         may_stop_celery=True,
     ),

@@ -13,15 +13,15 @@ from testkit.rehearsal.deployment.workspace import replace_file
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.credentials import TOKENS_RELOADED, require_certificate
 from testkit.rehearsal.steps.step import steps
+from testkit.rehearsal.steps.store_nodes import promote_replica
 
 CERTIFICATES_RELOADED: Final = "reloaded the changed certificate files"
 
 
-async def _renew_certificate(production: Production, node: Node) -> None:
+async def _install_certificate(production: Production, node: Node) -> None:
+    """Make the other hosts trust a node's `new.crt`, and then let the node use it."""
     store = production.store
     directory = store.working_directory(node)
-    hosts = " ".join(f"--host {host}" for host in store.aliases)
-    await store.run(f"secure-store cert {hosts} --cert new.crt --key new.key", on=node)
     certificate = (directory / "new.crt").read_text()
     if node is store.witness:
         pin_files = dict.fromkeys(store.nodes, "witness.crt")
@@ -45,9 +45,60 @@ async def renew_certificates(production: Production, rng: Random) -> None:
     """Renew the certificates of both nodes and of the witness."""
     store = production.store
     for node in rng.sample(store.all_nodes, 3):
-        await _renew_certificate(production, node)
+        hosts = " ".join(f"--host {host}" for host in store.aliases)
+        await store.run(f"secure-store cert {hosts} --cert new.crt --key new.key", on=node)
+        await _install_certificate(production, node)
     # Open connections would hide a client or a peer that does not trust a new certificate.
     await store.restart(await store.main_node())
+
+
+async def use_certificate_authority(production: Production, rng: Random) -> None:
+    """Give the primary a certificate from the operator's own CA."""
+    store, node = production.store, await production.store.main_node()
+    request = "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    authority = store.directory / "ca"
+    if not (store.directory / "ca.crt").exists():
+        await store.run(
+            f'{request} -x509 -days 3650 -subj "/CN=Our authority" -keyout ca.key -out ca.crt'
+        )
+        # HAProxy accepts a pinned certificate only if it is self-signed, so it needs the CA.
+        certificate = (store.directory / "ca.crt").read_text()
+        replace_file(store.trust_file, store.trust_file.read_text() + certificate)
+    names = ",".join(["DNS:localhost", *(f"IP:{host}" for host in store.machines.hosts)])
+    await store.run(
+        f"{request} -subj /CN=store-{node.id} -addext subjectAltName={names} "
+        "-addext extendedKeyUsage=serverAuth,clientAuth -keyout new.key -out new.csr",
+        on=node,
+    )
+    await store.run(
+        f"openssl x509 -req -in new.csr -CA {authority}.crt -CAkey {authority}.key -days 365 "
+        "-copy_extensions copy -out new.crt",
+        on=node,
+    )
+    await _install_certificate(production, node)
+    # Make the peers and the clients open new connections to the node.
+    await store.restart(node)
+    await store.wait_healthy()
+    if await store.main_node() is not node:
+        await promote_replica(production, rng)
+
+
+async def replace_mounted_master_key(production: Production, rng: Random) -> None:
+    """Start a node with a new and an old master key on read-only mounts, and drop the old one."""
+    store, node = production.store, rng.choice(production.store.nodes)
+    await store.run("secure-store key make mounted.key", on=node)
+    await store.stop(node)
+    await store.run("touch master.key.old", on=node)
+    await store.run("mount --bind -o ro master.key master.key.old", on=node)
+    await store.run("mount --bind -o ro mounted.key master.key", on=node)
+    store.register_keys()
+    store.start(node)
+    await store.wait_healthy()
+    await store.stop(node)
+    await store.run("umount master.key master.key.old", on=node)
+    await store.run("rm master.key.old", on=node)
+    await store.run("mv mounted.key master.key", on=node)
+    store.start(node)
 
 
 async def rotate_keys(production: Production, rng: Random) -> None:
@@ -132,6 +183,8 @@ async def revoke_leaked_token(production: Production, rng: Random) -> None:
 PROCEDURES: Final = steps(
     "secure",
     renew_certificates,
+    use_certificate_authority,
+    replace_mounted_master_key,
     rotate_keys,
     replace_issued_token,
     reissue_approle,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 import shutil
 from random import Random
 from typing import Final
@@ -11,6 +13,7 @@ from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.deployment.store import StoreService
 from testkit.rehearsal.production import Production
+from testkit.rehearsal.steps.faults import delete_damaged_files
 from testkit.rehearsal.steps.step import steps
 
 
@@ -114,6 +117,48 @@ async def verify_data_and_audit_logs(production: Production, rng: Random) -> Non
     )
 
 
+async def run_production_checklist(production: Production, rng: Random) -> None:
+    """Run `doctor --production` with a node's own flags."""
+    store, node = production.store, rng.choice(production.store.nodes)
+    # The checklist would report the counters and the files that earlier faults have left.
+    await store.restart(node)
+    await store.wait_healthy()
+    delete_damaged_files(store)
+    for path in node.data_dir.glob("quarantine-*"):
+        path.unlink()
+    await store.run("mkdir backups", on=node)
+    await store.run(f"secure-store backup {_data_flags(node)} --out backups/monday", on=node)
+    flags = f"{shlex.join(store.flags(node))} --backups backups --url {node.url}"
+    output = await store.run(f"secure-store doctor --production {flags}", on=node, exit_code=1)
+    # The manual predicts the first two for a pair from `init`. The disks are smaller than 1 GiB.
+    assert set(re.findall(r"(?m)^FAIL +(\S+)", output)) == {"tls", "audit", "disk"}, output
+    await store.run("rm -r backups", on=node)
+
+
+async def repair_small_files(production: Production, rng: Random) -> None:
+    """Damage each small file without which a node refuses to start, and apply its remedy."""
+    store = production.store
+    node, peer = rng.sample(store.nodes, 2)
+    await store.stop(node)
+    await store.run(f"cp {node.data_dir}/keyring.json saved.json")
+    remedies = {
+        "keyring.json": f"mv saved.json {node.data_dir}/keyring.json",
+        "static_roles.json": f"cp {peer.data_dir}/static_roles.json {node.data_dir}",
+        "identity.json": f"mv {node.data_dir}/identity.json damaged.json",
+    }
+    for name, remedy in remedies.items():
+        path = node.data_dir / name
+        path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
+        store.start(node)
+        assert await node.process.wait() == 2, f"wrong exit code with a damaged {name}"
+        assert name in node.process.output(), f"the error message does not name {name}"
+        await store.run(remedy)
+    anchors = node.data_dir / f"audit/anchors-{peer.id}.jsonl"
+    await store.run(f"mv {anchors} damaged.jsonl")
+    store.start(node)
+    await until(anchors.exists, "the node to start a new file of anchors", poll_s=POLL_S)
+
+
 async def move_audit_log(production: Production, rng: Random) -> None:
     """Move a node's audit log to another disk."""
     store, node = production.store, rng.choice(production.store.nodes)
@@ -191,6 +236,8 @@ PROCEDURES: Final = steps(
     replace_witness,
     remove_and_add_witness,
     verify_data_and_audit_logs,
+    run_production_checklist,
+    repair_small_files,
     move_audit_log,
     back_up_and_restore,
     salvage_database,

@@ -6,6 +6,7 @@ from random import Random
 from typing import Final
 
 from testkit.fault_table.workloads import ROOT
+from testkit.rehearsal.deployment.prometheus import shortened
 from testkit.rehearsal.deployment.proxy import proxy_url
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.step import steps_for_each
@@ -22,6 +23,9 @@ async def upgrade(name: str, production: Production, rng: Random) -> None:
             await service.wait_healthy()
             if node is main:
                 await promote_replica(production, rng)
+                await production.prometheus.wait_for(
+                    {(shortened("VersionsDiffer"), service.command)}
+                )
         node.release = ROOT
         await service.restart(node)
         await production.traffic.wait_for_success()
