@@ -119,7 +119,7 @@ class MembershipChanges:
         peers.me.cluster = self._cluster
         known_addresses = state.addresses | peers.addresses  # Includes members that are leaving.
         addresses = {name: known_addresses.get(name, first_url(name)) for name in others}
-        peers.connect(addresses, self._config.dial, self._config.peers)
+        peers.connect(addresses, self._config.dial, self._config.peers or self._config.join)
 
     def _url_of(self, name: str) -> str:
         """Return the current URL of a member, which may be leaving. A name is not an address."""

@@ -131,6 +131,27 @@ def test_members_can_move_singly_and_together(workers: Workers, tmp_path: Path) 
     workers.run(main, seed=1)
 
 
+def test_members_that_joined_find_each_other_after_moving_together(
+    workers: Workers, tmp_path: Path
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        (a,) = await start_cluster(workers, tmp_path, 1)
+        b = await workers.start(node(tmp_path, "b", 2, join=a.cache.url), "b")
+        await wait_settled(a, b)
+        c = await workers.start(node(tmp_path, "c", 3, join=a.cache.url), "c")
+        await wait_settled(a, b, c)
+        for member in (a, b, c):
+            workers.kill(member)
+        urls = ",".join(f"http://127.0.0.1:{port}" for port in (21, 22, 23))
+        a = await workers.start(node(tmp_path, "a", 21, 22, 23), "a")
+        b = await workers.start(node(tmp_path, "b", 22, join=urls), "b")
+        c = await workers.start(node(tmp_path, "c", 23, join=urls), "c")
+        await wait_connected(a, b, c)
+        await assert_all_keys_present(c)
+
+    workers.run(main, seed=1)
+
+
 def test_copied_data_directory_is_rejected(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         a, b = await start_cluster(workers, tmp_path, 2)
