@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from mesi_cache.core.step import Unavailable
+from mesi_cache.log_labels import redact_long_key
 from mesi_cache.vendor.nodekit.client.redaction import Redacted
 
 
@@ -25,7 +26,11 @@ class Entry(Redacted):
 
 
 class CacheError(Exception):
-    """Base class of the cache's exceptions."""
+    """Base class of the cache's exceptions.
+
+    An exception with a `key` attribute shows a digest in its message if the key has 16 or more
+    characters, because such a key may be a session ID.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Support pickling. The default would call `__init__` with only the message."""
@@ -44,7 +49,7 @@ class CacheUnavailable(CacheError):
     """
 
     def __init__(self, answer: Unavailable, key: str) -> None:
-        super().__init__(f"{key!r}: {answer.reason}")
+        super().__init__(f"{redact_long_key(key)!r}: {answer.reason}")
         self.definite = answer.definite
         self.key = key
 
@@ -75,7 +80,7 @@ class VersionMismatch(CacheError):
     """
 
     def __init__(self, key: str, version: int) -> None:
-        super().__init__(f"{key!r} is at version {version}")
+        super().__init__(f"{redact_long_key(key)!r} is at version {version}")
         self.key = key
         self.version = version
 
@@ -95,7 +100,7 @@ class UnreadableValue(CacheError):
     """
 
     def __init__(self, key: str, reason: str) -> None:
-        super().__init__(f"cannot read the value of {key!r}: {reason}")
+        super().__init__(f"cannot read the value of {redact_long_key(key)!r}: {reason}")
         self.key = key
         self._version = 0  # The version of the value if `entry` raised this, and otherwise 0.
 

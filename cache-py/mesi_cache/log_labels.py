@@ -1,11 +1,9 @@
-"""Labels that stand for keys in log messages.
+"""Labels that stand for keys in log messages, and in exceptions, which applications log.
 
 A key may be a secret, such as a session ID, and logs usually have more readers than the cache.
 """
 
 from hashlib import sha256
-
-from mesi_cache.errors import CacheUnavailable, UnreadableValue
 
 # A session ID or a token has at least 64 random bits, which take this many hexadecimal digits.
 MIN_SECRET_LENGTH = 16
@@ -21,6 +19,6 @@ def redact_long_key(key: str) -> str:
     return key if len(key) < MIN_SECRET_LENGTH else label_key(key).removeprefix("key ")
 
 
-def describe_without_key(error: CacheUnavailable | UnreadableValue) -> str:
+def describe_without_key(error: Exception, key: str) -> str:
     """Return an exception's message, with a label in place of its key."""
-    return str(error).replace(repr(error.key), label_key(error.key))
+    return str(error).replace(repr(redact_long_key(key)), label_key(key))

@@ -131,7 +131,7 @@ class WebCache:
         try:
             return self.cache.entry(cache_key)
         except UnreadableValue as error:
-            log.warning("treating a value as a miss: %s", describe_without_key(error))
+            log.warning("treating a value as a miss: %s", describe_without_key(error, error.key))
             if len(self._unreadable_versions) >= MAX_UNREADABLE_KEYS:
                 self._unreadable_versions.clear()
             self._unreadable_versions[cache_key] = error._version
@@ -237,7 +237,9 @@ class WebCache:
         except CacheUnavailable as error:
             if not self._ignores_write_errors:
                 raise
-            log.warning("ignoring a failed write to the cache: %s", describe_without_key(error))
+            log.warning(
+                "ignoring a failed write to the cache: %s", describe_without_key(error, error.key)
+            )
             return on_outage
 
     def increment(self, key: str, delta: Any, ttl: float | None) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable
 
@@ -30,6 +31,7 @@ SERVICE_ERRORS = (
     ConnectionError,
 )
 
+log = logging.getLogger(__name__)
 urlpatterns: list[URLPattern] = []
 
 
@@ -40,6 +42,7 @@ def page(function: Callable[[HttpRequest], object]) -> None:
         try:
             return JsonResponse({"result": function(request)})
         except SERVICE_ERRORS as error:
+            log.warning("/%s failed: %r", function.__name__, error)
             return JsonResponse({"error": f"{type(error).__name__}: {error}"}, status=503)
 
     urlpatterns.append(path(function.__name__, view))
