@@ -24,7 +24,15 @@ from secure_store.core import handover, lease, primary, replica
 from secure_store.core.effects import Effects
 from secure_store.core.messages import LeaseGrant, Role
 from secure_store.core.pair import PairState, Phase, demote, end_session, save_state
-from secure_store.core.witness import Claim, Inquire, Outcome, Renew, Verdict, WitnessRequest
+from secure_store.core.witness import (
+    UNWRITABLE,
+    Claim,
+    Inquire,
+    Outcome,
+    Renew,
+    Verdict,
+    WitnessRequest,
+)
 
 CLAIM_INTERVAL_MS = 100
 
@@ -257,6 +265,8 @@ def unready_reason(state: PairState, now_ms: int) -> str:
     verdict = state.failover.recent_verdict(now_ms)
     if verdict is None:
         return "the witness does not respond"
+    if verdict.reason == UNWRITABLE:
+        return "the witness cannot write to its disk"
     record = verdict.record
     if desired.role is Role.UNJOINED:
         return "this node has no data, and waits for a primary that has it as its --replica"

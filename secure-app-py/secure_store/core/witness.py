@@ -23,6 +23,8 @@ from secure_store.core.messages import Name, Seq
 LEASE_MS = 1_500
 """How long a lease lasts on the clock of the witness or the replica that grants it."""
 
+UNWRITABLE = "The witness cannot write to its disk"  # The nodes match this text, so keep it.
+
 
 class WitnessRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Everything that the witness stores on disk.
@@ -100,7 +102,9 @@ class Verdict(msgspec.Struct, frozen=True, tag="verdict"):
     sent_ms: int  # From the request.
     outcome: Outcome
     record: WitnessRecord
-    reason: Name = ""  # Why the request was rejected.
+    # Why the request was rejected. While the witness's disk fails, this is `UNWRITABLE` with every
+    # outcome.
+    reason: Name = ""
 
 
 @dataclass(slots=True)

@@ -95,9 +95,12 @@ class Health:
     def readiness_warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports although the node is ready."""
         witness_link, monitor = self._engine.witness_link, self._failover_monitor
+        rejects_links = self._writes.is_full_replica() or self._disk.rejects_links()
         return [
             *filter(None, (self._disk.problem(), self._checkpoints.readiness_warning())),
-            *status.readiness_warnings(self._engine.state, self._config),
+            *status.readiness_warnings(
+                self._engine.state, self._config, monotonic_ms(), rejects_links=rejects_links
+            ),
             *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),
             *self._access_files.readiness_warnings(),
@@ -148,7 +151,7 @@ class Health:
         )
 
     def _update_gauges(self) -> None:
-        gauges = status.gauges(self._engine.state) | self._disk.gauges()
+        gauges = status.gauges(self._engine.state, monotonic_ms()) | self._disk.gauges()
         gauges["audit_seq"] = self._audit.seq
         gauges["tokens"] = len(self._engine.view.tokens.by_accessor)
         gauges["data_keys"] = len(self._keyring.key_ids)

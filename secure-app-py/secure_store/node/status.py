@@ -57,14 +57,21 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
     return None
 
 
-def readiness_warnings(state: PairState, config: Config) -> list[str]:
-    """Return the problems of the pair that do not stop this node from serving requests."""
+def readiness_warnings(
+    state: PairState, config: Config, now_ms: int, *, rejects_links: bool
+) -> list[str]:
+    """Return the problems of the pair that do not stop this node from serving requests.
+
+    `rejects_links` means that this node stays disconnected because of its own disk.
+    """
     if state.desired.role is Role.REPLICA and state.session is None:
+        if rejects_links:
+            return ["This replica stays disconnected from the primary until its own disk recovers."]
         return [
             f"This replica cannot reach the primary {state.desired.peer_id}, so writes fail and "
             "reads may be stale. Start the primary, or promote this node if the primary is lost."
         ]
-    if state.degraded:
+    if state.degraded and not rejection_reason(state, now_ms):
         return ["The replica is not in step, so new writes are stored on one disk only."]
     if lacks_replica_flag(state, config):
         return [MISSING_REPLICA_FLAG]
@@ -110,13 +117,14 @@ def replication(state: PairState, config: Config, disconnect_reason: str) -> dic
     return body
 
 
-def gauges(state: PairState) -> dict[str, int]:
+def gauges(state: PairState, now_ms: int) -> dict[str, int]:
     """Return the gauges that describe the replication state."""
     return {
         "last_seq": state.last.seq,
         "shown_seq": state.visible_seq,
         "epoch": state.desired.epoch,
-        "is_primary": int(state.is_primary),
+        # A primary without a lease serves no requests, and may have been replaced.
+        "is_primary": int(state.is_primary and holds_lease(state, now_ms)),
         "degraded": int(state.degraded),
         "link_up": int(state.session is not None),
         "waiting_writes": len(state.held) + len(state.pending),

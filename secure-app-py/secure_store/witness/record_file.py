@@ -16,12 +16,13 @@ import msgspec
 from secure_store.config import ConfigError
 from secure_store.core.witness import WitnessRecord
 from secure_store.vendor.nodekit.formats import checked_json
-from secure_store.vendor.nodekit.system.files import set_aside, write_durably
+from secure_store.vendor.nodekit.system.files import set_aside, unlink, write_durably
 
 log = logging.getLogger(__name__)
 
 FILE_NAME = "witness.json"
 COPY_NAME = "witness.copy.json"  # Earlier releases did not write this file.
+PROBE_NAME = "probe.tmp"  # It is never read.
 
 
 def load_record(data_dir: Path) -> WitnessRecord:
@@ -63,3 +64,9 @@ def save_record(data_dir: Path, record: WitnessRecord) -> None:
     """Replace the record in both files atomically and durably, or raise `OSError`."""
     for name in (FILE_NAME, COPY_NAME):
         write_durably(data_dir / name, checked_json.encode(record))
+
+
+def probe_disk(data_dir: Path, record: WitnessRecord) -> None:
+    """Write the record to a temporary file and remove that file, or raise `OSError`."""
+    write_durably(data_dir / PROBE_NAME, checked_json.encode(record))
+    unlink(data_dir / PROBE_NAME, missing_ok=True)

@@ -11,15 +11,17 @@ import logging
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from copy import copy
 from functools import partial
 from pathlib import Path
 
+import msgspec
 from aiohttp import web
 
 from secure_store.background import start_restarting
 from secure_store.core import witness
 from secure_store.core.safety import check_witness_record
-from secure_store.core.witness import Verdict, WitnessRecord
+from secure_store.core.witness import UNWRITABLE, Outcome, Verdict, WitnessRecord, WitnessRequest
 from secure_store.metrics import Metrics
 from secure_store.node.engine import monotonic_ms
 from secure_store.node.signals import install_sighup_handler
@@ -44,16 +46,18 @@ from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.observability.health_log import HealthLog
 from secure_store.vendor.nodekit.system import process
 from secure_store.witness.config import WitnessConfig, parse
-from secure_store.witness.record_file import load_record, save_record
+from secure_store.witness.record_file import load_record, probe_disk, save_record
 from secure_store.witness.relay import Relay
 
 log = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S = 0.5
+PROBE_INTERVAL_S = 5.0
+PROBE_TIMEOUT_S = 30.0
 
 
 class WitnessServer:
-    """The handler of the nodes' requests. `on_fatal` is called if the record cannot be stored."""
+    """The handler of the nodes' requests. `on_fatal` is called if a safety rule is broken."""
 
     def __init__(
         self, data_dir: Path, tls: Tls, relay: Relay, on_fatal: Callable[[], None]
@@ -63,6 +67,7 @@ class WitnessServer:
         self._relay = relay
         self._on_fatal = on_fatal
         self._state = witness.start(load_record(data_dir), monotonic_ms())
+        self._disk_failure = ""  # Why a write has failed, or "" once the record is stored again.
         self.has_failed = False
         self.links = create_links(tls, self._on_requests)
         self._announce(self._state.record)
@@ -74,13 +79,42 @@ class WitnessServer:
             request.respond(b'{"status":"alive"}')
 
         def readyz(request: Request) -> None:
-            respond_with_readiness(request, None, self.links.clock_warnings())
+            respond_with_readiness(request, None, self.warnings())
 
         return [
             Route("GET", WITNESS_PATH, self._accept, "Connect as a node", None, streams=True),
             Route("GET", "/healthz", healthz, "Liveness check", None),
             Route("GET", "/readyz", readyz, "Readiness check", None),
         ]
+
+    def warnings(self) -> list[str]:
+        """Return the problems that `GET /readyz` reports. None of them affects the relay."""
+        warnings = list(self.links.clock_warnings())
+        if self._disk_failure:
+            warnings.append(
+                f"{UNWRITABLE} ({self._disk_failure}), so writes stop if either node fails. "
+                "Free space in its --data_dir, or repair the disk."
+            )
+        return warnings
+
+    async def monitor_disk(self) -> None:
+        """Probe the disk periodically, because the record rarely changes before a node fails."""
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            timer = loop.call_later(PROBE_TIMEOUT_S, self._on_disk_error, TimeoutError("Timed out"))
+            try:
+                await asyncio.to_thread(probe_disk, self._data_dir, self._state.record)
+            except OSError as e:
+                self._on_disk_error(e)
+            else:
+                if self._disk_failure:
+                    self._save(self._state.record)
+            finally:
+                timer.cancel()
+
+    def _on_disk_error(self, error: OSError) -> None:
+        self._disk_failure = error.strerror or str(error)
 
     async def _accept(self, request: web.BaseRequest) -> web.StreamResponse:
         ssl_object = request.get_extra_info("ssl_object")
@@ -93,31 +127,42 @@ class WitnessServer:
             if self.has_failed or isinstance(request, Verdict):
                 link.stream.abort()
                 return
-            previous = self._state.record
-            verdict = witness.respond(self._state, request, monotonic_ms())
-            if verdict.record == previous or self._save(previous, verdict.record):
-                link.send(verdict)
+            try:
+                link.send(self._respond(request))
+            except InvariantViolation as e:
+                log.critical("halted: %s", e, extra={"event": "halted"})
+                self.has_failed = True
+                self._on_fatal()
 
-    def _save(self, previous: WitnessRecord, record: WitnessRecord) -> bool:
+    def _respond(self, request: WitnessRequest) -> Verdict:
+        """Apply a request, or reject it if the record that results cannot be stored."""
+        previous, state = self._state.record, copy(self._state)
+        verdict = witness.respond(state, request, monotonic_ms())
+        if state.record != previous:
+            check_witness_record(previous, state.record)
+            if not self._save(state.record):
+                # A file may hold the new record until the next save, and a restart would load it.
+                # That is safe, because a delayed duplicate of the request has the same effect.
+                return Verdict(request.sent_ms, Outcome.REJECTED, previous, UNWRITABLE)
+            self._announce(state.record)
+        self._state = state
+        if self._disk_failure:
+            return msgspec.structs.replace(verdict, reason=UNWRITABLE)
+        return verdict
+
+    def _save(self, record: WitnessRecord) -> bool:
         """Store the record, and return whether that succeeded.
 
         This blocks the event loop on purpose: no verdict may be sent until the record is durable.
+        A retry is safe even after a failed sync, because each attempt writes new files.
         """
         try:
-            check_witness_record(previous, record)
             save_record(self._data_dir, record)
-        except InvariantViolation as e:
-            log.critical("halted: %s", e, extra={"event": "halted"})
         except OSError as e:
-            log.critical(
-                "halted: cannot write to %s: %s", self._data_dir, e, extra={"event": "halted"}
-            )
-        else:
-            self._announce(record)
-            return True
-        self.has_failed = True
-        self._on_fatal()
-        return False
+            self._on_disk_error(e)
+            return False
+        self._disk_failure = ""
+        return True
 
     def _announce(self, record: WitnessRecord) -> None:
         log.info("%s", _describe(record))
@@ -183,6 +228,7 @@ async def serve(
     # The nodes report failed handshakes themselves, together with the flag to correct.
     listener = Listener(lambda: tls.server, lambda *_: None, max_connections)
     reload_task = start_restarting("certificates", partial(reload_certificates, tls))
+    disk_task = start_restarting("disk", server.monitor_disk)
     install_sighup_handler(stop, lambda: log.info("SIGHUP: checking the certificates"))
     try:
         await http_server.listen(listening_socket, None, listener.accept)
@@ -190,7 +236,7 @@ async def serve(
         if relay_socket is not None:
             await relay.start(relay_socket)
             log.info("relaying https://%s to the primary", config.relay_addr)
-        health_log = HealthLog(lambda: None, server.links.clock_warnings)
+        health_log = HealthLog(lambda: None, server.warnings)
         await stop.wait()
         health_log.stop()
         await relay.stop()
@@ -198,5 +244,6 @@ async def serve(
         await http_server.stop(DRAIN_TIMEOUT_S)
     finally:
         reload_task.cancel()
+        disk_task.cancel()
     log.info("stopped", extra={"event": "stopped"})
     return 1 if server.has_failed else 0

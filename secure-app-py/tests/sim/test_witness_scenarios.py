@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import aclosing
+from unittest import mock
 
 import pytest
 
 from secure_store import Entry, WrongService
+from secure_store.witness import server as witness_server
+from secure_store.witness.record_file import COPY_NAME
 from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulated
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -99,11 +102,16 @@ async def test_primary_without_replica_and_witness_stops_until_forced(pair: Simu
     assert (await pair.get(a, "/get?key=k")).status == 503
     write = await pair.set(a, "k", 2)
     assert (write.status, write.json["definite"]) == (503, True)
-    assert (await pair.get(a, "/readyz")).status == 503
+    readiness = await pair.get(a, "/readyz")
+    assert readiness.status == 503
+    assert "one disk" not in str(readiness.json)
+    assert (await pair.get(a, "/metrics")).json["is_primary"] == 0
     assert (await pair.get(a, "/get?key=k", {"X-Read-From": "any"})).status == 200
 
     assert (await pair.promote(a, force=True)).status == 200
     await pair.until_written(a, "k", 3, 1.1)
+    assert "one disk" in str((await pair.get(a, "/readyz")).json)
+    assert (await pair.get(a, "/metrics")).json["is_primary"] == 1
 
 
 @simulated(has_witness=True)
@@ -224,3 +232,54 @@ async def test_replica_reports_an_outage_without_failover(pair: SimulatedPair) -
         assert f'expiry_timestamp_seconds{{certificate="{kind}"}}' in metrics
     streams = [entry for entry in pair.audit_entries(b) if entry["action"] == "peer/stream"]
     assert streams[-1]["who"] == f"node:{(await pair.status(a))['id']}"
+
+
+@pytest.mark.parametrize("fault", ["fill_disk", "hang_disk"])
+@simulated(has_witness=True)
+async def test_unwritable_witness_is_reported_in_advance(pair: SimulatedPair, fault: str) -> None:
+    async def check_reports(*, is_healthy: bool) -> None:
+        await asyncio.sleep(witness_server.PROBE_INTERVAL_S + 1)
+        assert ("warnings" not in (await pair.get(pair.witness, "/readyz")).json) == is_healthy
+        for node in pair.nodes:
+            assert (await pair.get(node, "/metrics")).json["failover_ready"] == is_healthy
+        assert (await pair.set(pair.a, "k", 1)).status == 200
+
+    with mock.patch.object(witness_server, "PROBE_TIMEOUT_S", 0.5):
+        getattr(pair.witness, fault)()
+        await check_reports(is_healthy=False)
+    pair.witness.free_disk()
+    pair.witness.resume_disk()
+    await check_reports(is_healthy=True)
+
+
+@pytest.mark.parametrize("fault", ["full disk", "second file"])
+@pytest.mark.parametrize("lost_index", [0, 1])
+@simulated(has_witness=True)
+async def test_witness_decides_only_when_it_can_write_again(
+    pair: SimulatedPair, lost_index: int, fault: str
+) -> None:
+    survivor = pair.nodes[1 - lost_index]
+    await pair.set(pair.a, "before", 1)
+    obstacle = pair.witness.directory / f"{COPY_NAME}.new"
+    obstacle.mkdir()
+    if fault == "full disk":
+        pair.witness.fill_disk()
+    pair.nodes[lost_index].kill()
+    await asyncio.sleep(GUARANTEED_FAILOVER_S)
+    assert (await pair.set(survivor, "k", 1)).status in (421, 503)
+    assert (await pair.status(survivor))["epoch"] == 1
+
+    obstacle.rmdir()
+    pair.witness.free_disk()
+    await pair.until_written(survivor, "k", 2, FAILOVER_S)
+    assert await pair.read(survivor, "before") == 1
+
+
+@simulated(has_witness=True)
+async def test_node_with_a_full_disk_does_not_advise_its_promotion(pair: SimulatedPair) -> None:
+    pair.expected_errors += ["cannot write the audit log", "the disk is full", "the peer's audit"]
+    pair.a.fill_disk()
+    await pair.set(pair.a, "k", 1)
+    await pair.until_written(pair.b, "k", 2)
+    await pair.until(lambda: pair.a.has_logged("its own disk"), 15)
+    assert not pair.a.has_logged("promote this node")
