@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import datetime
 import gc
+import logging
 import os
+import socket
+import ssl
 import sys
 import tempfile
 import weakref
@@ -20,6 +23,8 @@ from cryptography.x509.oid import NameOID
 
 from nodekit.config.settings import ConfigError, TlsFiles
 from nodekit.config.tls import TlsContexts, load_certificate
+from nodekit.observability import logs
+from nodekit.system import process
 from nodekit.tests.support import FakeNode, serving
 from testkit.cluster import until
 
@@ -161,3 +166,50 @@ async def test_closed_connection_is_freed_while_its_handler_is_referenced(tmp_pa
             return reference() is None
 
         await until(is_freed, f"{handler} to release its transport", poll_s=0.1)
+
+
+@pytest.mark.parametrize("has_bug", [False, True])
+def test_canceled_handshake_logs_a_traceback_only_for_a_bug(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], has_bug: bool
+) -> None:
+    """The client is canceled in the loop iteration in which the server responds."""
+    pem = save_pem(tmp_path, "node", make_certificate("node"))
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.load_cert_chain(pem)
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_context.load_verify_locations(pem)
+
+    async def cancel_handshake() -> None:
+        loop = asyncio.get_running_loop()
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            client = socket.create_connection(listener.getsockname())
+            server = server_context.wrap_socket(
+                listener.accept()[0], server_side=True, do_handshake_on_connect=False
+            )
+        with server:
+            server.setblocking(False)
+            attempt = asyncio.create_task(
+                loop.create_connection(
+                    asyncio.Protocol, sock=client, ssl=client_context, server_hostname="localhost"
+                )
+            )
+            while server.cipher() is None:
+                await asyncio.sleep(0)
+                with pytest.raises(ssl.SSLWantReadError):
+                    server.do_handshake()
+            attempt.cancel()
+            await asyncio.wait([attempt])
+        if has_bug:
+            loop.call_exception_handler(
+                {"message": "Fatal error on SSL protocol", "exception": RuntimeError("a bug")}
+            )
+
+    root = logging.getLogger()
+    saved_config = root.handlers[:], root.level
+    try:
+        logs.configure("n1", "text", "info")
+        with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
+            runner.run(cancel_handshake())
+    finally:
+        root.handlers[:], root.level = saved_config
+    assert ("RuntimeError" in capsys.readouterr().err) == has_bug

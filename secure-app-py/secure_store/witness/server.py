@@ -138,13 +138,13 @@ class WitnessServer:
         """Apply a request, or reject it if the record that results cannot be stored."""
         previous, state = self._state.record, copy(self._state)
         verdict = witness.respond(state, request, monotonic_ms())
-        if state.record != previous:
-            check_witness_record(previous, state.record)
-            if not self._save(state.record):
+        if verdict.record != previous:
+            check_witness_record(previous, verdict.record)
+            if not self._save(verdict.record):
                 # A file may hold the new record until the next save, and a restart would load it.
                 # That is safe, because a delayed duplicate of the request has the same effect.
                 return Verdict(request.sent_ms, Outcome.REJECTED, previous, UNWRITABLE)
-            self._announce(state.record)
+            self._announce(verdict.record)
         self._state = state
         if self._disk_failure:
             return msgspec.structs.replace(verdict, reason=UNWRITABLE)
