@@ -5,16 +5,20 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+import time
 from random import Random
 from typing import Final
 
 from testkit.cluster import until
+from testkit.rehearsal.checks.outages import Interval
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.deployment.store import StoreService
-from testkit.rehearsal.production import Production
+from testkit.rehearsal.production import DOWNTIME_S, Production
 from testkit.rehearsal.steps.faults import delete_damaged_files
 from testkit.rehearsal.steps.step import steps
+
+LOGIN_LOCKOUT_S: Final = 10.0  # From secure-app-py/docs/tokens.md.
 
 
 def _data_flags(node: Node) -> str:
@@ -202,7 +206,12 @@ async def salvage_database(production: Production, rng: Random) -> None:
         store.revoked_secret_ids.append(store.secret_id)
         store.revoked_tokens[store.monitoring_token["accessor"]] = store.monitoring_token["token"]
         await store.issue_secret_id()
+    # The sites have kept trying the old secret ID, so the store may be throttling their logins.
+    lockout_start_s = time.monotonic()
     await store.issue_monitoring_token()
+    await production.traffic.wait_for_success()
+    lockout = Interval(lockout_start_s, min(time.monotonic(), lockout_start_s + LOGIN_LOCKOUT_S))
+    production.downtimes[store.name][lockout] = DOWNTIME_S
 
 
 async def _restore(store: StoreService, node: Node, flags: str = "") -> None:
