@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import shutil
@@ -197,6 +198,27 @@ async def test_other_clients_are_not_redirected_and_keep_their_slashes(proxy: Pr
         assert (await proxy.call("POST", "/lock/acquire", json=body))[0] == 200
     status, _ = await proxy.call("GET", "/lock/locks/jobs%2Fnightly")
     assert status == (404 if proxy.kind == "nginx-decoding" else 200)
+
+
+async def test_waiter_leaves_the_queue_when_it_disconnects(proxy: Proxy) -> None:
+    async def acquire(client_id: str) -> asyncio.subprocess.Process:
+        body = json.dumps({"client_id": client_id, "lock_name": proxy.kind, "wait_ms": 600_000})
+        options = ("-sf", "--noproxy", "*", "--cacert", proxy.certificate, "-d", body)
+        return await asyncio.create_subprocess_exec("curl", *options, f"{proxy.url}/lock/acquire")
+
+    async def has_waiters(count: int) -> bool:
+        status, body = await proxy.call("GET", f"/lock/locks/{proxy.kind}")
+        return status == 200 and len(body["waiters"]) == count
+
+    assert await (await acquire("holder")).wait() == 0
+    waiters = [await acquire(f"waiter{number}") for number in range(3)]
+    try:
+        await until(lambda: has_waiters(3), "the requests to wait")
+    finally:
+        for waiter in waiters:
+            waiter.kill()
+            await waiter.wait()
+    await until(lambda: has_waiters(0), "the leader to drop the waiters")
 
 
 async def test_store_serves_its_client_and_vault_on_shared_connections(proxy: Proxy) -> None:

@@ -10,11 +10,11 @@ from random import Random
 from typing import Final
 
 from testkit.cluster import until
-from testkit.rehearsal.checks.outages import Interval
+from testkit.rehearsal.checks.outages import DOWNTIME_S, Interval
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.deployment.store import StoreService
-from testkit.rehearsal.production import DOWNTIME_S, Production
+from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.faults import delete_damaged_files
 from testkit.rehearsal.steps.step import steps
 
