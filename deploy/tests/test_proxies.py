@@ -290,14 +290,14 @@ async def test_dashboards_can_write(proxy: Proxy, visitor: Visitor) -> None:
     assert body["value"] == "secret"
 
 
-async def test_nginx_keeps_only_the_python_clients_connections_with_one_node(proxy: Proxy) -> None:
+async def test_nginx_keeps_only_a_python_client_with_one_node(proxy: Proxy) -> None:
     async def count_nodes(agent: str) -> int:
         nodes = set()
         async with aiohttp.ClientSession(headers={"User-Agent": agent}) as session:
             for _ in range(6):
-                async with session.get(f"{proxy.url}/cache/status", ssl=proxy.tls) as response:
+                async with session.get(f"{proxy.url}/lock/status", ssl=proxy.tls) as response:
                     nodes.add((await response.json())["id"])
         return len(nodes)
 
-    assert await count_nodes("mesi_cache") == (3 if proxy.kind == "haproxy" else 1)
+    assert await count_nodes("lock_manager") == (3 if proxy.kind == "haproxy" else 1)
     assert await count_nodes("curl") == 3

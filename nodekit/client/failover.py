@@ -517,15 +517,16 @@ class Failover:
         self._begin_round(now_s, pause_s)
 
     def _begin_round(self, now_s: float, pause_s: float) -> None:
-        if self._last_response is not None:
+        if (node := self._last_rejecting_node()) is not None:
             # Behind a load balancer, a new connection may reach a healthier node.
-            node = self._nodes.find(self._last_response.url)
-            if node is not None:
-                self._transport.close_idle(node)
+            self._transport.close_idle(node)
         self._round_starts_s = now_s + pause_s
         self._min_pause_s = 0.0
         self._tried.clear()
         self._targets = deque(map(_Target, self._monitor.candidates(self._request.prefer)))
+
+    def _last_rejecting_node(self) -> Node | None:
+        return None if self._last_response is None else self._nodes.find(self._last_response.url)
 
     # The outcome
 
@@ -549,6 +550,10 @@ class Failover:
     def _unavailable(self) -> UnavailableError:
         for attempt in self._attempts:
             self._monitor.suspect(attempt.node, attempt.started_s)
+        node = self._last_rejecting_node()
+        if node is not None and (node.is_proxy or self._request.is_stream):
+            # A caller that retries by itself must not stay with one node behind a load balancer.
+            self._transport.close_idle(node)
         return UnavailableError(
             self._describe_failures(),
             definite=self._is_definite(),

@@ -43,6 +43,7 @@ class Cluster:
         self.server_names: dict[int, str] = {}
         self.tokens: set[str] | None = None
         self.released = asyncio.Event()
+        self.sends_keepalives = True
         self.frozen_requests = 0  # How many of the next requests get no response.
 
     async def start(self):
@@ -89,14 +90,15 @@ class Cluster:
             return web.json_response(
                 {"leader": self.urls[self.leader]}, status=307, headers=headers
             )
-        if request.path == "/events":
+        if request.path.endswith("/events"):
             stream = web.StreamResponse(headers={**headers, "Content-Type": "text/event-stream"})
             await stream.prepare(request)
             await stream.write(b"event: a\r\ndata: 1\r\ndata: 2\r\nid: 7\r\n\r\nda")
             await stream.write(b"ta: x\n\n")
             while True:
                 await asyncio.sleep(1)
-                await stream.write(b": keepalive\n\n")
+                if self.sends_keepalives:
+                    await stream.write(b": keepalive\n\n")
         if request.path == "/wait":
             await self.released.wait()
         return web.json_response({"node": index}, headers=headers)
@@ -399,3 +401,33 @@ async def test_resends_to_a_silent_proxy_are_limited(cluster, message):
     with pytest.raises(UnavailableError):
         await group.send(message, Limits(8))
     assert len(cluster.received) == (8 if message is WRITE else 1)
+
+
+@simulated
+async def test_quiet_stream_through_a_proxy_ends_although_probes_succeed(cluster):
+    _, events = await (await connect_through_proxy(cluster)).stream(STREAM, LIMITS)
+    cluster.loop.call_later(10, setattr, cluster, "sends_keepalives", False)
+    started_s = cluster.loop.time()
+    assert len([event async for event in events]) == 2
+    assert 10 < cluster.loop.time() - started_s < 13.5
+
+
+@simulated
+async def test_connection_to_a_proxy_is_not_reused_after_a_failed_request(cluster):
+    group = await connect_through_proxy(cluster)
+    cluster.statuses[0] = 503, {"error": "Not ready"}
+    with pytest.raises(UnavailableError):
+        await group.send(READ, Limits(10, retry_s=0))
+    await asyncio.sleep(0.1)
+    assert not cluster.loop.net.connections
+
+
+@simulated
+async def test_client_that_stalls_regularly_still_detects_a_quiet_stream(cluster):
+    _, events = await (await connect_through_proxy(cluster)).stream(STREAM, LIMITS)
+    cluster.sends_keepalives = False
+    for at_s in range(1, 30, 2):
+        cluster.loop.call_later(at_s, current_process().pause, context=Context())
+        cluster.loop.call_later(at_s + 0.5, current_process().resume, context=Context())
+    async with asyncio.timeout(6):
+        assert len([event async for event in events]) == 2

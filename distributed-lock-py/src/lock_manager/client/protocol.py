@@ -31,6 +31,8 @@ from lock_manager.vendor.nodekit.client.errors import WaitElapsedError
 
 MAX_WAIT_MS = 86_400_000  # The server's limit. A longer wait consists of several requests.
 WATCH_WAIT_MS = 30_000
+# A proxy may pass probes to another node, so only an overdue poll reveals a frozen one.
+PROXY_WATCH_WAIT_MS = 2_000
 RELEASE_TIMEOUT_S = 5.0
 # The bounds on how long to wait for the result of an acquire that is being aborted.
 MIN_ABORT_TIMEOUT_S = 0.02
@@ -375,7 +377,8 @@ class LockProtocol:
         check_canceled: Callable[[], None] | None = None,
     ) -> dict[str, Any]:
         """Return a lock's state. If `version` is given, first wait some time for a change."""
-        wait_ms = None if version is None else WATCH_WAIT_MS
+        poll_ms = PROXY_WATCH_WAIT_MS if self.cluster.nodes.preferred.is_proxy else WATCH_WAIT_MS
+        wait_ms = None if version is None else poll_ms
         try:
             reply = await self.cluster.get(
                 "/watch",
