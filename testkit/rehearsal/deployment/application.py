@@ -23,6 +23,9 @@ from testkit.rehearsal.shop import database
 SHOP: Final = "testkit.rehearsal.shop"
 WORKERS: Final = ("worker-1", "worker-2")
 START_TIMEOUT_S: Final = 90.0
+STOP_TIMEOUT_S: Final = 30.0
+# If a task ends during the shutdown, Celery 5.7's pool process waits this long for its own parent.
+CELERY_POOL_WAIT_S: Final = 30.0
 
 
 @dataclass(eq=False)
@@ -130,7 +133,8 @@ class Application:
     async def _replace(self, name: str, command: str, route: str) -> NodeProcess:
         async with self._supervisor_lock:
             if name in self.processes:
-                await self.processes[name].terminate()
+                timeout_s = STOP_TIMEOUT_S + (CELERY_POOL_WAIT_S if name in WORKERS else 0)
+                await self.processes[name].terminate(timeout_s=timeout_s)
             return self._start(name, command, route)
 
     def _start(self, name: str, command: str, route: str) -> NodeProcess:
