@@ -87,11 +87,12 @@ async def change_all_addresses(production: Production, rng: Random) -> None:
     """Move all nodes together, and give the sites the new URLs. Then move the first node back."""
     cache, first_node = production.cache, production.cache.nodes[0]
     first_machine = first_node.machine
-    async with production.traffic.paused("cache"), production.downtime(cache):
-        await cache.stop(*cache.nodes)
-        for node in cache.nodes:
-            node.move()
-        cache.start(*cache.nodes)
+    async with production.traffic.paused("cache"):
+        async with production.downtime(cache):
+            await cache.stop(*cache.nodes)
+            for node in cache.nodes:
+                node.move()
+            cache.start(*cache.nodes)
         await production.application.deploy_sites()
     await cache.wait_healthy()
     await production.traffic.wait_for_success()

@@ -74,13 +74,14 @@ async def move_node(production: Production, rng: Random) -> None:
 async def change_all_addresses(production: Production, rng: Random) -> None:
     """Move all nodes together, and give the new URLs to the clients without a proxy."""
     lock = production.lock
-    async with production.traffic.paused("lock"), production.downtime(lock):
-        await lock.stop(*lock.nodes)
-        for node in lock.nodes:
-            node.move()
-        lock.start(*lock.nodes)
-        await production.publish_addresses()
-        await production.application.deploy_scheduler("direct")
+    async with production.traffic.paused("lock"):
+        async with production.downtime(lock):
+            await lock.stop(*lock.nodes)
+            for node in lock.nodes:
+                node.move()
+            lock.start(*lock.nodes)
+            await production.publish_addresses()
+            await production.application.deploy_scheduler("direct")
         await production.application.deploy_site(production.application.sites[0])
 
 

@@ -66,12 +66,13 @@ async def move_node(production: Production, rng: Random) -> None:
 async def change_all_addresses(production: Production, rng: Random) -> None:
     """Move all nodes together. The manual requires new URLs for the clients without a proxy."""
     queue = production.queue
-    async with production.traffic.paused("queue"), production.downtime(queue):
-        await queue.stop(*queue.nodes)
-        for node in queue.nodes:
-            node.move()
-        queue.start(*queue.nodes)
-        await production.publish_addresses()
+    async with production.traffic.paused("queue"):
+        async with production.downtime(queue):
+            await queue.stop(*queue.nodes)
+            for node in queue.nodes:
+                node.move()
+            queue.start(*queue.nodes)
+            await production.publish_addresses()
         await production.application.deploy_site(production.application.sites[0])
         await production.application.deploy_mailer()
 
