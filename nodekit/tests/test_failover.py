@@ -426,8 +426,10 @@ async def test_connection_to_a_proxy_is_not_reused_after_a_failed_request(cluste
 async def test_client_that_stalls_regularly_still_detects_a_quiet_stream(cluster):
     _, events = await (await connect_through_proxy(cluster)).stream(STREAM, LIMITS)
     cluster.sends_keepalives = False
+    program = current_process()
+    assert program is not None
     for at_s in range(1, 30, 2):
-        cluster.loop.call_later(at_s, current_process().pause, context=Context())
-        cluster.loop.call_later(at_s + 0.5, current_process().resume, context=Context())
+        cluster.loop.call_later(at_s, program.pause, context=Context())
+        cluster.loop.call_later(at_s + 0.5, program.resume, context=Context())
     async with asyncio.timeout(6):
         assert len([event async for event in events]) == 2
