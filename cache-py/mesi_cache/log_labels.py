@@ -1,4 +1,4 @@
-"""Labels that stand for keys in log messages, and in exceptions, which applications log.
+"""Labels that stand for keys in log messages and exceptions.
 
 A key may be a secret, such as a session ID, and logs usually have more readers than the cache.
 """
@@ -17,8 +17,3 @@ def label_key(key: str) -> str:
 def redact_long_key(key: str) -> str:
     """Return a short key unchanged, and a digest in place of a key that could hold a token."""
     return key if len(key) < MIN_SECRET_LENGTH else label_key(key).removeprefix("key ")
-
-
-def describe_without_key(error: Exception, key: str) -> str:
-    """Return an exception's message, with a label in place of its key."""
-    return str(error).replace(repr(redact_long_key(key)), label_key(key))

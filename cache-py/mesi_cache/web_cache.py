@@ -27,7 +27,7 @@ from mesi_cache.errors import (
     ValueTooLarge,
     VersionMismatch,
 )
-from mesi_cache.log_labels import describe_without_key, label_key
+from mesi_cache.log_labels import label_key, redact_long_key
 from mesi_cache.operations import MAX_INCREMENT, MAX_VERSION
 from mesi_cache.serializers import PickleSerializer
 from mesi_cache.validation import MAX_TTL_S, check_prefix
@@ -131,7 +131,7 @@ class WebCache:
         try:
             return self.cache.entry(cache_key)
         except UnreadableValue as error:
-            log.warning("treating a value as a miss: %s", describe_without_key(error, error.key))
+            log.warning("treating a value as a miss: %s", _describe_without_key(error))
             if len(self._unreadable_versions) >= MAX_UNREADABLE_KEYS:
                 self._unreadable_versions.clear()
             self._unreadable_versions[cache_key] = error._version
@@ -237,9 +237,7 @@ class WebCache:
         except CacheUnavailable as error:
             if not self._ignores_write_errors:
                 raise
-            log.warning(
-                "ignoring a failed write to the cache: %s", describe_without_key(error, error.key)
-            )
+            log.warning("ignoring a failed write to the cache: %s", _describe_without_key(error))
             return on_outage
 
     def increment(self, key: str, delta: Any, ttl: float | None) -> Any:
@@ -358,3 +356,8 @@ def _has_expired(ttl: float | None) -> bool:
 
 def _limit(ttl: float | None) -> float | None:
     return None if ttl is None else min(ttl, MAX_TTL_S)
+
+
+def _describe_without_key(error: CacheUnavailable | UnreadableValue) -> str:
+    """Return an exception's message, with a label in place of its key, however short that is."""
+    return str(error).replace(repr(redact_long_key(error.key)), label_key(error.key))

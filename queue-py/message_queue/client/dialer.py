@@ -74,7 +74,7 @@ class _Endpoint:
 
     @property
     def may_have_other_nodes(self) -> bool:
-        """Whether the URL is connected to a node with another address, as a load balancer is."""
+        """Whether the URL may be a load balancer, because its node reports a different address."""
         return any(link.address and not _is_direct(link) for link in self.responsive_links)
 
     @property

@@ -14,6 +14,7 @@ from typing import Final
 import certifi
 
 from testkit.cluster import NodeProcess, until
+from testkit.cluster.process import DEFAULT_TIMEOUT_S
 from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal.deployment.proxy import UNPREFIXED_QUEUE_URL, Proxy, proxy_url
 from testkit.rehearsal.deployment.service import POLL_S, Service
@@ -23,7 +24,6 @@ from testkit.rehearsal.shop import database
 SHOP: Final = "testkit.rehearsal.shop"
 WORKERS: Final = ("worker-1", "worker-2")
 START_TIMEOUT_S: Final = 90.0
-STOP_TIMEOUT_S: Final = 30.0
 # If a task ends during the shutdown, Celery 5.7's pool process waits this long for its own parent.
 CELERY_POOL_WAIT_S: Final = 30.0
 
@@ -133,7 +133,7 @@ class Application:
     async def _replace(self, name: str, command: str, route: str) -> NodeProcess:
         async with self._supervisor_lock:
             if name in self.processes:
-                timeout_s = STOP_TIMEOUT_S + (CELERY_POOL_WAIT_S if name in WORKERS else 0)
+                timeout_s = DEFAULT_TIMEOUT_S + (CELERY_POOL_WAIT_S if name in WORKERS else 0)
                 await self.processes[name].terminate(timeout_s=timeout_s)
             return self._start(name, command, route)
 

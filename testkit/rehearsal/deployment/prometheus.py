@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -23,9 +22,14 @@ ALERT_TIMEOUT_S: Final = 150.0
 Alerts = set[tuple[str, str]]  # The name and the job of each alert.
 
 
+def _read_rules() -> list[dict[str, Any]]:
+    groups = yaml.safe_load(RULES.read_text())["groups"]
+    return [rule for group in groups for rule in group["rules"]]
+
+
 def alert_names() -> set[str]:
     """Return the names of all alerting rules."""
-    return set(re.findall(r"- alert: (\w+)", RULES.read_text()))
+    return {rule["alert"] for rule in _read_rules()}
 
 
 def shortened(name: str) -> str:
@@ -37,8 +41,7 @@ def _copy_slow_rules() -> dict[str, Any]:
     """Return a rule file with a shortened copy of each rule that waits for minutes or hours."""
     rules = [
         {**rule, "for": "5s", "labels": {**rule["labels"], "wait": "shortened"}}
-        for group in yaml.safe_load(RULES.read_text())["groups"]
-        for rule in group["rules"]
+        for rule in _read_rules()
         if not rule["for"].endswith("s")
     ]
     return {"groups": [{"name": "shortened", "interval": "1s", "rules": rules}]}
@@ -114,7 +117,7 @@ class Prometheus:
         return {(_alert_name(labels), labels.get("job", "")) for labels in alerts}
 
     async def wait_for(self, alerts: Alerts, *, firing: bool = True) -> None:
-        """Wait until all of some alerts are firing, or until none of them is."""
+        """Wait until all the given alerts are firing, or until none of them is."""
         deadline_s, verb = time.monotonic() + ALERT_TIMEOUT_S, "fire" if firing else "end"
         while True:
             current = await self.firing()
