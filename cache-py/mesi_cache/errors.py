@@ -28,8 +28,8 @@ class Entry(Redacted):
 class CacheError(Exception):
     """Base class of the cache's exceptions.
 
-    An exception with a `key` attribute shows a digest in its message if the key has 16 or more
-    characters, because such a key may be a session ID.
+    A message shows a digest in place of a cache key of 16 or more characters, because such a key
+    may be a session ID. The `key` attribute, where it exists, holds the key itself.
     """
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -32,6 +32,7 @@ from mesi_cache.errors import (
     UnreadableValue,
     VersionMismatch,
 )
+from mesi_cache.log_labels import redact_long_key
 from mesi_cache.serializers import Serializer, ValueCodec
 from mesi_cache.validation import (
     Duration,
@@ -324,7 +325,7 @@ class CacheOperations(ABC):
             raise ValueError(f"by: expected an integer of at most 53 bits, got {by!r}")
         outcome = await self._apply(key, Incr(by, ttl_to_ms(ttl)), idempotency_key, once)
         if outcome.status == "not_integer" or outcome.value is None:
-            raise NotAnInteger(f"the value of {key!r} is not an integer in range")
+            raise NotAnInteger(f"the value of {redact_long_key(key)!r} is not an integer in range")
         return int(outcome.value)
 
     async def _incr_existing(self, key: str, by: object) -> int | None:

@@ -251,7 +251,9 @@ class WebCache:
                 cache_key, delta, partial(self._add, cache_key, ttl=ttl)
             )
         except TypeError as error:
-            raise NotAnInteger(f"cannot add to the value of {cache_key!r}: {error}") from error
+            raise NotAnInteger(
+                f"cannot add to the value of {redact_long_key(cache_key)!r}: {error}"
+            ) from error
 
     def increment_existing(self, key: str, delta: Any) -> Any:
         """Atomically add to a number and keep its expiry time. Raise KeyError if it is absent."""

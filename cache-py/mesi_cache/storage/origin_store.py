@@ -33,7 +33,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from mesi_cache.core.records import Record
-from mesi_cache.log_labels import label_key
+from mesi_cache.log_labels import label_key, redact_long_key
 from mesi_cache.storage.file_store import FileStore
 from mesi_cache.storage.origins import (
     Origin,
@@ -532,7 +532,8 @@ class OriginStore(FileStore):
     def _log_rejection(self, key: str, error: WriteRejectedError) -> None:
         if not self._rejection_warning:
             self._rejection_warning = (
-                f"the store rejected {key} ({error}): keeping it in the data directory"
+                f"the store rejected {redact_long_key(key)} ({error}): "
+                "keeping it in the data directory"
             )
             log.warning("%s", self._rejection_warning)
 

@@ -27,11 +27,13 @@ from yarl import URL
 from mesi_cache.core.records import compact
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, wrap_bytes
 from mesi_cache.errors import ListingUnsupportedError
+from mesi_cache.log_labels import redact_key_in_text
 from mesi_cache.storage.store import StoreUnavailableError
 
 TIMEOUT_S = 2.0
 MIN_BYTES_PER_S = 1 << 20  # The timeout of a write grows with its size at this rate.
 MAX_CONCURRENT_REQUESTS = 64
+MAX_REASON_LENGTH = 400  # An error message can quote a long header of the origin.
 PROBE_KEY = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
 
 # Servers treat these as relative path segments even when they are percent-encoded, so a request for
@@ -143,13 +145,18 @@ class HttpOrigin:
 
     async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         """Fetch `keys` concurrently."""
-        return await asyncio.gather(*(self._call_with_timeout(self._get, key) for key in keys))
+        return await asyncio.gather(
+            *(self._call_with_timeout(self._get, key, key=key) for key in keys)
+        )
 
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes` concurrently."""
         timeout_s = write_timeout_s(changes)  # The requests share the link's bandwidth.
         return await asyncio.gather(
-            *(self._call_with_timeout(self._put, change, timeout_s=timeout_s) for change in changes)
+            *(
+                self._call_with_timeout(self._put, change, key=change.key, timeout_s=timeout_s)
+                for change in changes
+            )
         )
 
     def check_listable(self) -> None:
@@ -183,7 +190,11 @@ class HttpOrigin:
             await self._session.close()
 
     async def _call_with_timeout(
-        self, function: Callable[..., Awaitable[T]], *args: object, timeout_s: float | None = None
+        self,
+        function: Callable[..., Awaitable[T]],
+        *args: object,
+        key: str = "",
+        timeout_s: float | None = None,
     ) -> T | StoreUnavailableError:
         timeout_s = timeout_s or TIMEOUT_S
         try:
@@ -194,7 +205,9 @@ class HttpOrigin:
         except TimeoutError:
             return StoreUnavailableError(f"{self._url}: no response within {timeout_s:.2g} s")
         except (aiohttp.ClientError, OSError, StoreUnavailableError) as e:
-            return StoreUnavailableError(f"{self._url}: {str(e) or type(e).__name__}")
+            # Redirects and some of aiohttp's errors contain the URL, which ends with the key.
+            reason = redact_key_in_text(str(e) or type(e).__name__, key)
+            return StoreUnavailableError(f"{self._url}: {reason[:MAX_REASON_LENGTH]}")
 
     async def _probe(self) -> None:
         if not self._probed:  # Try HEAD first, so that a startup costs a healthy origin no GET.
@@ -292,7 +305,7 @@ class HttpOrigin:
 
 def _check_redirect(method: str, response: aiohttp.ClientResponse) -> None:
     if 300 <= response.status < 400:
-        location = response.headers.get("Location", "")[:256]
+        location = response.headers.get("Location", "")
         raise StoreUnavailableError(
             f"{method} returned {response.status}, a redirect{location and f' to {location}'}: set "
             "--store to the final URL",

@@ -305,8 +305,10 @@ class RedisOrigin:
             error, self._errors.ResponseError | self._errors.AuthenticationError
         )
         reason = self._unsupported_server_reason(error)
+        # redis-py quotes the failed command of a pipeline, whose key may be a session ID.
+        message = str(error).rpartition(" of pipeline caused error: ")[2]
         return StoreUnavailableError(
-            reason or f"{self._description}: {str(error) or type(error).__name__}",
+            reason or f"{self._description}: {message or type(error).__name__}",
             may_take_effect=may_take_effect,
         )
 

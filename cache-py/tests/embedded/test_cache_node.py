@@ -76,9 +76,10 @@ async def test_basic_operations(tmp_path: Path) -> None:
         assert await a.delete("k") is False
         assert await a.incr("n") == 1
         assert await b.incr("n", 41) == 42
-        await a.set("text", "x")
-        with pytest.raises(NotAnInteger):
-            await a.incr("text")
+        await a.set("session:0123456789", "x")
+        with pytest.raises(NotAnInteger) as raised:
+            await a.incr("session:0123456789")
+        assert "0123456789" not in str(raised.value)
         versions = await a.set_many({f"m{n}": n for n in range(50)})
         assert set(versions.values()) == {1}
         many = await b.get_many([*(f"m{n}" for n in range(50)), "absent"])

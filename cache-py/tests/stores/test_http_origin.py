@@ -34,6 +34,7 @@ class WebOrigin:
         self.values: dict[str, bytes] = {}
         self.etag_format = ""  # The ETag that GET returns, with {} for the true one.
         self.write_status = 0
+        self.location_format = ""  # Sent with `write_status`. {raw} or {decoded} is the path.
         self.concurrent_value: bytes | None = None  # Stored just before the next DELETE.
 
     async def handle(self, request: web.Request) -> web.Response:
@@ -44,7 +45,8 @@ class WebOrigin:
             headers = {"ETag": self.etag_format.format(self._etag(key))} if self.etag_format else {}
             return web.Response(body=self.values[key], headers=headers)
         if self.write_status:
-            return web.Response(status=self.write_status)
+            location = self.location_format.format(raw=request.raw_path, decoded=request.path)
+            return web.Response(status=self.write_status, headers={"Location": location})
         if request.method == "PUT":
             self.values[key] = json.dumps(await request.json(), sort_keys=True).encode()
             return web.Response(status=204)
@@ -146,6 +148,23 @@ async def test_rejected_write_is_retried(
     assert (origin.values, store.warnings) == ({"k": b"1"}, [])
     origin.values["k"] = b"2"  # Another application's write is visible again.
     assert await load(store, "k") == Record(b"2", 2)
+
+
+@pytest.mark.parametrize(
+    "key", [":1:session:0123456789abcdef", "a+0123456789+b+c", "0123456789" * 30]
+)
+@pytest.mark.parametrize(
+    ("status", "location"), [(405, ""), (308, "{raw}/"), (302, "/?to={decoded}")]
+)
+async def test_failed_write_does_not_reveal_a_long_key(
+    store, origin, caplog, key, status, location
+):
+    caplog.set_level("WARNING")
+    origin.write_status, origin.location_format = status, location
+    await save(store, **{key: Record(b"1", 1)})
+    for text in (caplog.text, str(store.warnings)):
+        assert f"returned {status}" in text
+        assert "0123456789" not in text
 
 
 async def test_any_content_loads_so_that_its_key_can_be_written(

@@ -100,6 +100,18 @@ async def test_read_and_write_permissions_are_enough(tmp_path: Path) -> None:
         await origin.stop()
 
 
+async def test_errors_do_not_reveal_the_key(tmp_path: Path) -> None:
+    key = "session:0123456789abcdef"
+    async with redis_server(tmp_path) as port:
+        await redis_command(port, "ACL", "SETUSER", "app", "on", ">pw", "~other:*", "+@all")
+        origin = RedisOrigin(f"redis://app:pw@127.0.0.1:{port}", 1000)
+        errors = [*await origin.put([OriginWrite(key, b"1")]), *await origin.get([key])]
+        await origin.stop()
+    for error in errors:
+        assert "permissions" in str(error)
+        assert key not in str(error)
+
+
 @pytest.mark.parametrize("database", ["", "/1"])
 @pytest.mark.parametrize(
     ("flags", "name"),

@@ -56,6 +56,7 @@ from mesi_cache.core.records import (
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
+from mesi_cache.log_labels import redact_long_key
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 NEVER = float("inf")
@@ -545,8 +546,8 @@ class Directory:
             return
         if record is not None and record.version != entry.record.version + 1:
             raise InvariantViolation(
-                f"a write increases the version by one, but {entry.key!r} would go from "
-                f"{entry.record.version} to {record.version}"
+                f"a write increases the version by one, but {redact_long_key(entry.key)!r} "
+                f"would go from {entry.record.version} to {record.version}"
             )
         entry.record = record or entry.record
         session = session_key(message.write_id) if message.write_id else None
@@ -584,8 +585,9 @@ class Directory:
         holder = next(iter(entry.copies), None)
         if holder is not None and (state != "S" or entry.copies[holder].state != "S"):
             raise InvariantViolation(
-                f"a key with an owner has no other copy, but {entry.key!r} would be granted in "
-                f"state {state} while {holder} has it in state {entry.copies[holder].state}"
+                f"a key with an owner has no other copy, but {redact_long_key(entry.key)!r} "
+                f"would be granted in state {state} while {holder} has it in state "
+                f"{entry.copies[holder].state}"
             )
         # The lender tracks the leases of the clients, and releases their copy in time.
         until_ms = NEVER if request.source == CLIENTS else step.now_ms + self._settings.lease_ms
