@@ -92,14 +92,17 @@ class Health:
         reason = status.not_ready_reason(self._engine.state, self._audit.unavailable_reason())
         return reason or (DISK_FULL if self._writes.is_disk_full() else None)
 
+    def rejects_links(self) -> bool:
+        """Return whether this is a replica that stays disconnected because of its own disk."""
+        return self._writes.is_full_replica() or self._disk.rejects_links()
+
     def readiness_warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports although the node is ready."""
         witness_link, monitor = self._engine.witness_link, self._failover_monitor
-        rejects_links = self._writes.is_full_replica() or self._disk.rejects_links()
         return [
             *filter(None, (self._disk.problem(), self._checkpoints.readiness_warning())),
             *status.readiness_warnings(
-                self._engine.state, self._config, monotonic_ms(), rejects_links=rejects_links
+                self._engine.state, self._config, monotonic_ms(), rejects_links=self.rejects_links()
             ),
             *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),

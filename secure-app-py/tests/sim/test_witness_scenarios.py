@@ -283,3 +283,15 @@ async def test_node_with_a_full_disk_does_not_advise_its_promotion(pair: Simulat
     await pair.until_written(pair.b, "k", 2)
     await pair.until(lambda: pair.a.has_logged("its own disk"), 15)
     assert not pair.a.has_logged("promote this node")
+
+
+@simulated(has_witness=True)
+async def test_redirect_names_the_replicas_full_disk(pair: SimulatedPair) -> None:
+    pair.expected_errors += ["the disk is full"]
+    pair.b.fill_disk()
+    pair.b.capacity_bytes += 256 << 10  # Without space for the audit log, the response is a 503.
+    await pair.until_written(pair.a, "k", 1)
+    await pair.until(lambda: pair.b.has_logged("its own disk"), 15)
+    response = await pair.set(pair.b, "k", 2)
+    assert response.status == 421
+    assert "its own disk" in response.json["detail"]
