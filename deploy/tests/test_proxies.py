@@ -301,3 +301,21 @@ async def test_nginx_keeps_only_a_python_client_with_one_node(proxy: Proxy) -> N
 
     assert await count_nodes("lock_manager") == (3 if proxy.kind == "haproxy" else 1)
     assert await count_nodes("curl") == 3
+
+
+@pytest.mark.parametrize("proxy", ["nginx"], indirect=True)
+async def test_nginx_uses_nodes_again_as_soon_as_they_are_back(
+    proxy: Proxy, clusters: list[LiveCluster]
+) -> None:
+    async def get_status(prefix: str) -> int:
+        async with proxy.session.get(f"{proxy.url}/{prefix}/healthz") as response:
+            return response.status
+
+    for prefix, cluster in zip(("lock", "queue", "cache", "store"), clusters, strict=True):
+        try:
+            for name in cluster.nodes:
+                cluster.kill(name)
+            assert await get_status(prefix) == 502
+        finally:
+            cluster.heal()
+        assert await get_status(prefix) == 200

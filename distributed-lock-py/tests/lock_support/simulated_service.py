@@ -123,7 +123,8 @@ def simulate_service(
 class Balancer:
     """A round-robin TCP load balancer in front of all nodes.
 
-    It responds with its own 504 if a node sends nothing for `timeout_s`.
+    It responds with its own 504 if a node sends nothing for `timeout_s`. It removes the path
+    prefix `/lock` from requests that have it.
     """
 
     URL = "http://10.0.9.9:80"
@@ -158,5 +159,5 @@ class Balancer:
     @staticmethod
     async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(65536):
-            writer.write(data)
+            writer.write(data.replace(b" /lock/", b" /"))
         writer.close()

@@ -461,6 +461,27 @@ def test_wait_behind_balancer_keeps_position_and_timeout() -> None:
     simulate(main, advertised=lambda number: f"172.17.0.{number}:8000")
 
 
+@pytest.mark.parametrize("node", ["node1", "node2", "node3"])
+def test_observer_behind_balancer_leaves_a_silent_node(node: str) -> None:
+    """Probes reach the healthy nodes, so they do not show that the poll's node is silent."""
+
+    async def main(service: SimulatedService) -> None:
+        Balancer(service, timeout_s=3600)
+        async with (
+            LockClient(service.urls) as ann,
+            LockClient(f"{Balancer.URL}/lock") as bob,
+            aclosing(bob.observe("a")) as leaders,
+        ):
+            assert await anext(leaders) is None
+            change = asyncio.ensure_future(anext(leaders))
+            await asyncio.sleep(1)
+            service.loop.net.blackhole_between(node, "balancer")
+            async with ann.lock("a"), asyncio.timeout(10):
+                assert (await change).client_id == ann.client_id
+
+    simulate(main)
+
+
 def test_wait_keeps_position_when_leader_hangs() -> None:
     async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as ann, LockClient(service.urls) as bob:
