@@ -23,8 +23,8 @@ def redact_long_key(key: str) -> str:
 def redact_key_in_text(text: str, key: str) -> str:
     """Replace a long key in `text` with its digest, also where the key is percent-encoded."""
     # Servers differ in which characters they encode, but all leave letters and digits unchanged.
-    words = re.findall("[A-Za-z0-9]+", key)
-    if len(key) < MIN_SECRET_LENGTH or not all(word in text for word in words):
+    fragments = re.findall("[A-Za-z0-9]+", key)
+    if len(key) < MIN_SECRET_LENGTH or not all(fragment in text for fragment in fragments):
         return text
     return re.sub("".join(map(_url_pattern, key)), redact_long_key(key), text)
 
