@@ -46,7 +46,9 @@ def extract_release(commit: str, main_file: str, root: Path) -> Path:
     return root / "released" / main_file
 
 
-def service_cluster(service: str, main_file: Path, root: Path) -> Cluster:
+def service_cluster(
+    service: str, main_file: Path, root: Path, env: dict[str, str] | None = None
+) -> Cluster:
     """Return an unstarted cluster whose nodes run `main_file` and keep their data in `root`."""
     layout = LAYOUTS[service]
 
@@ -59,7 +61,7 @@ def service_cluster(service: str, main_file: Path, root: Path) -> Cluster:
         root=root,
         channels=layout.channels,
         cwd=root,
-        env=LONG_TIMEOUTS,
+        env=LONG_TIMEOUTS | (env or {}),
         scheme=layout.scheme,
         headers={"Authorization": f"Bearer {TOKEN}"} if layout.scheme == "https" else None,
     )

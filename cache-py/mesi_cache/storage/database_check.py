@@ -8,12 +8,12 @@ import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from urllib.parse import quote
 
 from mesi_cache.config import ConfigError
 from mesi_cache.storage import current_rows, row_checksums
 from mesi_cache.storage.damage import DamageError, database_files
 from mesi_cache.vendor.nodekit.system.files import indicates_damage
+from mesi_cache.vendor.nodekit.system.sqlite import connect_read_only
 
 _WRITE_VERSION_OFFSET = 18  # In the file's header. SQLite writes to no file with a version above 2.
 # The statements are fixed, so a missing column or a violated constraint also means damage.
@@ -77,9 +77,8 @@ def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     """
     require_access(path)
     _check_files(path)
-    uri = f"file:{quote(os.fsencode(path), safe='')}?mode=ro"
     try:
-        with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as connection:
+        with closing(connect_read_only(path)) as connection:
             row_checksums.register(connection)
             yield connection
     except DATABASE_ERRORS as e:

@@ -42,6 +42,7 @@ from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.system import files
+from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +79,8 @@ class MainMemory:
         self._tasks: BackgroundTasks | None = None  # None until `start`.
         self._lost_database_reason = ""  # Blocks writes. See `verify_database_files`.
         database = database_path(config)
+        if database is not None:
+            require_sqlite(3, 24)  # For ON CONFLICT DO UPDATE.
         self.epoch_file = EpochFile(config, self._writer, str(database or ""))
         clock_record = load_clock_record(directory)
         self.clock = ClusterClock(

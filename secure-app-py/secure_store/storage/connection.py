@@ -17,12 +17,10 @@ hash per row and reads no values. While the node runs, `row_index.py` detects th
 from __future__ import annotations
 
 import hashlib
-import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from urllib.parse import quote
 
 import msgspec
 
@@ -31,6 +29,7 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import EMPTY_LOG, Position
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 from secure_store.storage.row_index import RowIndex
+from secure_store.vendor.nodekit.system.sqlite import connect_read_only, require_sqlite
 
 SCHEMA_VERSION = 3
 PAGE_BYTES = 4096
@@ -117,11 +116,6 @@ def due_row_id(key: str, due_ms: int) -> bytes:
     return b"due\0%d\0" % due_ms + key.encode()
 
 
-def _file_uri(path: Path) -> str:
-    """Return a URI without an authority, which SQLite rejects, even for a Windows network path."""
-    return "file:///" + quote(os.fsencode(path.absolute().as_posix().removeprefix("/")), safe="/:")
-
-
 class Connection:
     """A connection that maintains the integrity summary. Use it from one thread at a time.
 
@@ -153,18 +147,10 @@ class Connection:
         self._log_rows = 0
         self._is_summary_loaded = False
         self._changed = False
-        # Without a log, a read-only connection would create one and could not delete it.
-        preserves_files = not writable and path.with_name(f"{path.name}-wal").exists()
+        require_sqlite(3, 20)  # For secure_delete = FAST.
         try:
-            self.db = sqlite3.connect(
-                f"{_file_uri(path)}?mode=ro" if preserves_files else path,
-                uri=preserves_files,
-                isolation_level=None,
-                check_same_thread=False,
-                cached_statements=64,
-            )
-            self.db.execute("PRAGMA busy_timeout = 5000")
             if writable:
+                self.db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
                 # This has no effect on a database that an earlier release has created.
                 self.db.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 self.db.execute("PRAGMA journal_mode = WAL")
@@ -185,7 +171,7 @@ class Connection:
                 self.db.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
                 self._preallocate_wal()
             else:
-                self.db.execute("PRAGMA query_only = ON")
+                self.db = connect_read_only(path)
         except sqlite3.Error as e:
             raise ConfigError(f"cannot open {path}: {e}") from e
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 
 from secure_store.core.kv import CorruptDataError
+from secure_store.vendor.nodekit.system.sqlite import IOERR_CORRUPTFS
 
 # SQLite raises UnicodeDecodeError if its error message quotes a corrupt name.
 DATABASE_ERRORS = (CorruptDataError, sqlite3.Error, UnicodeDecodeError)
@@ -14,7 +15,7 @@ _DAMAGE_CODES = frozenset(
     {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT}
 )
 _READ_ERROR_CODES = frozenset(
-    {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
+    {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, IOERR_CORRUPTFS}
 )
 
 

@@ -379,9 +379,7 @@ class Database(StateTables):
         temp_path.unlink(missing_ok=True)
         try:
             write_private(temp_path, b"")  # SQLite fills an empty file and keeps its mode.
-            # VACUUM INTO fails in query-only mode, although it does not modify this database.
-            self.db.execute("PRAGMA query_only = OFF")
-            self.db.execute("VACUUM INTO ?", (str(temp_path),))
+            self._vacuum_into(temp_path)
             with temp_path.open("rb+") as f:
                 sync(f.fileno())
             replace(temp_path, path)
@@ -389,3 +387,14 @@ class Database(StateTables):
             temp_path.unlink(missing_ok=True)
             raise
         sync_directory(path.parent)
+
+    def _vacuum_into(self, path: Path) -> None:
+        """Copy the database without its free pages, which can contain destroyed values."""
+        if sqlite3.sqlite_version_info >= (3, 27):
+            # VACUUM INTO fails in query-only mode, although it does not modify this database.
+            self.db.execute("PRAGMA query_only = OFF")
+            self.db.execute("VACUUM INTO ?", (str(path),))
+            return
+        with closing(sqlite3.connect(path, isolation_level=None)) as copy:
+            self.db.backup(copy)
+            copy.executescript("PRAGMA journal_mode = OFF; VACUUM")

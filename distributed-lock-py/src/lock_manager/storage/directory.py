@@ -85,7 +85,7 @@ def install_staged_store(path: Path) -> Path | None:
         if (staging / name).exists():
             files.replace(staging / name, path / name)
             files.sync_directory(path)
-    discard_staging(path)
+    shutil.rmtree(staging, ignore_errors=True)  # The next start deletes any leftovers.
     return damaged_directory
 
 

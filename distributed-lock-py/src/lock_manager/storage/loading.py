@@ -19,6 +19,7 @@ from lock_manager.storage.errors import CorruptStoreError, StoreError
 from lock_manager.storage.identity import Identity
 from lock_manager.vendor.nodekit.formats import checked_json
 from lock_manager.vendor.nodekit.system import files
+from lock_manager.vendor.nodekit.system.sqlite import connect_read_only
 
 HEADER_BYTES = 24
 # The errors at startup that suggest a full disk. Other I/O errors are excluded, because on Windows
@@ -96,18 +97,12 @@ def stage_store(
 def load_store(path: Path) -> StoreContents:
     """Load the store in the directory `path`, and verify every row.
 
-    The connection is read-only. Closing any other connection would checkpoint and delete the WAL,
-    and so destroy the frames that follow a damaged one.
-
     Raises:
         CorruptStoreError: A file is missing or damaged, or the database has lost commits.
     """
     _check_files(path)
     commit_count = require_commit_count(path)
-    uri = f"{(path / DATABASE_FILE).resolve().as_uri()}?mode=ro"
-    # SQLite rejects a URI with a host, so move the host of a Windows network path into the path.
-    uri = uri if uri.startswith("file:///") else uri.replace("file://", "file:////", 1)
-    with closing(sqlite3.connect(uri, uri=True, isolation_level=None, timeout=0)) as connection:
+    with closing(connect_read_only(path / DATABASE_FILE, timeout_s=0)) as connection:
         tables.verify_structure(connection)
         contents = StoreContents(
             tables.load_store_id(connection),
@@ -120,13 +115,15 @@ def load_store(path: Path) -> StoreContents:
     return contents
 
 
-def check_header(header: bytes) -> None:
-    """Check the constant fields at the start of a database file, except for the page size.
+def _check_header(header: bytes) -> None:
+    """Check the fields at the start of a database file that are the same in all builds.
 
     SQLite treats an empty file as a new database and deletes its WAL. It treats an unknown format
-    version as a read-only database.
+    version as a read-only database. The page size and the reserved bytes per page (byte 20) depend
+    on the build. Apple's reserves 12.
     """
-    if (header[:16], header[18:HEADER_BYTES]) != (b"SQLite format 3\0", b"\2\2\0\x40\x20\x20"):
+    fields = (header[:16], header[18:20], header[21:HEADER_BYTES])
+    if fields != (b"SQLite format 3\0", b"\2\2", b"\x40\x20\x20"):
         raise CorruptStoreError("its header is damaged")
 
 
@@ -142,7 +139,7 @@ def _check_files(path: Path) -> None:
     if not (path / DATABASE_FILE).exists():
         raise CorruptStoreError("the file is missing, although this node has run before")
     with (path / DATABASE_FILE).open("r+b") as file:
-        check_header(file.read(HEADER_BYTES))
+        _check_header(file.read(HEADER_BYTES))
     if (path / WAL_FILE).exists():
         with (path / WAL_FILE).open("r+b") as wal:  # Windows syncs only writable files.
             files.sync(wal.fileno())

@@ -21,7 +21,7 @@ from lock_manager.storage.commit_counter import require_commit_count
 from lock_manager.storage.directory import COMMITS_FILE, DATABASE_FILE, IDENTITY_FILE, WAL_FILE
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import Identity
-from lock_manager.storage.loading import HEADER_BYTES, check_header
+from lock_manager.storage.loading import HEADER_BYTES
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.system.data_dir import stored_identity
 
@@ -57,6 +57,7 @@ class Scanner:
             name: (path / name).stat() for name in (DATABASE_FILE, WAL_FILE, COMMITS_FILE)
         }
         self._file = (path / DATABASE_FILE).open("rb", buffering=0)
+        self._header = self._file.read(HEADER_BYTES)  # SQLite never changes these bytes.
         self._steps: Iterator[None] | None = None  # None between two passes.
 
     @property
@@ -108,7 +109,8 @@ class Scanner:
         if sys.platform == "linux":  # Read from the disk, and not from the kernel's page cache.
             os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         self._file.seek(0)
-        check_header(self._file.read(HEADER_BYTES))
+        if self._file.read(HEADER_BYTES) != self._header:
+            raise CorruptStoreError("its header is damaged")
         require_commit_count(self._path)
         try:
             identity = stored_identity(self._path, Identity)

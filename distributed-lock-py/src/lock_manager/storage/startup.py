@@ -19,12 +19,14 @@ from lock_manager.storage.identity import SERVICE, Identity, Owner
 from lock_manager.storage.loading import StoreContents, load_store, stage_store, startup_errors
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.system.data_dir import DamagedIdentityError, DataDir
+from lock_manager.vendor.nodekit.system.sqlite import require_sqlite
 
 log = logging.getLogger(__name__)
 
 
 def open_database(path: Path, owner: Owner, *, has_peers: bool) -> tuple[Database, StoreContents]:
     """Open or create the store in the directory `path`. See `Store.open`."""
+    require_sqlite(3, 20)  # The oldest version that has been tested.
     try:
         return _open(path, owner)
     except CorruptStoreError as error:

@@ -56,7 +56,9 @@ def test_backup_of_open_store_is_complete_and_encrypted(tmp_path) -> None:
         create(tmp_path / "a", keyring, path, node="a", made_at="now")
 
 
-def test_restored_store_has_same_data_in_new_cluster(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [sqlite3.sqlite_version_info, (3, 26, 0)])
+def test_restored_store_has_same_data_in_new_cluster(tmp_path: Path, monkeypatch, version) -> None:
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
     data_dir, path, _ = make_backup(tmp_path)
     restore_backup(path, tmp_path / "b")
     old_keyring = Keyring.open_or_create(data_dir / "keyring.json", MASTER)
