@@ -84,6 +84,7 @@ class Checkpointer:
             if not self._inputs.may_save():
                 interval_s = SWEEP_INTERVAL_S
             elif loop.time() >= checkpoint_at:
+                await self._log.retry_deletions()
                 has_work = self._unsaved.count or self._log.needs_checkpoint
                 if has_work or self._store.needs_save or self._needs_sweep:
                     await self.checkpoint()

@@ -72,7 +72,7 @@ class CommitLog:
         self.headroom_bytes = UNMEASURED_HEADROOM_BYTES
         self.used_bytes = 0
         self._saved_offset = write_log.recovered_start.offset if write_log else 0  # See `LogStart`.
-        self._dropped_segment = 0  # The segments up to this number have been deleted.
+        self._dropped_segment = 0  # The segments up to this number have been dropped.
         self._sync_requested = asyncio.Event()
         self.save_requested = asyncio.Event()
         # The event that starts the work that commits a write. None if `append` commits it.
@@ -200,6 +200,17 @@ class CommitLog:
             )
         await asyncio.get_running_loop().run_in_executor(self._writer, write_log.drop, last_segment)
         self._dropped_segment, self._saved_offset = last_segment, start.offset
+
+    async def retry_deletions(self) -> None:
+        """Delete the segments that another program had open during `drop`."""
+        write_log, loop = self._segments, asyncio.get_running_loop()
+        if write_log is None or not write_log.obsolete_segments:
+            return
+        await loop.run_in_executor(self._writer, write_log.delete_obsolete_segments)
+        for path in write_log.obsolete_segments[:1]:
+            message = f"cannot delete {path}, will retry: the file is in use or protected"
+            if text := self._log_limiter.filter(message, loop.time()):
+                log.warning("%s", text)
 
     def copy_to(self, directory: Path) -> None:
         """Copy all segments into `directory`. This blocks on disk I/O."""

@@ -19,8 +19,8 @@ class DiskProbe:
 
     def __init__(self, directory: Path) -> None:
         path = directory / "probe.bin"
-        files.unlink(path, missing_ok=True)  # Root may have left it behind.
-        self._file = path.open("xb", buffering=0)
+        files.try_unlink(path)  # Root may have left it behind.
+        self._file = path.open("wb", buffering=0)
         self._thread = ExitSafeExecutor(1, "disk-probe")
 
     async def sync(self) -> None:

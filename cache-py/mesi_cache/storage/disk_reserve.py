@@ -11,7 +11,7 @@ import errno
 import shutil
 from pathlib import Path
 
-from mesi_cache.vendor.nodekit.system.files import unlink
+from mesi_cache.vendor.nodekit.system.files import try_unlink
 
 DISK_FULL = "the disk is full"
 NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -60,14 +60,13 @@ class DiskReserve:
         except OSError as e:
             if e.errno not in NO_SPACE_ERRNOS:
                 raise
-            unlink(self._path, missing_ok=True)
+            try_unlink(self._path)
             return False
         return True
 
     def release(self) -> bool:
-        """Delete the file to free its space. Return False if it was not allocated."""
+        """Delete the file to free its space. Return False if it was not allocated or is in use."""
         if not self.is_allocated:
             return False
         self.is_allocated = False  # First, so that `lost_files` does not report the file.
-        unlink(self._path, missing_ok=True)
-        return True
+        return try_unlink(self._path)

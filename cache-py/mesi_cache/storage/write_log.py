@@ -52,6 +52,8 @@ class WriteLog:
         self._statuses: dict[int, os.stat_result] = {}  # Of the latest segments, by number.
         self._lost_segment = 0  # The latest one that was deleted or replaced while it was current.
         self.recovered_start = saved
+        # Dropped, but not yet deleted. Recovery skips them, because they precede `LogStart`.
+        self.obsolete_segments: list[Path] = []
         self.reserve = DiskReserve.for_writes(directory)
         for path in recovered.segments:
             if path.stat().st_size:
@@ -173,13 +175,20 @@ class WriteLog:
         have the entries of these segments.
         """
         self.progress.sync()
-        for path in list_segments(self._directory):
-            if segment_number(path) <= last_segment:
-                files.unlink(path)
+        self.obsolete_segments = [
+            path for path in list_segments(self._directory) if segment_number(path) <= last_segment
+        ]
+        self.delete_obsolete_segments()
+
+    def delete_obsolete_segments(self) -> None:
+        """Delete the dropped segments, except for those that another program has open."""
+        self.obsolete_segments = [
+            path for path in self.obsolete_segments if not files.try_unlink(path)
+        ]
 
     def copy_to(self, directory: Path) -> None:
-        """Copy all segments into `directory`."""
-        for path in list_segments(self._directory):
+        """Copy the segments that are still needed into `directory`."""
+        for path in set(list_segments(self._directory)).difference(self.obsolete_segments):
             shutil.copy(path, directory)
 
     def close(self) -> None:

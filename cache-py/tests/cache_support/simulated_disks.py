@@ -202,6 +202,11 @@ def simulated_disks(loop: WorkerLoop) -> Iterator[None]:
             host.on_segment_deletion(path)
         path.unlink()
 
+    def try_unlink(path: Path) -> bool:
+        if host := loop.current_host():
+            host.on_segment_deletion(path)
+        return files.try_unlink(path)
+
     def monotonic_s(*_: object) -> float:
         process = current_process()
         host = loop.hosts.get(process.name) if process is not None else None
@@ -220,7 +225,11 @@ def simulated_disks(loop: WorkerLoop) -> Iterator[None]:
         return simulated_usage(path) if has_capacity else SimpleNamespace(free=1 << 40)
 
     log_files = SimpleNamespace(
-        sync=sync, sync_directory=sync_directory, unlink=unlink, is_replaced=files.is_replaced
+        sync=sync,
+        sync_directory=sync_directory,
+        unlink=unlink,
+        try_unlink=try_unlink,
+        is_replaced=files.is_replaced,
     )
     monotonic_clocks = SimpleNamespace(monotonic=monotonic_s, clock_gettime=monotonic_s)
     with (

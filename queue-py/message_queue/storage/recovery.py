@@ -58,7 +58,7 @@ from message_queue.storage.segments import (
     segment_path,
 )
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadableError
-from message_queue.vendor.nodekit.system.files import indicates_damage, unlink
+from message_queue.vendor.nodekit.system.files import indicates_damage, try_unlink, unlink
 
 _ALL_PARTITIONS = (*range(PARTITIONS), RING_PARTITION)
 
@@ -147,7 +147,7 @@ def recover(directory: Path) -> RecoveryResult:
     for number in numbers:
         if number < replay_from[0] and number not in recovered.snapshot_segments:
             # Compaction had finished with this segment but was interrupted before deleting it.
-            unlink(segment_path(directory, number))
+            try_unlink(segment_path(directory, number))
     numbers = sorted(number for number in {*numbers, *minimum_sizes} if number >= replay_from[0])
     for number, data, crc in _load_segments(directory, numbers, segment_ends):
         offset = replay_from[1] if number == replay_from[0] else 0
