@@ -37,7 +37,7 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	security shell docs test sim mutations teeth exercise story bench bench-environment figures \
+	security wheels shell docs test sim mutations teeth exercise story bench bench-environment figures \
 	windows start stop demo pictures check
 
 help: ## Show this list.
@@ -75,6 +75,10 @@ layers: $(LINT_READY) ## Check the import rules: layers, pure cores and independ
 security: $(LINT_READY) ## Run bandit and pip-audit.
 	$(LINT) .ci/bandit_findings.py
 	$(LINT) .ci/vulnerabilities.py
+
+wheels: ## Check that all requirements have wheels for each supported platform and Python version.
+	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
+	.run/uv/bin/python .ci/wheels.py .run/uv/bin/uv
 
 shell: ## Check the shell scripts with shellcheck, which is installed from PyPI if it is missing.
 	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt

@@ -66,6 +66,7 @@ nav:
   - Getting started:
       - README.md
       - Running the clusters: docs/running.md
+      - Platforms: docs/platforms.md
       - Windows: docs/windows.md
       - Lock manager: distributed-lock-py/README.md
       - Queue: queue-py/README.md

@@ -14,6 +14,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from itertools import groupby, zip_longest
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -35,6 +36,12 @@ def pins() -> list[str]:
             if line.strip() and not line.startswith("#")
         }
     )
+
+
+def split_by_version(requirements: list[str]) -> list[list[str]]:
+    """Split sorted pins into batches with one version of each package, as pip-audit requires."""
+    packages = [list(group) for _, group in groupby(requirements, lambda pin: pin.split("==")[0])]
+    return [[pin for pin in batch if pin] for batch in zip_longest(*packages)]
 
 
 def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
@@ -63,7 +70,10 @@ def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
 def main() -> int:
     """Print the result of the audit, and return the exit code."""
     requirements = pins()
-    vulnerable, skipped, reason = audit(requirements)
+    results = [audit(batch) for batch in split_by_version(requirements)]
+    vulnerable = [line for lines, _, _ in results for line in lines]
+    skipped = [name for _, names, _ in results for name in names]
+    reason = next((reason for _, names, reason in results if names), "")
     for line in vulnerable:
         print(f"VULNERABLE: {line}")
     if skipped:

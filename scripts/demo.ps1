@@ -28,7 +28,7 @@ param(
 . (Join-Path $PSScriptRoot 'lib.ps1')
 
 $Service = Get-ServiceArgument -Script 'demo.ps1' -Name $Service -Rest $args -Options ' [-Stay]'
-Initialize-Environment -Files $ServiceRequirements
+Initialize-Environment -Files @(Get-RequirementsFile -Service $Service)
 $option = if ($Stay) { '--stay' } else { '' }
 try {
     # demo.py runs the requests in a child PowerShell, which must behave like this one.

@@ -8,5 +8,5 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 parse_arguments demo.sh --stay "$@"
-prepare "$VENV" "${SERVICE_REQUIREMENTS[@]}"
+prepare_service "$SERVICE"
 exec "$VENV/bin/python" "$SCRIPTS/demo.py" "$SERVICE" ${SWITCH:+"$SWITCH"}

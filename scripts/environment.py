@@ -77,6 +77,8 @@ def prepare(directory: Path, requirements_files: list[Path]) -> None:
         echo("Installing " + ", ".join(str(file) for file in missing))
         command = [str(interpreter_path(directory)), "-m", "pip", "install", "--quiet"]
         command += ["--disable-pip-version-check", "--no-input", "--no-warn-script-location"]
+        # The newest release of an indirect dependency may have no wheel for this platform.
+        command += ["--prefer-binary"]
         for file in missing:
             command += ["-r", str(file)]
         if subprocess.run(command, check=False).returncode != 0:

@@ -23,6 +23,14 @@ $ServiceRequirements = @('distributed-lock-py', 'queue-py', 'cache-py', 'secure-
     Join-Path (Join-Path $Root $_) 'requirements.txt'
 }
 
+# Return the requirements files of one service, or of 'all'.
+function Get-RequirementsFile {
+    param([string]$Service)
+    0..($ServiceNames.Count - 1) | Where-Object { $Service -in 'all', $ServiceNames[$_] } | ForEach-Object {
+        $ServiceRequirements[$_]
+    }
+}
+
 # Print an error message and exit with $Code.
 function Stop-WithError {
     param([string]$Message, [int]$Code = 1)

@@ -7,7 +7,7 @@ SCRIPTS=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 ROOT=$(dirname "$SCRIPTS")
 VENV=$ROOT/.venv
 SERVICE_NAMES="lock queue cache secure"
-# shellcheck disable=SC2034  # Used by the scripts that source this file.
+# In the order of SERVICE_NAMES.
 SERVICE_REQUIREMENTS=(
   "$ROOT/distributed-lock-py/requirements.txt"
   "$ROOT/queue-py/requirements.txt"
@@ -98,6 +98,16 @@ prepare() {
     python=$(find_python) || exit 1
   fi
   "$python" "$SCRIPTS/environment.py" "$venv" "$@"
+}
+
+# prepare_service SERVICE: install the requirements of one service, or of "all", into .venv.
+prepare_service() {
+  local name index=0 files=()
+  for name in $SERVICE_NAMES; do
+    case $1 in all | "$name") files+=("${SERVICE_REQUIREMENTS[index]}") ;; esac
+    index=$((index + 1))
+  done
+  prepare "$VENV" "${files[@]}"
 }
 
 # helper FILE ARGUMENT...: run a Python script from this directory. If .venv is missing, a system

@@ -45,6 +45,6 @@ if ($arguments.Count -eq 0) {
 }
 $rest = @($arguments | Select-Object -Skip 1)
 $Service = Get-ServiceArgument -Script 'start.ps1' -Name $arguments[0] -Rest $rest -Options ' [-Classroom]'
-Initialize-Environment -Files $ServiceRequirements
+Initialize-Environment -Files @(Get-RequirementsFile -Service $Service)
 Invoke-Nodes -Command 'start' -Service $Service -Option $option
 exit $LASTEXITCODE

@@ -11,5 +11,5 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 parse_arguments start.sh --classroom "$@"
-prepare "$VENV" "${SERVICE_REQUIREMENTS[@]}"
+prepare_service "$SERVICE"
 nodes start "$SERVICE" ${SWITCH:+"$SWITCH"}

@@ -97,3 +97,8 @@ def test_suppression_needs_matching_code_and_reason(
     assert findings.is_justified(finding, {}) is expected
     assert findings.is_justified(finding, {"**/a.py": {"S608"}})
     assert findings.is_justified(finding, {"**/core/**/a.py": {"S608"}}) is expected
+
+
+def test_two_versions_of_a_package_are_audited_separately() -> None:
+    batches = load_ci_script("vulnerabilities").split_by_version(["a==1", "a==2", "b==1"])
+    assert batches == [["a==1", "b==1"], ["a==2"]]

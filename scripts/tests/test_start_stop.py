@@ -287,3 +287,18 @@ def test_start_time_without_proc_ignores_time_zone(monkeypatch: pytest.MonkeyPat
     with subprocess.Popen([sys.executable, "-c", ""]) as child:
         child.wait(20)
         assert process_control.start_time(child.pid) is None
+
+
+@pytest.mark.parametrize(("shell", "script"), [("bash", "start.sh"), ("pwsh", "start.ps1")])
+def test_one_service_needs_only_its_own_requirements(sandbox: Sandbox, shell, script) -> None:
+    if not shutil.which(shell):
+        pytest.skip(f"requires {shell}")
+    (sandbox.root / "secure-app-py/requirements.txt").write_text("absent @ file:///absent.whl\n")
+    for service, exit_code in (("queue", 0), ("secure", 1)):
+        result = subprocess.run(
+            [shell, sandbox.root / "scripts" / script, service],
+            env=sandbox.environment(),
+            capture_output=True,
+            check=False,
+        )
+        assert result.returncode == exit_code, result.stderr
