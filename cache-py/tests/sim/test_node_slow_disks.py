@@ -169,3 +169,19 @@ def test_io_error_halts_the_node_without_a_traceback(
         assert "Traceback" not in caplog.text
 
     simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("sync_s", [0.15, 0.5])
+def test_proposers_agree_on_slow_disks(tmp_path: Path, sync_s: float) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        await data.write()
+        for host in hosts:
+            host.sync_s = sync_s
+        hosts[0].kill()
+        await cluster.until_healthy(hosts[1:])
+        for host in hosts:
+            end_fault(host)
+        await data.check()
+
+    simulate(tmp_path, script)

@@ -61,7 +61,7 @@ class Agreement:
         self._votes_after_save: list[tuple[str, AnyReplicationMessage]] = []
         self._round: _Round | None = None  # None while this member is not proposing.
         # The highest round number in any ballot for the next view. A new round must exceed it.
-        self._highest_round = state.promised[0]
+        self.highest_round = state.promised[0]
 
     @property
     def chosen_number(self) -> int:
@@ -120,7 +120,7 @@ class Agreement:
     def learn(self, step: Step, view: View) -> None:
         """Record a chosen view, unless a later one is known."""
         if view.number > self.chosen_number:
-            self._round, self._highest_round = None, 0
+            self._round, self.highest_round = None, 0
             self.update(step, self.state.without_votes(self._members.version, view))
 
     # --- Acceptor ---
@@ -130,7 +130,7 @@ class Agreement:
         number = message.view.number if isinstance(message, Accept) else message.view_number
         if number != self.chosen_number + 1:
             return
-        self._highest_round = max(self._highest_round, message.ballot[0])
+        self.highest_round = max(self.highest_round, message.ballot[0])
         match message:
             case Prepare() | Accept():
                 self._vote(step, source, number, message)
@@ -160,8 +160,8 @@ class Agreement:
 
     def propose(self, step: Step, view: View) -> None:
         """Start a round for `view`. The round may end up choosing an earlier proposal instead."""
-        self._highest_round += 1
-        self._round = _Round((self._highest_round, self._me), view, 0.0)
+        self.highest_round += 1
+        self._round = _Round((self.highest_round, self._me), view, 0.0)
         self.resend(step)
 
     def abandon_round(self) -> None:

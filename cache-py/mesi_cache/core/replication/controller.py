@@ -5,6 +5,7 @@
     detector.py    Which members are running, from their heartbeats.
     planner.py     Which view should come next.
     agreement.py   Paxos, which makes all members see the same sequence of views.
+    backoff.py     When a member proposes a view.
     leases.py      When a view takes effect.
     shipping.py    Sending each write to the key's backup before it is acknowledged.
     disk_health.py When a member leaves its keys to the others because of its disk.
@@ -24,6 +25,7 @@ from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import Relay, Replicate
 from mesi_cache.core.near.lender import Lender
 from mesi_cache.core.replication.agreement import Agreement
+from mesi_cache.core.replication.backoff import ProposalBackoff
 from mesi_cache.core.replication.copying import KeyCopy
 from mesi_cache.core.replication.detector import FailureDetector
 from mesi_cache.core.replication.leases import MemberLeases
@@ -139,7 +141,7 @@ class Replication:
         self._is_any_peer_blocked = False
         self._last_heartbeat: Heartbeat | None = None  # The latest one sent to all peers, if any.
         self._relays: dict[str, str] = {}  # Peer without a direct link -> the member in between.
-        self._propose_at_ms = NEVER  # When to start a round. `NEVER` while no view is needed.
+        self._backoff = ProposalBackoff(settings.resend_ms)  # Each view starts a new one.
         self._heartbeat_at_ms = 0.0  # When a heartbeat is due even if the status is unchanged.
         self.next_tick_ms = NEVER
 
@@ -482,7 +484,7 @@ class Replication:
             self.leases.start_term(view.term)
             self._peers_in_term.clear()
         self._stage, self._is_draining, self.copy = CopyStage.COPYING, False, self._new_copy()
-        self._propose_at_ms = NEVER
+        self._backoff = ProposalBackoff(self._settings.resend_ms)
         self.shipper.start_view(step, view.number, self.placement, is_new_term=is_new_term)
         if self._is_listed and self._me not in view.homes:
             self.is_damaged = False
@@ -548,7 +550,7 @@ class Replication:
             return
         if self.may_have_missed_views:
             self._check_for_missed_views(now_ms)
-        self._propose(step)
+        propose_at_ms = self._propose(step)
         self.agreement.resend(step)
         self.shipper.tick(step)
         self.copy.tick(step)
@@ -557,7 +559,7 @@ class Replication:
             now_ms + self._settings.resend_ms,
             self.detector.next_silence_ms(now_ms),
             self.leases.next_tick_ms() if is_granting else NEVER,
-            self._propose_at_ms if self._propose_at_ms > now_ms else NEVER,
+            propose_at_ms,
         )
 
     def _check_for_missed_views(self, now_ms: float) -> None:
@@ -609,11 +611,15 @@ class Replication:
         self._heartbeat_at_ms = step.now_ms + self.detector.interval_ms
         step.send += [(name, heartbeat) for name in self._peers]
 
-    def _propose(self, step: Step) -> None:
-        """Propose the next view if one is needed, after giving earlier members time to do so."""
-        is_superseded = self.agreement.chosen_number != self.view.number or self.view.successor
-        if self.agreement.is_proposing or is_superseded:
-            return
+    def _propose(self, step: Step) -> float:
+        """Propose the next view if that is due. Return when it will be due, or `NEVER`."""
+        agreement = self.agreement
+        self._backoff.observe(
+            step.now_ms, is_proposing=agreement.is_proposing, is_saving=agreement.is_saving
+        )
+        is_superseded = agreement.chosen_number != self.view.number or self.view.successor
+        if agreement.is_proposing or is_superseded:
+            return NEVER
         statuses = self._statuses(step.now_ms)
         view = plan_view(self._members, self.view, statuses) if self._may_vote() else None
         # A withdrawn member comes last, because it may be unable to store its own promise.
@@ -624,14 +630,13 @@ class Replication:
         if view is None or any(
             status.view_number > self.view.number for status in statuses.values()
         ):
-            self._propose_at_ms = NEVER
-            return
-        resend_ms = self._settings.resend_ms
-        if self._propose_at_ms == NEVER:
-            self._propose_at_ms = step.now_ms + rank * resend_ms
-        if step.now_ms >= self._propose_at_ms:
-            self._propose_at_ms = step.now_ms + (1 + 2 * rank) * resend_ms  # If it is outbid.
-            self.agreement.propose(step, view)
+            self._backoff.cancel()
+            return NEVER
+        propose_at_ms = self._backoff.schedule(step.now_ms, rank, agreement.highest_round)
+        if step.now_ms < propose_at_ms:
+            return propose_at_ms
+        agreement.propose(step, view)
+        return NEVER
 
     # --- Output ---
 
