@@ -27,6 +27,7 @@ FORBIDDEN = "Insufficient permissions"
 ESCALATION = "the requested roles have more permissions than this token"
 INVALID_LOGIN = "Invalid role ID or secret ID"
 TOO_MANY_INVALID_TOKENS = "Too many invalid tokens"
+VALUE_REMOVED = "The value was removed while it was being read"
 MAX_TOKEN_CHARACTERS = 512
 _TOKEN_PARAMETERS = frozenset({"token", "access_token", "authorization"})
 # Matches the common targets that cannot contain a token, so that parsing can be skipped.
@@ -122,7 +123,8 @@ def require(context: RequestContext, verb: Verb, key: str) -> None:
 def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:
     """Raise a 401 or 403 if the request has lost its token or a permission while it was waiting.
 
-    If `at_head` is true, undecided records count too.
+    Raise a 503 if the value that it has read is no longer readable. If `at_head` is true, undecided
+    records count too.
     """
     service, principal = context.service, context.principal
     if not service.authenticator.is_still_valid(principal, at_head=at_head):
@@ -131,6 +133,8 @@ def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:
         if not service.authorizer.allows(principal, verb, key, at_head=at_head):
             service.authorizer.log_denied(principal, verb, key)
             raise forbidden_error()
+    if context.value_read and not service.reader.is_readable(*context.value_read, at_head=at_head):
+        raise ApiError(503, VALUE_REMOVED, definite=True)
 
 
 def forbidden_error(reason: str = "") -> ApiError:

@@ -44,7 +44,8 @@ OPERATIONS = {
     "watch": (
         "Streams `set`, `delete`, `undelete` and `destroy` as server-sent events, for the keys "
         "that the caller may read. Reconnect with `Last-Event-ID` to resume. A `lost` event means "
-        "that changes were missed."
+        "that changes were missed, that the caller's permissions have changed, or that the value "
+        "of the `key` and `version` in the event is no longer readable."
     ),
     "read_audit": (
         "Returns entries from the audit log of this node or its peer. Needs `audit` on `audit`."

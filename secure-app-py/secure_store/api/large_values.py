@@ -11,6 +11,7 @@ from functools import partial
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from secure_store.api.access import VALUE_REMOVED
 from secure_store.api.service import Service
 from secure_store.core.large_values import (
     UPLOADING,
@@ -76,7 +77,7 @@ async def _load(service: Service, manifest: Manifest) -> bytes:
     for index in range(manifest.chunk_count):
         chunk = service.view.value(f"{chunks_prefix(manifest.upload_id)}{index}", 1)
         if chunk is None:
-            raise ApiError(503, "The value was removed while it was being read", definite=True)
+            raise ApiError(503, VALUE_REMOVED, definite=True)
         chunks.append(chunk)
         await asyncio.sleep(0)
     return await asyncio.to_thread(assemble, manifest, chunks)

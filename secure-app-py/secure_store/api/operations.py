@@ -1,4 +1,4 @@
-"""Handlers for reading, writing, listing and watching keys.
+"""Handlers for reading, writing and listing keys.
 
 After a restart, a read waits until earlier writes to its key are decided, because it could
 otherwise return older data.
@@ -11,7 +11,6 @@ import re
 from collections.abc import Awaitable, Callable
 
 import msgspec
-from aiohttp import web
 
 from secure_store.api import access, large_values
 from secure_store.api.conditions import IF_MATCH, IF_NONE_MATCH, parse_conditions
@@ -25,7 +24,6 @@ from secure_store.api.schemas import (
     TxnBody,
     TxnOp,
     VersionBody,
-    WatchQuery,
     compact,
     read_json,
     read_large_json,
@@ -35,7 +33,6 @@ from secure_store.api.schemas import (
     validate_prefix,
 )
 from secure_store.api.service import Service
-from secure_store.api.watch import LOST_EVENT, Watcher, parse_event_id
 from secure_store.core.large_values import MANIFEST_MARK
 from secure_store.core.plan import (
     CheckOp,
@@ -99,7 +96,7 @@ def _read_value(
     context: RequestContext, key: str, requested_version: int | None
 ) -> Response | Awaitable[Response]:
     context.service.metrics.gets += 1
-    stored = context.service.reader.read(key, requested_version)
+    stored = context.read_value(key, requested_version)
     if stored is None:
         raise not_found()
     version, text = stored
@@ -130,7 +127,9 @@ async def set_value(context: RequestContext) -> Response:
     access.require(context, "write", key)
     response_body = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
     op = SetOp(key, text, body.expected_version, body.ttl_ms)
-    return await write(context, (op,), lambda _: response_body, key=key)
+    _, headers = await submit_write(context, (op,), lambda _: response_body, key=key)
+    # A retry also gets the value from its own request, and never the copy in the cached response.
+    return Response(response_body, 200, headers)
 
 
 async def delete(context: RequestContext) -> Response:
@@ -316,36 +315,3 @@ async def history(context: RequestContext) -> Response:
     if state is not None and state.settings is not None and state.settings.ttl_ms:
         body["default_ttl_ms"] = state.settings.ttl_ms
     return json_response(body, context.read_headers())
-
-
-async def watch(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
-    """Stream changes to the keys under a prefix."""
-    query = read_query(context, WatchQuery)
-    prefix = context.key = validate_prefix(query.prefix, "prefix")
-    service, principal = context.service, context.principal
-    access.check_read_from(context)
-    service.watches.check_capacity()
-    watcher = Watcher(
-        prefix,
-        lambda key: service.authorizer.allows(principal, "read", key),
-        lambda: service.authenticator.is_still_valid(principal),
-        principal,
-        now_ms=service.clock.now_ms,
-        needs_primary=context.headers.get("X-Read-From") == "primary",
-    )
-    access.audit_request(context, 200)
-    last_id = context.headers.get("Last-Event-ID", "")
-    return await service.watches.serve(
-        request, watcher, lambda _: _initial_events(service, watcher, last_id)
-    )
-
-
-def _initial_events(service: Service, watcher: Watcher, last_id: str) -> bytes:
-    """Return the events that a resuming watcher missed, or the position for a new one."""
-    if not last_id:
-        return service.reader.watch_position()
-    records = service.reader.changes_after(last_id)
-    if records is None or (last_event := parse_event_id(last_id)) is None:
-        return LOST_EVENT
-    watcher.resumed_seq = last_event[0]
-    return b"".join(watcher.format_events(*record) for record in records)

@@ -51,6 +51,7 @@ class RequestContext:
         "request_id",
         "service",
         "target",
+        "value_read",
     )
 
     def __init__(
@@ -75,6 +76,8 @@ class RequestContext:
         self.principal = ANONYMOUS
         # The (verb, key) pairs that the request was granted, to be checked again after a wait.
         self.permissions: list[tuple[Verb, str]] = []
+        # The (key, version, JSON text) that the request has read, to be checked again after a wait.
+        self.value_read: tuple[str, int, bytes] | None = None
         self.key = ""  # The subject of the request, for the audit log.
         self.detail = ""  # Further facts for the audit log, such as the roles of a new token.
         self.is_audited = False  # The audit entry exists, or is part of the write's record.
@@ -82,6 +85,12 @@ class RequestContext:
     def query(self) -> dict[str, str]:
         """Return the query parameters, or raise a 400."""
         return parse_query(self.target)
+
+    def read_value(self, key: str, version: int | None) -> tuple[int, bytes] | None:
+        """Call `KeyReader.read` for the value on which the response or a write will be based."""
+        stored = self.service.reader.read(key, version)
+        self.value_read = None if stored is None else (key, *stored)
+        return stored
 
     def peer_headers(self) -> Headers:
         """Return the header that names the other node. Only clients with a valid token get it."""

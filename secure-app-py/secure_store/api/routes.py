@@ -14,6 +14,7 @@ from secure_store.api import (
     operations,
     responses,
     tokens,
+    watch_source,
 )
 from secure_store.api.events import Subscriber
 from secure_store.api.openapi import Route, build_document
@@ -222,7 +223,7 @@ ROUTES = reauthorize_reads(
     Route(
         "GET",
         "/watch",
-        operations.watch,
+        watch_source.watch,
         "Stream changes to keys",
         query=WatchQuery,
         media_types=_SSE,

@@ -196,6 +196,12 @@ class KeyReader(Protocol):
         If `version` is None, the current version is read.
         """
 
+    def is_readable(self, key: str, version: int, text: bytes, *, at_head: bool = False) -> bool:
+        """Return whether `read` still returns a value that was read earlier or is in the log."""
+
+    def is_unconfirmed(self, key: str) -> bool:
+        """Return whether a write to this key from before a restart is still undecided."""
+
     def has_unconfirmed_writes(self) -> bool:
         """Return whether writes from before a restart are still undecided."""
 
@@ -213,11 +219,16 @@ class KeyReader(Protocol):
     def history(self, key: str) -> tuple[VersionInfo, ...] | None:
         """Return the retained versions of a key, or None."""
 
-    def watch_position(self) -> bytes:
-        """Return an `id:` event with the current log position."""
+    def position(self) -> Position | None:
+        """Return the position of the last decided record, or None if it is not known."""
 
-    def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
-        """Return the records decided after an event ID, or None if they cannot be replayed."""
+    def records_after(
+        self, seq: int, hash_digits: str
+    ) -> list[tuple[tuple[Change, ...], Position]] | None:
+        """Return the records decided after a record, or None if they cannot be replayed.
+
+        A value in them may be sent to a client only if it passes `is_readable`.
+        """
 
 
 class WriteGate(Protocol):

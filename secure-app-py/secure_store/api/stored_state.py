@@ -21,7 +21,7 @@ class StoredState(Protocol):
         """Return a key's versions and settings, or None if it was never written."""
 
     def value(self, key: str, version: int) -> bytes | None:
-        """Return the JSON text of a version, even if that version is deleted or has expired."""
+        """Return the JSON text of a version, even an unreadable one. Never send it to a client."""
 
     def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
         """Iterate over the keys with this prefix after `after`. Do not await while iterating."""

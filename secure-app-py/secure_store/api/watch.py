@@ -1,38 +1,83 @@
 """Server-sent events for `GET /watch`: the committed changes to the keys under a prefix.
 
-Read permission is checked for every event. The last event of each log record carries the record's
-`id`. A client that reconnects to either node with `Last-Event-ID` receives the changes that it
-missed. If those changes were trimmed from the log, or the log has diverged, the client receives a
-`lost` event instead.
+A watcher queues changes, whether they are live or replayed from the log, and encodes each one just
+before it is sent. A value that is no longer readable by then is replaced with a `lost` event.
+
+The last event of each log record carries the record's `id`. A client that reconnects to either node
+with `Last-Event-ID` receives the changes that it missed. It receives `lost` instead if the log was
+trimmed or has diverged, or if its scope has changed (see `core/watch_scope.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import asyncio
+import re
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple, Protocol
 
 import msgspec
 
 from secure_store.api.events import Subscriber
-from secure_store.core.changes import Change, Destroy, KeySettings, MarkDeleted, PutValue
+from secure_store.core.changes import Change, Destroy, MarkDeleted, PutValue
+from secure_store.core.kv import KeyChange
 from secure_store.core.large_values import MANIFEST_MARK
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal
+from secure_store.core.watch_scope import UNRESTRICTED
 from secure_store.vendor.nodekit.http.events import Streams
 
 MAX_WATCHERS = 256
-LOST_EVENT = b"event: lost\ndata: {}\n\n"
+MAX_QUEUED_RECORDS = 1024
+# Limits on one write to the connection. Each event may need a database read on the event loop, and
+# a value in the connection's buffer can no longer be withheld.
+MAX_BATCH_EVENTS = 256
+MAX_BATCH_BYTES = 256 << 10
+_EVENT_ID = re.compile(r"([0-9]{1,18})-([0-9a-f]{16})(?:-([0-9a-f]{16}))?")
+
+
+class EventId(NamedTuple):
+    """A record's sequence number, the first 16 hex digits of its hash, and the watch's scope."""
+
+    seq: int
+    hash_digits: str
+    scope: str
+
+
+class WatchSource(Protocol):
+    """The node, as seen by one watch."""
+
+    def includes(self, key: str) -> bool:
+        """Return whether a key has the watched prefix and the token may read it."""
+
+    def scope(self) -> str:
+        """Return the current scope of the watch."""
+
+    def position(self) -> Position | None:
+        """Return the position of the last decided record, or None if it is not known."""
+
+    def records_after(self, event: EventId) -> list[tuple[tuple[Change, ...], Position]] | None:
+        """Return the records decided after an event, or None if they cannot be replayed."""
+
+    def can_serve(self, key: str) -> bool:
+        """Return False if a read of the key would have to wait, or would get a 503."""
+
+    def is_readable(self, change: PutValue) -> bool:
+        """Return whether a read of the change's version would return the change's value."""
+
+    def audit(self, changes: Sequence[PutValue]) -> None:
+        """Record in the audit log that these values are being sent."""
 
 
 class Watcher(Subscriber):
-    """An open watch stream. `may_read(key)` is called for every event.
+    """An open watch stream.
 
     If `needs_primary` is true, the stream ends when this node is no longer the primary.
     """
 
     def __init__(
         self,
-        prefix: str,
-        may_read: Callable[[str], bool],
+        source: WatchSource,
         is_valid: Callable[[], bool],
         principal: Principal,
         *,
@@ -40,56 +85,136 @@ class Watcher(Subscriber):
         needs_primary: bool = False,
     ) -> None:
         super().__init__(principal, is_valid, now_ms=now_ms)
-        self.prefix = prefix
-        self.may_read = may_read
         self.needs_primary = needs_primary
-        self.resumed_seq = 0  # The client has already received the records up to this one.
+        self._source = source
+        self._scope = UNRESTRICTED  # The scope under which all queued changes were selected.
+        self._resumed_seq = 0  # The client has already received the records up to this one.
+        # The unsent changes of each record, oldest first. No record's queue is empty.
+        self._records: deque[tuple[deque[KeyChange], Position]] = deque()
+        self._has_gap = False  # Whether the next event must be `lost`.
+        self._overflow_count = 0  # The records that a full queue has dropped since the last `lost`.
 
-    def format_events(self, changes: Iterable[Change], position: Position) -> bytes:
-        """Encode the events of one record that this watcher may see."""
-        if position.seq <= self.resumed_seq:
-            return b""
-        lines = [
-            line
+    def start(self, last_id: str) -> bytes:
+        """Return the position for a new watch, or the first events that a resumed one missed."""
+        self._scope = self._source.scope()
+        if not last_id and (position := self._source.position()) is not None:
+            return self._format_id(position) + b"\n"
+        event = _parse_event_id(last_id)
+        if (
+            event is None
+            or event.scope not in (UNRESTRICTED, self._scope)
+            or (records := self._source.records_after(event)) is None
+        ):
+            self.report_gap()
+        else:
+            self._resumed_seq = event.seq
+            for record in records:
+                self.enqueue(*record)
+        return self._encode_batch()
+
+    def enqueue(self, changes: Iterable[Change], position: Position) -> None:
+        """Queue the changes of one record that this watcher may see."""
+        if position.seq <= self._resumed_seq:
+            return
+        visible = [
+            change
             for change in changes
-            if isinstance(change, PutValue | MarkDeleted | Destroy)
-            and change.key.startswith(self.prefix)
-            and self.may_read(change.key)
-            and (line := _format_event(change))
+            if isinstance(change, KeyChange)
+            and self._source.includes(change.key)
+            and not (isinstance(change, MarkDeleted) and change.settings is not None)
         ]
-        if not lines:
+        if visible:
+            self._records.append((deque(visible), position))
+        if len(self._records) > MAX_QUEUED_RECORDS:
+            self._records.popleft()
+            self._has_gap = True
+            self._overflow_count += 1
+        if self._records:
+            self.wake.set()
+
+    def report_gap(self) -> None:
+        """Replace the queued changes with a `lost` event."""
+        self._records.clear()
+        self._resumed_seq = 0  # After a snapshot, the records may belong to another history.
+        self._has_gap = True
+        self.wake.set()
+
+    def recheck(self) -> None:
+        """End the stream if its token is no longer valid, or report a change of its scope."""
+        super().recheck()
+        if not self.ended and (scope := self._source.scope()) != self._scope:
+            self._scope = scope
+            self.report_gap()
+
+    async def take(self, timeout_s: float) -> bytes:
+        """Wait for events and return a batch of them, or a keepalive comment after the timeout."""
+        keepalive = b""
+        if self._has_gap or self._can_send_change():
+            await asyncio.sleep(0)  # A long backlog must not block the event loop.
+        else:
+            keepalive = await super().take(timeout_s)
+        return self._encode_batch() or keepalive
+
+    def _can_send_change(self) -> bool:
+        if not self._records:
+            return False
+        changes, _ = self._records[0]
+        return self._source.can_serve(changes[0].key)
+
+    def _encode_batch(self) -> bytes:
+        """Encode and audit the next events. The caller must send them without waiting first."""
+        if self.is_finished():
             return b""
-        lines[-1] = b"id: %s\n%s" % (event_id(position), lines[-1])
-        return b"".join(lines)
+        batch = bytearray(self._encode_gap() if self._has_gap else b"")
+        disclosed: list[PutValue] = []
+        for _ in range(MAX_BATCH_EVENTS):
+            if len(batch) >= MAX_BATCH_BYTES or not self._can_send_change():
+                break
+            changes, position = self._records[0]
+            change = changes.popleft()
+            if not changes:
+                self._records.popleft()
+                batch += self._format_id(position)
+            batch += self._encode_change(change, disclosed)
+        if disclosed:
+            self._source.audit(disclosed)
+        return bytes(batch)
+
+    def _encode_gap(self) -> bytes:
+        count, self._overflow_count, self._has_gap = self._overflow_count, 0, False
+        event = _format_event(b"lost", {"count": count} if count else {})
+        # The client reads its keys again after this event, which covers every decided record.
+        position = self._source.position()
+        return event if position is None else event + self._format_id(position) + b"\n"
+
+    def _encode_change(self, change: KeyChange, disclosed: list[PutValue]) -> bytes:
+        """Encode a change, and add it to `disclosed` if the event contains its value."""
+        data: dict[str, object] = {"key": change.key, "version": change.version}
+        match change:
+            case PutValue() if not self._source.is_readable(change):
+                kind = b"lost"  # Clients would take a `set` without a value for a null value.
+            case PutValue() if change.value.startswith(MANIFEST_MARK):
+                kind, data["value"], data["too_large"] = b"set", None, True
+            case PutValue():
+                kind, data["value"] = b"set", msgspec.Raw(change.value)
+                disclosed.append(change)
+            case MarkDeleted():
+                kind = b"delete" if change.deleted_ms else b"undelete"
+            case Destroy():
+                kind = b"destroy"
+        return _format_event(kind, data)
+
+    def _format_id(self, position: Position) -> bytes:
+        suffix = "" if self._scope == UNRESTRICTED else f"-{self._scope}"
+        return f"id: {position.seq}-{position.hash.hex()[:16]}{suffix}\n".encode()
 
 
-def event_id(position: Position) -> bytes:
-    """Return a record's event ID: its sequence number and 16 hex digits of its hash."""
-    return b"%d-%s" % (position.seq, position.hash.hex()[:16].encode())
+def _parse_event_id(text: str) -> EventId | None:
+    match = _EVENT_ID.fullmatch(text)
+    return None if match is None else EventId(int(match[1]), match[2], match[3] or UNRESTRICTED)
 
 
-def parse_event_id(text: str) -> tuple[int, str] | None:
-    """Return the sequence number and hash digits of an event ID, or None if it is malformed."""
-    number, dash, digits = text.partition("-")
-    is_valid = (
-        dash and number.isascii() and number.isdigit() and len(number) <= 18 and len(digits) == 16
-    )
-    return (int(number), digits) if is_valid else None
-
-
-def _format_event(change: PutValue | MarkDeleted | Destroy) -> bytes:
-    data: dict[str, object] = {"key": change.key, "version": change.version}
-    match change:
-        case PutValue() if change.value.startswith(MANIFEST_MARK):
-            kind, data["value"], data["too_large"] = b"set", None, True
-        case PutValue():
-            kind, data["value"] = b"set", msgspec.Raw(change.value)
-        case MarkDeleted(settings=KeySettings()):
-            return b""  # A settings change affects no version.
-        case MarkDeleted():
-            kind = b"delete" if change.deleted_ms else b"undelete"
-        case Destroy():
-            kind = b"destroy"
+def _format_event(kind: bytes, data: object) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (kind, msgspec.json.encode(data))
 
 
@@ -102,8 +227,8 @@ class WatchHub(Streams[Watcher]):
     def publish(self, changes: tuple[Change, ...], position: Position) -> None:
         """Queue a committed record's events for all watchers."""
         for watcher in self.subscribers:
-            if not watcher.ended and (lines := watcher.format_events(changes, position)):
-                watcher.put(lines)
+            if not watcher.ended:
+                watcher.enqueue(changes, position)
 
     def end_streams(self, *, only_if_primary_needed: bool) -> None:
         """End streams that this node can no longer serve, so that their clients move on."""
@@ -115,5 +240,4 @@ class WatchHub(Streams[Watcher]):
     def publish_lost(self) -> None:
         """Notify all watchers that they may have missed changes, as happens after a snapshot."""
         for watcher in self.subscribers:
-            watcher.resumed_seq = 0  # The snapshot may belong to another history.
-            watcher.put(LOST_EVENT)
+            watcher.report_gap()

@@ -1,8 +1,10 @@
 """Versioned keys. The `plan_*` functions turn a request into a change, and `apply` applies one.
 
-Each set increments the key's version number, and numbers are never reused. A delete is soft: it
-marks a version, which can be undeleted later. A destroy removes the value permanently. The
-*current* version is the newest one, provided that it is not deleted, destroyed or expired.
+Each set increments the key's version number. A delete is soft: it marks a version, which can be
+undeleted later. A destroy removes the value permanently. Version numbers are reused only after the
+whole key has been destroyed.
+
+The *current* version is the newest one, provided that it is not deleted, destroyed or expired.
 """
 
 from __future__ import annotations
@@ -63,6 +65,16 @@ class KeyState(msgspec.Struct, frozen=True, array_like=True):
         """Return the number of the current version, or 0 if there is none."""
         newest = self.versions[-1]
         return newest.number if newest.is_readable(now_ms) else 0
+
+
+def find_readable(state: KeyState | None, number: int | None, now_ms: int) -> Version | None:
+    """Return a version if its value may be disclosed. `number` defaults to the newest version.
+
+    Every path that returns a stored value depends on this decision. The result is None if the key
+    does not exist, or if the version is deleted, destroyed, expired or no longer retained.
+    """
+    version = None if state is None else state.newest if number is None else state.find(number)
+    return version if version is not None and version.is_readable(now_ms) else None
 
 
 class CorruptDataError(Exception):

@@ -9,8 +9,7 @@ from secure_store.api.service import (
     Listing,
     VersionInfo,
 )
-from secure_store.api.watch import event_id, parse_event_id
-from secure_store.core import plan
+from secure_store.core import kv, plan
 from secure_store.core.changes import (
     Change,
 )
@@ -39,14 +38,25 @@ class KeyReader:
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
         """Return a key's version and JSON text, or None. `version` defaults to the current one."""
-        if version is None:
-            return self._view.current(key, self._clock.now_ms())
-        state = self._view.state(key)
-        metadata = state.find(version) if state is not None else None
-        if metadata is None or not metadata.is_readable(self._clock.now_ms()):
-            return None
-        text = self._view.value(key, version)
-        return None if text is None else (version, text)
+        return self._view.read(key, version, self._clock.now_ms())
+
+    def is_readable(self, key: str, version: int, text: bytes, *, at_head: bool = False) -> bool:
+        """Return whether `read` still returns a value that was read earlier or is in the log.
+
+        The text is compared, because a key that is destroyed and created again reuses its version
+        numbers. If `at_head` is true, no undecided record may have changed the version either.
+        """
+        view, now_ms = self._view, self._clock.now_ms()
+        if at_head:
+            head_version = kv.find_readable(view.head_state(key), version, now_ms)
+            if head_version != kv.find_readable(view.state(key), version, now_ms):
+                return False
+        return view.read(key, version, now_ms) == (version, text)
+
+    def is_unconfirmed(self, key: str) -> bool:
+        """Return whether a write to this key from before a restart is still undecided."""
+        state = self._state
+        return state.has_unconfirmed_tail() and self._view.has_undecided(key, state.visible_seq)
 
     def has_unconfirmed_writes(self) -> bool:
         """Return whether writes from before a restart are still undecided."""
@@ -79,7 +89,7 @@ class KeyReader:
         keys: list[str] = []
         now_ms = self._clock.now_ms()
         for scanned, (key, state) in enumerate(self._view.scan(prefix, after), 1):
-            is_listable = deleted or state.newest.is_readable(now_ms)
+            is_listable = deleted or kv.find_readable(state, None, now_ms) is not None
             if is_listable and self._authorizer.allows(principal, "list", key):
                 if len(keys) == limit:
                     return Listing(tuple(keys), keys[-1])
@@ -105,19 +115,20 @@ class KeyReader:
                 to_unix_ms(version.expires_ms) or None,
                 to_unix_ms(version.deleted_ms) or None,
                 version.destroyed,
-                version.is_readable(now_ms),
+                kv.find_readable(state, version.number, now_ms) is not None,
             )
             for version in state.versions
         )
 
-    def watch_position(self) -> bytes:
-        """Return an `id:` event with the current position, so that a new watch can resume."""
-        position = self._view.position(self._state.visible_seq)
-        return b"" if position is None else b"id: %s\n\n" % event_id(position)
+    def position(self) -> Position | None:
+        """Return the position of the last decided record, or None if it is not known."""
+        return self._view.position(self._state.visible_seq)
 
-    def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
-        """Return the records decided after an event ID, or None if they cannot be replayed."""
-        parsed = parse_event_id(last_id)
-        if parsed is None:
-            return None
-        return self._view.decided_after(*parsed, self._state.visible_seq)
+    def records_after(
+        self, seq: int, hash_digits: str
+    ) -> list[tuple[tuple[Change, ...], Position]] | None:
+        """Return the records decided after a record, or None if they cannot be replayed.
+
+        A value in them may be sent to a client only if it passes `is_readable`.
+        """
+        return self._view.decided_after(seq, hash_digits, self._state.visible_seq)

@@ -23,11 +23,14 @@ from secure_store.background import start_restarting
 from secure_store.config import Config
 from secure_store.core.changes import (
     Change,
+    PutPolicy,
     PutToken,
+    PutValue,
     RevokeToken,
 )
 from secure_store.core.cluster_clock import ConservativeClock
 from secure_store.core.effects import DiskCondition, PromotionResult
+from secure_store.core.internal_keys import REMOVED_TOKENS_KEY
 from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.pair import PairState
 from secure_store.core.records import Position
@@ -67,8 +70,14 @@ WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
 ) | {"failover", "failover_unready", "repairing", "repaired"}
 _PEER_EVENTS = frozenset({"apart", "linked", "went_alone", "failover"})
-# A renewal is a `PutToken`, and may shorten the lifetime of a cached token.
-_REVALIDATING_CHANGES = frozenset({RevokeToken, PutToken})
+_ACCESS_CHANGES = (RevokeToken, PutToken, PutPolicy)  # A renewal or an adoption is a `PutToken`.
+
+
+def _affects_access(change: Change) -> bool:
+    """Return whether a change can alter the validity or the permissions of an existing token."""
+    if isinstance(change, PutValue):
+        return change.key == REMOVED_TOKENS_KEY
+    return isinstance(change, _ACCESS_CHANGES)
 
 
 class StoreNode:
@@ -293,12 +302,12 @@ class StoreNode:
         audit_seq = self.outbox.on_decided(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
         self.dashboard.on_decided(changes)
-        if not _REVALIDATING_CHANGES.isdisjoint(map(type, changes)):
+        if any(map(_affects_access, changes)):
             self._revalidate_tokens()
         return audit_seq
 
     def _revalidate_tokens(self) -> None:
-        """Clear the token cache, and end the streams whose token is no longer valid."""
+        """Clear the token cache, and check the token and the permissions of each stream."""
         self.authenticator.clear_cache()
         for stream in (*self.watches.subscribers, *self.events.subscribers):
             stream.recheck()

@@ -245,22 +245,24 @@ class StoreView:
         )
 
     def current(self, key: str, now_ms: int) -> tuple[int, bytes] | None:
-        """Return a key's current version and JSON text, or None. This is the hot path of reads."""
-        if key not in self._visible.states:
-            cached = self._cache.get(key)
-            if cached is not None:
-                state, text = cached
-                if state is None or text is None or not state.newest.is_readable(now_ms):
-                    return None
-                self._cache.move_to_end(key)
-                return state.newest.number, text
+        """Return a key's current version and JSON text, or None."""
+        return self.read(key, None, now_ms)
+
+    def read(self, key: str, number: int | None, now_ms: int) -> tuple[int, bytes] | None:
+        """Return the number and JSON text of a readable version, or None. This is the hot path."""
         state = self.state(key)
-        if state is None or not state.newest.is_readable(now_ms):
+        version = kv.find_readable(state, number, now_ms)
+        if state is None or version is None:
             return None
-        text = self.value(key, state.newest.number)
-        if text is not None and key not in self._visible.states:
-            self._add_to_cache(key, state, text)
-        return None if text is None else (state.newest.number, text)
+        is_cacheable = version is state.newest and key not in self._visible.states
+        if is_cacheable and (cached := self._cache.get(key)) is not None:
+            self._cache.move_to_end(key)
+            text = cached[1]
+        else:
+            text = self.value(key, version.number)
+            if is_cacheable and text is not None:
+                self._add_to_cache(key, state, text)
+        return None if text is None else (version.number, text)
 
     def _add_to_cache(self, key: str, state: KeyState, text: bytes) -> None:
         self._cache[key] = (state, text)

@@ -160,7 +160,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     if version is None or not version.number:
         raise not_found()
     metadata = _encode(_describe_version(request, state, version))
-    stored = request.service.reader.read(key, query.version or None)
+    stored = request.read_value(key, query.version or None)
     if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
         return envelope(request, template % (b"null", metadata), 404, request.read_headers())
     text = _as_object(await large_values.resolve(request.service, stored[1]))
@@ -289,7 +289,7 @@ async def write(request: RequestContext) -> Response:
 async def _restore_type(request: RequestContext, key: str, text: bytes) -> bytes:
     """Undo `_as_object` for a key whose values are not objects.
 
-    `{"value": "x"}` may stand for the text "x" or for that object. If a retained version would be
+    `{"value": "x"}` may stand for the text "x" or for that object. If a readable version would be
     read like that, the client is writing that version back. Otherwise the newest version decides.
     """
     if not text.startswith(_WRAPPER_START) or text.startswith(_WRAPPER_START + b"{"):
@@ -301,7 +301,7 @@ async def _restore_type(request: RequestContext, key: str, text: bytes) -> bytes
     state, choice = request.service.view.state(key), None
     for version in () if state is None else reversed(state.versions):
         stored = None if version.destroyed else request.service.view.value(key, version.number)
-        if stored in (text, unwrapped):
+        if stored in (text, unwrapped) and request.service.reader.read(key, version.number):
             return stored or text
         if stored is not None and choice is None:
             choice = text if stored.lstrip().startswith(b"{") else unwrapped
@@ -356,7 +356,7 @@ async def patch(request: RequestContext) -> Response:
             raise ApiError(400, CAS_MISMATCH)
         if not state.newest.number:
             raise not_found()
-        stored = request.service.reader.read(key, None)
+        stored = request.read_value(key, None)
         if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
             return envelope(request, _encode(_describe_version(request, state, state.newest)), 404)
         secret = _as_object(await large_values.resolve(request.service, stored[1]))
@@ -365,7 +365,8 @@ async def patch(request: RequestContext) -> Response:
         try:
             return await _set(request, key, merged, stored[0])
         except ApiError as error:
-            if error.error != CAS_MISMATCH or cas is not None:
+            # The next attempt reports a version that is now unreadable or does not match `cas`.
+            if error.error not in (CAS_MISMATCH, access.VALUE_REMOVED):
                 raise
     raise ApiError(503, "the secret changes too often to be patched", definite=True)
 

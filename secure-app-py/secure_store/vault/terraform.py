@@ -115,7 +115,7 @@ async def read(request: RequestContext) -> Response:
         raise ApiError(400, "Invalid request", detail="GET cannot lock: use LOCK, POST or PUT")
     key = _authorize(request, "read", _state_key(request))
     await request.service.reader.wait_until_decided(key)
-    stored = request.service.reader.read(key, None)
+    stored = request.read_value(key, None)
     if stored is None:
         raise not_found()
     state = await large_values.resolve(request.service, stored[1])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import product
 from math import inf
@@ -27,6 +28,7 @@ from store_support.access_model import (
     matches,
 )
 from store_support.simulated_pair import ADMIN_TOKEN, SimulatedPair
+from store_support.value_comparison import ValueComparison, find_markers
 
 # The test's own token. Its role is never changed, and it writes the keys that watches receive.
 OBSERVER = StaticToken("observer", ADMIN_TOKEN)
@@ -66,12 +68,18 @@ class Watch:
     node: int
     caller: Caller
     response: aiohttp.ClientResponse
+    visible_keys: list[str]  # The watched keys that the caller could read at the last check.
+    has_hidden_gap: bool = False  # Whether they have changed since the last `lost` event.
 
-    async def next_key(self) -> str | None:
-        """Return the key of the next change, or None at the end of the stream."""
+    async def next_write(self) -> tuple[str, list[str]] | None:
+        """Return the key and the markers of the next new version, or None at the stream's end."""
         async for line in self.response.content:
-            if line.startswith(b'data: {"key"'):
-                return json.loads(line.removeprefix(b"data: "))["key"]
+            if line in (b"event: set\n", b"event: lost\n"):
+                data = json.loads((await self.response.content.readline()).removeprefix(b"data: "))
+                if data:
+                    assert not self.has_hidden_gap, self.caller
+                    return data["key"], find_markers(data)
+                self.has_hidden_gap = False
         return None
 
 
@@ -97,6 +105,7 @@ class Comparison:
         self.accessors: dict[Token, str] = {}
         self.credentials: dict[SecretId, dict[str, str]] = {}
         self.watches: list[Watch] = []
+        self.values = ValueComparison(pair, self.model, self.random)
 
     async def run(self, step_count: int) -> None:
         """Run the steps. The output lists them, and pytest shows it after a failure."""
@@ -116,6 +125,7 @@ class Comparison:
             self.damage_files: 1,
             self.advance_time: 3,
             self.open_watch: 6,
+            self.change_values: 8,
             self.restart: 1,
             self.fail_over: 1,
         }
@@ -176,15 +186,31 @@ class Comparison:
         for watch in list(self.watches):
             model = self._at(watch.node)
             if model.is_valid(watch.caller):
-                for key in WATCHED_KEYS:
-                    if model.allows(watch.caller, "read", key):
-                        assert await watch.next_key() == key, watch.caller
+                keys = self._visible_keys(watch.caller)
+                watch.has_hidden_gap |= keys != watch.visible_keys
+                watch.visible_keys = keys
+                for key in keys:
+                    assert await watch.next_write() == (key, []), watch.caller
             else:
                 await self._expect_end(watch)
 
+    def _visible_keys(self, caller: Caller) -> list[str]:
+        return [key for key in WATCHED_KEYS if self.model.allows(caller, "read", key)]
+
+    async def _check_values(self) -> None:
+        await self.values.check_retry(self.pair.nodes[self.primary])
+        await self.values.check_export(OBSERVER)
+        node = self.random.choice(NODES)
+        self._at(node)
+        caller = self._random_caller()
+        if isinstance(caller, Token) and caller.uses_left != inf:
+            caller = OBSERVER
+        token = self.secrets.get(caller, OBSERVER.secret)
+        await self.values.check_reads(self.pair.nodes[node], caller, token, node == self.primary)
+
     async def _expect_end(self, watch: Watch) -> None:
-        assert await watch.next_key() is None, watch.caller
         self.watches.remove(watch)
+        assert await watch.next_write() is None, watch.caller
 
     async def _send_as_observer(self, path: str, body: Any) -> None:
         result = await self.pair.request(
@@ -396,7 +422,16 @@ class Comparison:
         await self._check_tokens(list(self.secrets))
         self._write_files(node)
 
-    # Steps for time, streams and nodes
+    # Steps for values, time, streams and nodes
+
+    async def change_values(self) -> None:
+        for _ in range(4):
+            versions = await self.values.change(self.pair.nodes[self.primary])
+            for watch, version in product(self.watches, versions):
+                if self._at(watch.node).allows(watch.caller, "read", version.key):
+                    markers = [version.value] if self.model.is_readable(version) else []
+                    assert await watch.next_write() == (version.key, markers), watch.caller
+        await self._check_values()
 
     async def advance_time(self) -> None:
         self.model.now_ms += self.random.choice((10, 30, 30, 60, 1440)) * MINUTE_MS
@@ -404,6 +439,8 @@ class Comparison:
         await self._check_tokens(list(self.secrets))
         # An idle stream does not notice the jump. A new token makes the nodes check all streams.
         await self._send_as_observer("/tokens", {"roles": ["user"], "ttl_ms": 1})
+        self.values.forget_retries()
+        await self._check_values()
 
     async def open_watch(self) -> None:
         node = self.random.choice(NODES)
@@ -415,14 +452,16 @@ class Comparison:
             )
             assert response.status == 200
             await response.content.readuntil(b": connected\n\n")
-            self.watches.append(Watch(node, caller, response))
+            self.watches.append(Watch(node, caller, response, self._visible_keys(caller)))
         if len(self.watches) > MAX_WATCHES:
             self.watches.pop(0).response.close()
 
     async def _stop(self, *nodes: int) -> None:
         await self.pair.stop(*(self.pair.nodes[node] for node in nodes))
         for watch in [watch for watch in self.watches if watch.node in nodes]:
-            await self._expect_end(watch)
+            # The simulated network resets a connection if its process exits with data in flight.
+            with suppress(aiohttp.ClientPayloadError):
+                await self._expect_end(watch)
 
     async def restart(self) -> None:
         nodes = self._random_nodes()

@@ -10,6 +10,8 @@ set of roles, whose rules are looked up at the time of the request. A token's li
 * The last roles of its other static ancestors: those that the node loaded, and those that a primary
   has replicated.
 
+A route may return a stored value only if `Model.discloses` allows that.
+
 Each `may_*` method states the condition for an operation, and the next method states its effect.
 """
 
@@ -22,6 +24,7 @@ from typing import NamedTuple
 
 VERBS = ("read", "write", "delete", "list", "audit", "admin", "destroy")
 MAX_CREATOR_ROLE_SETS = 8
+MAX_VERSIONS = 20
 UNPRIVILEGED_TTL_MS = 24 * 3_600_000
 
 Roles = frozenset[str]
@@ -117,6 +120,19 @@ class Token:
 Caller = Token | StaticToken
 
 
+@dataclass(eq=False)
+class Version:
+    """A value that was written. Its number is reused after the whole key has been destroyed."""
+
+    key: str
+    number: int
+    value: str
+    expires_ms: float
+    is_deleted: bool = False
+    is_destroyed: bool = False
+    is_retained: bool = True
+
+
 @dataclass
 class Files:
     """The last usable contents of one node's tokens file and policies file."""
@@ -152,6 +168,39 @@ class Model:
     approles: dict[str, AppRole] = field(default_factory=dict)
     secret_ids: list[SecretId] = field(default_factory=list)
     removed_roles: dict[str, set[Roles]] = field(default_factory=dict)
+    versions: list[Version] = field(default_factory=list)
+
+    # Values
+
+    def retained(self, key: str) -> list[Version]:
+        """Return the history of a key, oldest first."""
+        return [version for version in self.versions if version.key == key and version.is_retained]
+
+    def set_value(self, key: str, value: str, ttl_ms: float) -> None:
+        """Add a version, and drop the oldest one if the history is full."""
+        number = max((version.number for version in self.retained(key)), default=0) + 1
+        self.versions.append(Version(key, number, value, self.now_ms + ttl_ms))
+        for version in self.retained(key)[:-MAX_VERSIONS]:
+            version.is_retained = False
+
+    def destroy_key(self, key: str) -> None:
+        """Remove a key with its history."""
+        for version in self.retained(key):
+            version.is_retained = False
+
+    def is_readable(self, version: Version) -> bool:
+        """Return whether a version can be read with sufficient permissions."""
+        is_removed = version.is_deleted or version.is_destroyed or not version.is_retained
+        return not is_removed and self.now_ms < version.expires_ms
+
+    def discloses(self, caller: Caller, version: Version) -> bool:
+        """Return whether any route may return a version's value to a valid token."""
+        return self.is_readable(version) and self.allows(caller, "read", version.key)
+
+    def read(self, caller: Caller, key: str, number: int | None = None) -> list[str]:
+        """Return the value of a version, by default the newest, in a list that may be empty."""
+        matching = [version for version in self.retained(key) if number in (None, version.number)]
+        return [version.value for version in matching[-1:] if self.discloses(caller, version)]
 
     # Authentication
 

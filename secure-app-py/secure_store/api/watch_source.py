@@ -1,0 +1,97 @@
+"""The handler of `GET /watch`, and the access of one watch to the node's data and audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from aiohttp import web
+
+from secure_store.api import access
+from secure_store.api.request import RequestContext
+from secure_store.api.schemas import WatchQuery, read_query, validate_prefix
+from secure_store.api.service import Availability
+from secure_store.api.watch import EventId, Watcher
+from secure_store.core.changes import Change, PutValue
+from secure_store.core.policy import CompiledRules
+from secure_store.core.records import Position
+from secure_store.core.watch_scope import UNRESTRICTED, compute_scope
+
+
+async def watch(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
+    """Stream changes to the keys under a prefix."""
+    query = read_query(context, WatchQuery)
+    prefix = context.key = validate_prefix(query.prefix, "prefix")
+    service, principal = context.service, context.principal
+    access.check_read_from(context)
+    service.watches.check_capacity()
+    watcher = Watcher(
+        _RequestSource(context, prefix),
+        lambda: service.authenticator.is_still_valid(principal),
+        principal,
+        now_ms=service.clock.now_ms,
+        needs_primary=context.headers.get("X-Read-From") == "primary",
+    )
+    access.audit_request(context, 200)
+    last_id = context.headers.get("Last-Event-ID", "")
+    return await service.watches.serve(request, watcher, lambda _: watcher.start(last_id))
+
+
+class _RequestSource:
+    """The implementation of `WatchSource` for one request."""
+
+    def __init__(self, context: RequestContext, prefix: str) -> None:
+        self._context = context
+        self._service = context.service
+        self._prefix = prefix
+        # The latest scope and its rules. Every login checks the scope, so it has to be cached.
+        self._scope = UNRESTRICTED
+        self._scope_rules: list[CompiledRules] = []
+
+    def includes(self, key: str) -> bool:
+        allows = self._service.authorizer.allows
+        return key.startswith(self._prefix) and allows(self._context.principal, "read", key)
+
+    def scope(self) -> str:
+        policies = self._service.view.policies
+        role_sets = self._service.authorizer.role_sets(self._context.principal)
+        if (rules := list(map(policies.compiled, role_sets))) != self._scope_rules:
+            self._scope = compute_scope(self._prefix, map(policies.rules, role_sets))
+            self._scope_rules = rules
+        return self._scope
+
+    def position(self) -> Position | None:
+        return self._service.reader.position()
+
+    def records_after(self, event: EventId) -> list[tuple[tuple[Change, ...], Position]] | None:
+        return self._service.reader.records_after(event.seq, event.hash_digits)
+
+    def can_serve(self, key: str) -> bool:
+        service = self._service
+        return (
+            service.routing.availability() is Availability.SERVING
+            and service.audit.unavailable_reason() is None
+            and not service.reader.is_unconfirmed(key)
+        )
+
+    def is_readable(self, change: PutValue) -> bool:
+        try:
+            return self._service.reader.is_readable(change.key, change.version, change.value)
+        except Exception as error:
+            if not self._service.disk.report_error(error):
+                raise
+            return False  # The client receives `lost`, and its read of the key reports the damage.
+
+    def audit(self, changes: Sequence[PutValue]) -> None:
+        context, audit_key = self._context, self._service.audit_access.audit_key
+        self._service.audit.append(
+            "watch/values",
+            addr=context.remote,
+            outcome="allowed",
+            request_id=context.request_id,
+            status=200,
+            who=context.principal.name,
+            key=" ".join(audit_key(change.key) for change in changes),
+            name=context.principal.token_name,
+            roles=",".join(context.principal.roles),
+            detail="versions=" + ",".join(str(change.version) for change in changes),
+        )

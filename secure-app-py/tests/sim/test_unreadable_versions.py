@@ -1,0 +1,122 @@
+"""Values that become unreadable while they are in a log, a queue or a running request.
+
+`test_access_model.py` compares all routes with the model while nothing is in flight.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+
+from secure_store.api import large_values
+from secure_store.api.watch import Watcher
+from store_support.simulated_pair import SimulatedPair, simulated
+from store_support.value_comparison import FROM_START, find_markers
+
+pytestmark = pytest.mark.sim
+
+
+@simulated()
+async def test_replay_replaces_unreadable_values_with_lost(pair: SimulatedPair) -> None:
+    async with pair.client() as store:
+        for key in ("destroyed", "deleted", "restored", "reused", "pruned"):
+            await store.set(key, "old")
+        await store.destroy("destroyed", version=1)
+        await store.delete("deleted")
+        await store.delete("restored")
+        await store.undelete("restored")
+        await store.destroy("reused")
+        await store.set("reused", "new")
+        await store.txn([{"op": "set", "key": "pruned", "value": "new"}] * 20)
+        await store.set("expired", "old", ttl_ms=1)
+        await asyncio.sleep(0.01)
+        await store.set("end", "new")
+        changes = []
+        async for change in store.watch(last_id=FROM_START["Last-Event-ID"]):
+            if change.key == "end":
+                break
+            changes.append(change)
+    assert [change.key for change in changes if change.value == "old"] == ["restored"]
+    assert sum(change.value == "new" for change in changes) == 21
+    lost_keys = [change.key for change in changes if change.kind == "lost"]
+    assert lost_keys == ["destroyed", "deleted", "reused", "pruned", "expired"]
+
+
+@simulated()
+async def test_slow_watcher_does_not_receive_a_destroyed_value(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_writable, take = asyncio.Event(), Watcher.take
+
+    async def take_later(watcher: Watcher, timeout_s: float) -> bytes:
+        await is_writable.wait()
+        return await take(watcher, timeout_s)
+
+    monkeypatch.setattr(Watcher, "take", take_later)
+    async with pair.client() as store, await pair.open(pair.a, "GET", "/watch") as stream:
+        await store.set("k", "marker-1")
+        await store.destroy("k")
+        await store.set("k", "marker-2")
+        is_writable.set()
+        assert find_markers(await stream.content.readuntil(b"keepalive")) == ["marker-2"]
+
+
+@simulated()
+async def test_replay_waits_for_a_destruction_that_a_restart_left_undecided(
+    pair: SimulatedPair,
+) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", "marker-1")
+    await asyncio.sleep(5)  # The tables contain the value by now.
+    assert (await pair.request(a, "POST", "/destroy", {"key": "k"})).status == 200
+    b.pause()
+    a.kill()
+    a.start()
+    await pair.until_listening(a)
+    assert (await pair.get(a, "/get?key=k")).status == 503
+    async with await pair.open(a, "GET", "/watch", None, FROM_START) as stream:
+        b.resume()
+        assert not find_markers(await stream.content.readuntil(b"event: destroy"))
+
+
+@simulated()
+async def test_value_that_is_destroyed_during_its_assembly_is_neither_sent_nor_copied(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def resolve_slowly(_: Any, text: bytes) -> bytes:
+        await asyncio.sleep(1)
+        return text
+
+    monkeypatch.setattr(large_values, "resolve", resolve_slowly)
+    await pair.set(pair.a, "terraform/v", {"marker-1": 1})
+    paths = "/terraform/v", "/v1/terraform/data/v", "/v1/terraform/subkeys/v"
+    replies = asyncio.gather(
+        *(pair.get(pair.a, path) for path in paths),
+        pair.request(pair.a, "PATCH", paths[1], {"data": {"other": 1}}),
+    )
+    await asyncio.sleep(0.5)
+    await pair.request(pair.a, "POST", "/destroy", {"key": "terraform/v", "version": 1})
+    assert [reply.status for reply in await replies] == [503, 503, 503, 404]
+    assert (await pair.get(pair.a, "/get?key=terraform/v")).status == 404
+
+
+@simulated()
+async def test_quarantine_omits_values_that_either_history_has_destroyed(
+    pair: SimulatedPair,
+) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "shared", "marker-1")
+    pair.partition(a, b)
+    await pair.until_written(a, "reused", "marker-2")
+    await pair.request(a, "POST", "/destroy", {"key": "reused"})
+    await pair.set(a, "reused", "marker-3")
+    await pair.promote(b, force=True)
+    await pair.request(b, "POST", "/destroy", {"key": "shared", "version": 1})
+    pair.loop.net.heal()
+    await pair.until_ready()
+    await pair.stop(a)
+    rows = list(map(json.loads, pair.run_command(a, "quarantine").stdout.splitlines()))
+    assert find_markers(rows) == ["marker-3"]
