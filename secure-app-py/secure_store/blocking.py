@@ -34,6 +34,7 @@ from secure_store.client import (
     Written,
     WrongService,
 )
+from secure_store.client._watch import Watch
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.client.blocking import (
     Wrapped,
@@ -70,6 +71,12 @@ class _SocketClient(client.SecureClient):
 
     def _create_transport(self) -> Transport:
         return SocketTransport()
+
+    def _add_watch(self, watch: Watch) -> None:
+        run_inline(watch.start(keep_stream=True))
+
+    async def _start_watches(self) -> None:
+        """Do nothing, because each watch was started when it was created."""
 
     async def close(self) -> None:
         """Close the idle connections, but keep the client usable."""

@@ -41,7 +41,8 @@ class Change(Redacted, msgspec.Struct, frozen=True):
     Attributes:
         kind: One of `set`, `delete`, `undelete`, `destroy` and `lost`. After `lost`, some changes
             were missed, so read the keys that you depend on again.
-        key: The key that changed.
+        key: The key that changed. A `lost` event has a key if it concerns only that key, because
+            the new version was no longer readable.
         version: The affected version.
         value: The new value, for `set`. `repr` omits it.
         id: The position to pass as `last_id` to resume. Only a write's last event has one.

@@ -7,18 +7,18 @@ import os
 import secrets
 import ssl
 import time
+import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Any, Self, get_args
 from urllib.parse import quote
 
 import msgspec
 
+from secure_store.client._watch import Watch
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.client.credentials import CredentialMethods, to_new_token
-from secure_store.client.errors import WrongService
 from secure_store.client.models import Adopted, Change, Entry, NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Session
@@ -29,12 +29,10 @@ from secure_store.vendor.nodekit.client.async_only import AsyncOnly
 from secure_store.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from secure_store.vendor.nodekit.client.credentials import Token
 from secure_store.vendor.nodekit.client.messages import build_target
-from secure_store.vendor.nodekit.client.streams import Event
 from secure_store.vendor.nodekit.client.transport import Exchange, Transport
 from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_json
 
 DEFAULT_TIMEOUT_S = 15.0
-WATCH_BACKOFF_RANGE_S = (0.02, 0.5)  # The pause after a stream that ended without an event.
 PAGE_SIZE = 500
 Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
 Versions = list[int]
@@ -98,6 +96,8 @@ class SecureClient(CredentialMethods, AsyncOnly):
         source = _resolve_tls(trust if tls is None else tls)
         self._tls = ContextCache(source) if isinstance(source, Trust) else source
         self._open_counts = Counter[asyncio.AbstractEventLoop]()  # Active `async with` blocks.
+        # The watches that may lack a position. A watch that the caller has dropped needs none.
+        self._new_watches: set[weakref.ref[Watch]] = set()
         self._session = Session(
             parse_node_urls(urls),
             self.context,
@@ -362,6 +362,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """
         rows = _to_rows(ops, "ops")
         body = {"ops": [_encode_op(op, f"ops[{index}]") for index, op in enumerate(rows)]}
+        await self._start_watches()
         response = await self._mutate("POST", "/txn", body, idempotency_key=idempotency_key)
         versions: Versions = response.body["versions"]
         return versions
@@ -399,10 +400,14 @@ class SecureClient(CredentialMethods, AsyncOnly):
         versions: Rows = response.body["versions"]
         return versions
 
-    async def watch(
+    def watch(
         self, prefix: str = "", *, last_id: str = "", exact: bool = False
     ) -> AsyncIterator[Change]:
         """Iterate over changes as they happen.
+
+        The watch starts before this client's next read or write of a key, even if the iteration
+        begins later. To keep a copy of some keys, call this method, read the keys, and then
+        iterate. The blocking client connects in this call.
 
         If the stream breaks or the primary changes, the client reconnects and resumes where it left
         off. While a node reports that there is no primary, the client waits for one.
@@ -412,30 +417,30 @@ class SecureClient(CredentialMethods, AsyncOnly):
             last_id: Resume after the change with this `id`.
             exact: Decode fractional numbers as `Decimal` instead of `float`.
 
-        Yields:
-            Each change to a key that the token may read. A change of the kind `lost` means that the
-            node could not resume the stream, so the caller must read the keys again.
+        Returns:
+            An iterator over the changes to the keys that the token may read. After a change of the
+            kind `lost`, the caller must read the keys again.
 
         Raises:
             Unauthenticated: The token was revoked or has expired.
             Unavailable: No node responded within the client's timeout.
         """
         _encode_fields(prefix=prefix)
-        target = build_target("/watch", {"prefix": prefix})
-        shortest_s, longest_s = WATCH_BACKOFF_RANGE_S
-        pause_s = 0.0
-        while True:
-            async with aclosing(await self._session.open_watch(target, last_id)) as events:
-                with suppress(ClientClosedError):  # The next `open_watch` reports it.
-                    async for event in events:
-                        if event.kind == "end":
-                            continue
-                        # An event without a kind only carries the stream's position.
-                        pause_s, last_id = 0.0, event.id or last_id
-                        if event.kind:
-                            yield _parse_change(event, exact=exact)
-            await self._session.sleep(pause_s)
-            pause_s = min(longest_s, max(shortest_s, 2 * pause_s))
+        watch = Watch(self._session, build_target("/watch", {"prefix": prefix}), last_id)
+        self._add_watch(watch)
+        return watch.changes(exact=exact)
+
+    def _add_watch(self, watch: Watch) -> None:
+        self._new_watches.add(weakref.ref(watch, self._new_watches.discard))
+
+    async def _start_watches(self) -> None:
+        """Give each new watch its position. Call this before reading or writing a key."""
+        await asyncio.sleep(0)  # A task that the caller has just created may be about to watch.
+        if self._new_watches:
+            references = self._new_watches.copy()
+            watches = filter(None, (reference() for reference in references))
+            await asyncio.gather(*(watch.start() for watch in watches))
+            self._new_watches.difference_update(references)
 
     # Tokens, policies and nodes
 
@@ -640,6 +645,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
     # Sending
 
     async def _write(self, path: str, body: dict[str, Any], idempotency_key: str | None) -> Written:
+        await self._start_watches()
         response = await self._mutate("POST", path, body, idempotency_key=idempotency_key)
         return Written(response.version, response.degraded)
 
@@ -648,6 +654,8 @@ class SecureClient(CredentialMethods, AsyncOnly):
     ) -> NodeResponse:
         # Validate the query like a JSON body, so that the error names an argument such as bytes.
         _encode_fields(**query)
+        if reads_keys:
+            await self._start_watches()
         return await self._session.read(build_target(path, query), reads_keys=reads_keys)
 
     async def _mutate(
@@ -698,15 +706,6 @@ def parse_node_urls(urls: Urls) -> tuple[str, ...]:
             address = url.rpartition("@")[2]
             raise ValueError(f"the store accepts only TLS: use an https:// URL, not {address!r}")
     return parsed
-
-
-def _parse_change(event: Event, *, exact: bool) -> Change:
-    decode = decode_exactly if exact else msgspec.json.decode
-    try:
-        fields = {**decode((event.data or "{}").encode()), "kind": event.kind, "id": event.id}
-        return msgspec.convert(fields, Change)
-    except (msgspec.MsgspecError, TypeError) as e:
-        raise WrongService(f"received a malformed watch event: {e}", definite=True) from None
 
 
 def _to_rows(items: Iterable[Mapping[str, Any]], name: str) -> Rows:

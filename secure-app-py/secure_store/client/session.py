@@ -98,6 +98,11 @@ class Session:
         """The URL of the node that last served a request for the primary."""
         return self._group.nodes.preferred.url
 
+    @property
+    def primary_wait_s(self) -> float:
+        """The time to wait for the primary before continuing without it."""
+        return min(PRIMARY_WAIT_S, self._limits.timeout_s / 2)
+
     def set_token(self, token: Token | None) -> None:
         """Use this token for all further requests, or raise `ValueError` if it is malformed."""
         self._group.settings.token.set(token)
@@ -205,7 +210,7 @@ class Session:
         """
         now = self._group.transport.now
         remaining_s = self._limits.timeout_s
-        wait_s = min(PRIMARY_WAIT_S, remaining_s / 2)
+        wait_s = self.primary_wait_s
         request = self._primary_request(target)
         while True:
             self._check_open()
@@ -255,22 +260,24 @@ class Session:
 
     # Watches
 
-    async def open_watch(self, target: str, last_id: str) -> AsyncGenerator[Event, None]:
+    async def open_watch(
+        self, target: str, last_id: str, *, is_brief: bool = False
+    ) -> AsyncGenerator[Event, None]:
         """Open a stream from the primary, because a disconnected replica would miss changes.
 
         Nothing can change while the pair has no primary. As long as a node reports that state, this
-        method keeps waiting beyond the timeout.
+        method keeps waiting beyond the timeout. With `is_brief`, it waits for `primary_wait_s`.
         """
         headers = self._headers + _FROM_PRIMARY + encode_headers({"Last-Event-ID": last_id or None})
         request = Request("GET", target, Safety.READ, b"", headers, is_stream=True)
         one_round = Limits(self._limits.timeout_s, retry_s=0)
-        limits = one_round
+        limits = Limits(self.primary_wait_s, self._limits.retry_s) if is_brief else one_round
         while True:
             self._check_open()
             try:
                 response, events = await self._group.stream(request, limits)
             except errors.UnavailableError as e:
-                if _find_node_without_primary(e) is not None:
+                if not is_brief and _find_node_without_primary(e) is not None:
                     limits = one_round
                     await self.sleep(WATCH_RETRY_PAUSE_S)
                 elif limits is one_round:

@@ -26,10 +26,9 @@ PROGRAM = """
 import os, sys
 from secure_store.blocking import SecureClient, Trust
 store = SecureClient(sys.argv[1], "token-admin-123", tls=Trust(cert="server.crt"))
-changes = store.watch(last_id="unknown")
-assert next(changes).kind == "lost"  # The stream is now open.
+changes = store.watch()
 store.set("k", "before")
-assert next(changes).value == "before"
+assert next(changes).value == "before"  # The watch began before the iteration.
 if (pid := os.fork()) == 0:
     store.set("k", "after")
     os._exit(next(changes).value != "after")
