@@ -9,11 +9,17 @@ from dataclasses import dataclass
 
 import msgspec
 
-from .cluster_clock import PEER_TIMEOUT_S, ClusterClock, ClusterReading, Milliseconds
+from .cluster_clock import (
+    MAX_WALL_DIFFERENCE_MS,
+    PEER_TIMEOUT_S,
+    ClusterClock,
+    ClusterReading,
+    Milliseconds,
+)
 
 log = logging.getLogger(__name__)
 
-MAX_DIFFERENCE_S = 5.0
+MAX_DIFFERENCE_S = MAX_WALL_DIFFERENCE_MS / 1000
 # How long a difference must last. Readings that waited for a paused node look like a slow clock.
 CONFIRMATION_S = 0.9
 

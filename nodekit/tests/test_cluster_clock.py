@@ -17,6 +17,7 @@ from nodekit.peers.cluster_clock import (
     ClusterClock,
     ClusterReading,
     HostClocks,
+    PendingStep,
 )
 
 pytestmark = pytest.mark.full
@@ -165,6 +166,46 @@ def test_lasting_step_of_all_wall_clocks_is_followed_once(size: int) -> None:
     assert world.ahead_ms() == {0}
 
 
+@pytest.mark.parametrize("size", [1, 2, 3])
+@pytest.mark.parametrize("reboot", [False, True])
+def test_step_is_followed_although_the_nodes_keep_restarting(size: int, reboot: bool) -> None:
+    world = World(*[0] * size)
+    for machine in world.machines:
+        machine.booted_ms += HOUR_MS
+    world.true_ms += HOUR_MS
+    for number in range(11):
+        world.true_ms += 10_000
+        for machine in world.machines:
+            machine.start(reboot=reboot and number > 0)
+            machine.clock.tick()  # It has no peer yet.
+        world.run(50_000)
+        assert world.ahead_ms() == {-HOUR_MS if number < 10 else 0}
+
+
+def test_node_with_an_empty_directory_does_not_cancel_a_step() -> None:
+    world = World(0, 0, 0)
+    for machine in world.machines:
+        machine.booted_ms += HOUR_MS
+    world.true_ms += HOUR_MS
+    world.machines[1].stored = None
+    world.machines[1].start()
+    world.run(STEP_DELAY_MS + 5000)
+    assert world.ahead_ms() == {0}
+
+
+@pytest.mark.parametrize("coarse_count", [1, 3])
+def test_coarse_clocks_do_not_speed_up_time(coarse_count: int) -> None:
+    world, rng = World(0, 0, 0), random.Random(0)
+    for machine, phase_ms in zip(world.machines[:coarse_count], (0, 5, 11), strict=False):
+        machine.monotonic_ms = lambda read=machine.monotonic_ms, phase_ms=phase_ms: (
+            read() - (read() + phase_ms) % 15.625
+        )
+    for _ in range(3600):
+        world.true_ms += rng.randrange(16)
+        world.run(1000)
+    assert all(-16 <= ahead_ms <= 0 for ahead_ms in world.ahead_ms())
+
+
 def test_node_that_is_cut_off_does_not_follow_its_own_step() -> None:
     world = World(0, 0)
     world.machines[0].error_ms = HOUR_MS
@@ -187,6 +228,11 @@ def test_stored_format_is_read(tmp_path: Path) -> None:
         '{"time_ms":5,"floor_ms":4,"wall_ms":3,"monotonic_ms":2,"boot_id":"b","is_in_use":true}'
     )
     assert load_clock_record(tmp_path) == ClockRecord(5, 4, 3, 2, "b", True)
+
+
+def test_stored_format_with_a_pending_step_is_read() -> None:
+    record = load_clock_record(Path(__file__).with_name("fixtures"))
+    assert record == ClockRecord(5, 4, 3, 2, "b", True, 6, PendingStep(1, 7))
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff", b"[]", b'{"time_ms":1e400}'])

@@ -16,6 +16,8 @@ from collections.abc import Iterable
 from message_queue.core.messages import ClockRecord
 
 MAX_STEP_MS = 500
+COARSEST_TICK_MS = 16
+"""The resolution of the monotonic clock on Windows before Python 3.13."""
 MIN_JUMP_MS = 20
 """Smaller jumps are not reported, because a few milliseconds do not affect leases."""
 MIN_VALID_WALL_MS = 1_600_000_000_000
@@ -89,9 +91,11 @@ class ClusterClock:
 
         One millisecond is subtracted for a similar reason. Readings are rounded to whole
         milliseconds, so adopting a peer's value exactly could put this node ahead of that peer. The
-        peer would then adopt this node's value, and so on.
+        peer would then adopt this node's value, and so on. A coarse clock has the same effect, so
+        a small difference is corrected only to within one tick of such a clock.
         """
-        cluster_ms -= 1
+        is_close = self.ms and cluster_ms - self.ms < MAX_STEP_MS
+        cluster_ms -= 1 + (COARSEST_TICK_MS if is_close else 0)
         if cluster_ms > self.ms:
             if self.ms:
                 self.jumped_ms += cluster_ms - self.ms

@@ -5,6 +5,7 @@ from __future__ import annotations
 from message_queue.core.messages import ClockRecord, Heartbeat
 from message_queue.core.replication import ReplicationConfig, Replicator
 from message_queue.core.replication.clock import (
+    COARSEST_TICK_MS,
     MAX_STEP_MS,
     MIN_JUMP_MS,
     MIN_VALID_WALL_MS,
@@ -49,12 +50,24 @@ def test_sub_millisecond_phase_differences_do_not_speed_up_time() -> None:
     assert all(clock.ms - START_MS <= 1_000 for clock in clocks)
 
 
+def test_coarse_clocks_do_not_speed_up_time() -> None:
+    clocks = [ClusterClock(START_MS, 0) for _ in range(3)]
+    for now_ms in range(0, 60_000, 47):
+        for clock, phase_ms in zip(clocks, (0, 5, 11), strict=True):
+            clock.advance(int(now_ms - (now_ms + phase_ms) % 15.625))
+        for clock in clocks:
+            clock.observe(max(peer_clock.ms for peer_clock in clocks))
+    assert all(clock.ms - START_MS <= 60_000 for clock in clocks)
+
+
 def test_jumps_are_reported_once_and_small_ones_accumulate() -> None:
     core = make_replicator()
     assert core.receive_all(1, 1, heartbeat(1, START_MS + 5_001), 0).jumped_ms == 5_000
     assert core.tick(10).jumped_ms == 0
     jumps = [
-        core.receive_all(1, 1, heartbeat(2 + n, START_MS + 5_011 + n), 10).jumped_ms
+        core.receive_all(
+            1, 1, heartbeat(2 + n, START_MS + 5_011 + COARSEST_TICK_MS + n), 10
+        ).jumped_ms
         for n in range(1, MIN_JUMP_MS + 1)
     ]
     assert jumps == [0] * (MIN_JUMP_MS - 1) + [MIN_JUMP_MS]
