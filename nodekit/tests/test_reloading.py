@@ -18,7 +18,7 @@ from nodekit.config import reloading
 from nodekit.config.settings import ConfigError, TlsFiles
 from nodekit.config.tls import TlsContexts, client_context
 from nodekit.http.application import Api
-from nodekit.http.auth import Token, Tokens
+from nodekit.http.auth import Token, Tokens, read_tokens_file
 from nodekit.http.events import EventHub
 from nodekit.http.routes import Route
 from nodekit.tests.support import Counters, FakeNode, serving, wait_until
@@ -177,3 +177,19 @@ def test_name_patterns_are_stored_and_need_a_service_that_enforces_them(tmp_path
     assert not Token("empty", "read", names=()).covers("orders")
     with pytest.raises(ConfigError, match="names"):
         Tokens.load(path, "node")
+
+
+def test_each_rollback_to_the_loaded_file_ends_the_failure(tmp_path: Path, caplog) -> None:
+    current, moved = tmp_path / "current", tmp_path / "moved"
+    current.mkdir()
+    path = current / "tokens.json"
+    create_token(path, "ops")
+    tokens = reloading.Reloadable("tokens", [path], lambda: read_tokens_file(path))
+    for _ in range(2):
+        current.rename(moved)
+        tokens.poll(settle=False)
+        assert tokens.is_outdated
+        moved.rename(current)
+        tokens.poll(settle=False)
+        assert not tokens.is_outdated
+    assert [record.event for record in caplog.records].count("reload_failed") == 2

@@ -174,6 +174,7 @@ async def serve(
         on_incoming=node.membership.on_inbound_connection,
         scheduler=node.scheduler,
         slow_motion=config.classroom,
+        tokens=tokens,
     )
     node.attach(links)
     service = DeclaringService(node, declarations)
@@ -194,7 +195,7 @@ async def serve(
         }
 
     def current_warnings() -> list[str]:
-        return [*node.disk.warnings(), *node.links.clock_warnings()]
+        return [*node.disk.warnings(), *node.links.peer_warnings()]
 
     peer_proxy = PeerProxy(peer_urls, client_ssl)
     http_server.serve(

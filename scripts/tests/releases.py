@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -47,13 +48,22 @@ def extract_release(commit: str, main_file: str, root: Path) -> Path:
 
 
 def service_cluster(
-    service: str, main_file: Path, root: Path, env: dict[str, str] | None = None
+    service: str,
+    main_file: Path,
+    root: Path,
+    env: dict[str, str] | None = None,
+    flags: Callable[[NodeView], list[str]] = lambda _: [],
 ) -> Cluster:
     """Return an unstarted cluster whose nodes run `main_file` and keep their data in `root`."""
     layout = LAYOUTS[service]
 
     def argv(view: NodeView) -> list[str]:
-        return [sys.executable, str(main_file), *layout.flags(layout.nodes[view.index], view)]
+        return [
+            sys.executable,
+            str(main_file),
+            *layout.flags(layout.nodes[view.index], view),
+            *flags(view),
+        ]
 
     return Cluster(
         argv,

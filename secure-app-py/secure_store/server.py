@@ -38,6 +38,7 @@ from secure_store.node.node import StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage import commit_marker, copy_check, repair
+from secure_store.storage.access_digests import AccessDigests
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
@@ -323,6 +324,7 @@ async def run_node(
         is_full=node.writes.is_full_replica,
         is_slow=node.disk.rejects_links,
         clock=clock,
+        access_digests=AccessDigests(access_files).current,
     )
     peer_route = Route(
         "GET",

@@ -147,6 +147,7 @@ class Member:
             await memory.epoch_file.wait_for_clock()
         metrics, hub = Metrics(), EventHub()
         tls = TlsContexts(config.tls) if config.tls else None
+        tokens = Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None
         node = NodeDriver(
             config,
             memory,
@@ -172,6 +173,7 @@ class Member:
             config.cluster_secret,
             client_ssl,
             slow_motion=config.classroom,
+            tokens=tokens,
             clock=memory.clock,
         )
         if expect_replacement:
@@ -213,7 +215,7 @@ class Member:
                 ),
                 metrics,
                 origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
-                tokens=Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None,
+                tokens=tokens,
                 max_body_bytes=config.max_body_bytes,
             )
         )

@@ -297,7 +297,7 @@ class NodeDriver(ClientCalls):
             *self._disk_watch.warnings(),
             *self._backup_status.warnings(now_ms(), self._config.copies),
             *filter(None, (self._directory_check.warning, self._repair.warning)),
-            *self._require_peers().links.clock_warnings(),
+            *self._require_peers().links.peer_warnings(),
         ]
 
     # --- Peer callbacks ---

@@ -19,6 +19,7 @@ from mesi_cache.core.messages import GetM, Relay
 from mesi_cache.core.records import IncrExisting
 from mesi_cache.core.replication.messages import ReplicationMessage
 from mesi_cache.transport.wire import NewEpoch, StartAnnouncement, StartRecord, WireMessage
+from mesi_cache.vendor.nodekit.http.auth import Tokens, access_digests
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
@@ -98,6 +99,7 @@ class Peers:
         client_ssl: ssl.SSLContext | None,
         *,
         slow_motion: bool = False,
+        tokens: Tokens | None = None,
         clock: ClusterClock | None = None,
     ) -> None:
         self.me = me
@@ -126,6 +128,7 @@ class Peers:
             versions=PROTOCOL_VERSIONS,
             slow_motion=slow_motion,
             name_of=lambda hello: hello.node_id,
+            access_digests=lambda: access_digests(tokens),
             cluster_clock=clock,
         )
         self._listener = listener

@@ -111,6 +111,7 @@ async def serve(
         secret=config.cluster_secret,
         client_ssl=tls.client if tls else None,
         slow_motion=config.classroom,
+        tokens=tokens,
     )
     stop_event = process.create_stop_event()
     max_connections = process.raise_descriptor_limit()

@@ -19,6 +19,7 @@ from aiohttp import web
 
 from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
+from message_queue.vendor.nodekit.http.auth import Tokens, access_digests
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.peers import connections
 
@@ -90,6 +91,7 @@ class PeerTransport(Generic[M]):
         on_incoming: Callable[[Hello], None] = lambda hello: None,
         scheduler: StepScheduler | None = None,
         slow_motion: bool = False,
+        tokens: Tokens | None = None,
     ) -> None:
         self._scheduler = scheduler if scheduler is not None else StepScheduler()
         self._me = me
@@ -127,8 +129,9 @@ class PeerTransport(Generic[M]):
             schedule_flush=self._scheduler.at_end,
             slow_motion=slow_motion,
             name_of=lambda hello: hello.node_id,
+            access_digests=lambda: access_digests(tokens),
         )
-        self.clock_warnings = self._links.clock_warnings
+        self.peer_warnings = self._links.peer_warnings
 
     # Sending
 

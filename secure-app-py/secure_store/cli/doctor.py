@@ -45,8 +45,10 @@ from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, read_master_key
 from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.static_access import read_tokens_file
+from secure_store.transport.link import PEER_NAME
 from secure_store.transport.public_url import covers
 from secure_store.transport.tls import certificate_hosts, certificate_problems, key_problems
+from secure_store.vendor.nodekit.peers.access_comparison import describe_difference
 from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 
 MAX_BACKUP_AGE_DAYS = 8
@@ -203,7 +205,24 @@ def _check_tokens(context: DoctorContext) -> list[str]:
             problems.append(f"token {token.accessor} ({token.name or 'no name'}) never expires")
         if token.parent.startswith("demo:"):
             problems.append(f"token {token.accessor} was created with a demo token: revoke it")
-    return problems
+    return problems + _check_peer_access_files(context)
+
+
+def _check_peer_access_files(context: DoctorContext) -> list[str]:
+    """Return the running node's warnings about access files that differ from its peer's."""
+    url = context.url
+    if url is None or not os.environ.get(TOKEN_VARIABLE):
+        return []  # The item `service` reports that.
+    differences = [describe_difference(kind, PEER_NAME) for kind in ("tokens", "policies")]
+
+    async def inspect(client: SecureClient) -> list[str]:
+        readiness = await client.ask(url, "GET", "/readyz")
+        return [warning for warning in readiness.get("warnings", ()) if warning in differences]
+
+    try:
+        return run_admin_request(ConnectionOptions(url=[url], cert=[context.cert]), inspect)
+    except CommandError as e:
+        return [f"not compared with the peer's access files: {e}"]
 
 
 def _check_replication(context: DoctorContext) -> list[str]:

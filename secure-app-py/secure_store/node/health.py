@@ -107,8 +107,8 @@ class Health:
             *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),
             *self._access_files.readiness_warnings(),
-            *self._engine.links.clock_warnings(),
-            *(witness_link.clock_warnings() if witness_link is not None else ()),
+            *self._engine.links.peer_warnings(),
+            *(witness_link.peer_warnings() if witness_link is not None else ()),
         ]
 
     def replication(self) -> dict[str, object]:

@@ -48,6 +48,7 @@ from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 log = logging.getLogger(__name__)
 
+PEER_NAME = "the peer"  # In warnings.
 PEER_PATH = "/peer/stream"
 LEASE_VERSION = 2  # The protocol version that added `LeaseRequest` and `LeaseGrant`.
 STEP_DOWN_VERSION = 3  # The protocol version that added `TakeoverOffer` and `Resign`.
@@ -129,6 +130,7 @@ class ReplicationLinks:
         is_full: Callable[[], bool] = lambda: False,
         is_slow: Callable[[], bool] = lambda: False,
         clock: ClusterClock | None = None,
+        access_digests: Callable[[], dict[str, bytes]] = dict,
     ) -> None:
         self._is_slow = is_slow
         self._is_full = is_full
@@ -152,12 +154,13 @@ class ReplicationLinks:
                 on_down=self._on_link_down,
                 on_batch=self._on_batch,
                 diagnose=self._diagnose,
-                name_of=lambda _: "the peer",
+                name_of=lambda _: PEER_NAME,
                 cluster_clock=clock,
+                access_digests=access_digests,
             )
         )
         self.flush = self._links.flush
-        self.clock_warnings = self._links.clock_warnings
+        self.peer_warnings = self._links.peer_warnings
         self._open: dict[_Link, _LinkInfo] = {}
         self._usable: dict[int, _Link] = {}  # Open links that are not closing, by number.
         self._certificate_errors: dict[str, str] = {}  # By host.

@@ -68,7 +68,7 @@ class WitnessLink:
         self._on_verdict = on_verdict
         self._waiting_since_s: float | None = None  # When the oldest unanswered request was sent.
         self._links = create_links(tls, self._on_batch, self._diagnose, "the witness")
-        self.clock_warnings = self._links.clock_warnings
+        self.peer_warnings = self._links.peer_warnings
 
     def start(self) -> None:
         """Connect, and keep reconnecting until `stop` is called."""

@@ -89,7 +89,7 @@ class WitnessServer:
 
     def warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports. None of them affects the relay."""
-        warnings = list(self.links.clock_warnings())
+        warnings = list(self.links.peer_warnings())
         if self._disk_failure:
             warnings.append(
                 f"{UNWRITABLE} ({self._disk_failure}), so writes stop if either node fails. "

@@ -844,8 +844,8 @@ class LockNode:
 
     def warnings(self) -> list[str]:
         """Return the current problems that `/readyz` lists as warnings."""
-        clock_warnings = self.links.clock_warnings() if self.links is not None else []
-        return [*self._disk.warnings(), *clock_warnings]
+        peer_warnings = self.links.peer_warnings() if self.links is not None else []
+        return [*self._disk.warnings(), *peer_warnings]
 
     async def stop(self) -> None:
         """Transfer leadership and fail the remaining requests. The caller closes the store."""

@@ -20,6 +20,7 @@ from aiohttp import web
 from lock_manager.core.peer_registry import Hello
 from lock_manager.core.raft import Message
 from lock_manager.metrics import Metrics
+from lock_manager.vendor.nodekit.http.auth import Tokens, access_digests
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, PeerLinks
 
@@ -48,6 +49,7 @@ class PeerTransport:
         secret: The cluster secret that peers must present.
         client_ssl: The TLS context for outgoing connections.
         slow_motion: Whether to delay messages for `--classroom`.
+        tokens: The client tokens, which are compared with those of the peers.
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class PeerTransport:
         secret: bytes | None = None,
         client_ssl: ssl.SSLContext | None = None,
         slow_motion: bool = False,
+        tokens: Tokens | None = None,
     ) -> None:
         self._me = me
         self._scheme = "https" if client_ssl is not None else "http"
@@ -93,8 +96,9 @@ class PeerTransport:
             slow_motion=slow_motion,
             schedule_flush=lambda _: None,  # `send` flushes immediately.
             name_of=lambda hello: hello.node_id,
+            access_digests=lambda: access_digests(tokens),
         )
-        self.clock_warnings = self._links.clock_warnings
+        self.peer_warnings = self._links.peer_warnings
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
 
     # Sending
