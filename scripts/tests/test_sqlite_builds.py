@@ -46,6 +46,6 @@ async def test_cluster_starts_and_restarts_on_apples_sqlite(service, tmp_path):
 @pytest.mark.parametrize("service", DATABASES)
 async def test_node_names_the_required_version(service, tmp_path):
     cluster = make_cluster(service, tmp_path, "3.7.17")
-    with pytest.raises(ProcessFailure, match=r"(?s)exited with.* 2\b.*SQLite 3\.2\d .*3\.7\.17"):
+    with pytest.raises(ProcessFailure, match=r"(?s)exited with.* 2\b.*SQLite 3\.\d\d .*3\.7\.17"):
         async with cluster:
             pass

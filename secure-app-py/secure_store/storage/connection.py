@@ -147,7 +147,7 @@ class Connection:
         self._log_rows = 0
         self._is_summary_loaded = False
         self._changed = False
-        require_sqlite(3, 20)  # For secure_delete = FAST.
+        require_sqlite(3, 15)  # The oldest version that has been tested.
         try:
             if writable:
                 self.db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)

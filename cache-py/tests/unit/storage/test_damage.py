@@ -32,6 +32,7 @@ def database(tmp_path: Path) -> Path:
     path = tmp_path / "memory.db"
     with closing(SqliteFile(path, "me", "sqlite")) as file:
         file.save(SaveBatch(list(RECORDS.items()), [], [], 0), collect_all=True)
+    Path(f"{path}-wal").unlink(missing_ok=True)  # Apple's SQLite keeps it after the checkpoint.
     return path
 
 

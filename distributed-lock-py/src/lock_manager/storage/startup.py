@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 def open_database(path: Path, owner: Owner, *, has_peers: bool) -> tuple[Database, StoreContents]:
     """Open or create the store in the directory `path`. See `Store.open`."""
-    require_sqlite(3, 20)  # The oldest version that has been tested.
+    require_sqlite(3, 15)  # The oldest version that has been tested.
     try:
         return _open(path, owner)
     except CorruptStoreError as error:

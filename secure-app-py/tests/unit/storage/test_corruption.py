@@ -137,7 +137,7 @@ def test_flipped_database_byte_is_error_or_harmless(tmp_path: Path) -> None:
     expected = read_contents(database)
     database.close()
     raw = (tmp_path / "store.db").read_bytes()
-    assert not (tmp_path / "store.db-wal").exists()
+    assert not any(wal.stat().st_size for wal in tmp_path.glob("store.db-wal"))
     nonzero_offsets = [offset for offset, byte in enumerate(raw) if byte]
     copy = tmp_path / "copy.db"
     error_count = 0

@@ -244,7 +244,7 @@ def test_missing_or_outdated_row_is_detected(tmp_path: Path) -> None:
     database.check_rows()
     database.close()
     original = (tmp_path / "store.db").read_bytes()  # Closing has checkpointed the WAL.
-    assert not (tmp_path / "store.db-wal").exists()
+    assert not any(wal.stat().st_size for wal in tmp_path.glob("store.db-wal"))
     intact = Database(tmp_path / "store.db", keyring)
     intact.check_rows()
     intact.close()
