@@ -16,6 +16,7 @@ from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.blocking.memoized import ResultSource
 from mesi_cache.core.step import Found
 from mesi_cache.embedded.member_operations import ThreadOperations
+from mesi_cache.errors import NotRunning
 from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.memoize.computations import consume_exception
 from mesi_cache.operations import CacheOperations
@@ -63,6 +64,9 @@ class _BackgroundNode(embedded.CacheNode):
 
 # The running nodes of this process, and the blocking objects that started them.
 _owners: dict[_BackgroundNode, weakref.ref[CacheNode]] = {}
+# The URLs of the nodes that were running when this process was forked without Python's hooks. Their
+# threads may have been waiting for the interpreter lock, in which case any new thread deadlocks.
+_inherited_urls: set[str] = set()
 _prepared_loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
 
 
@@ -89,6 +93,11 @@ class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
         forking.check()
         if self._client is not None:
             return self._client
+        if _inherited_urls:
+            raise NotRunning(
+                "this process was forked in C while an embedded cache node was running at "
+                f"{min(_inherited_urls)}: start the node after the fork, or use CacheClient"
+            )
         node = run(self._start_once(self._factory()))
         node.for_threads.record_caller()
         return node
@@ -169,7 +178,13 @@ def _before_fork() -> None:
             cache.close()
 
 
-forking.after_fork(_owners.clear)
+@forking.after_fork
+def _after_fork_in_child() -> None:
+    if forking.was_detected_late():
+        _inherited_urls.update(node.url for node in _owners)
+    _owners.clear()
+
+
 if hasattr(os, "register_at_fork"):
     # Hooks that run before a fork are called in reverse order of registration. This one therefore
     # runs while the locks of `logging`, `concurrent.futures` and `fork_guard` are still free.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -176,3 +178,41 @@ def test_forked_child_serves_no_hits(workers: Workers, tmp_path: Path) -> None:
             await worker.call(worker.cache.get("k"))
 
     workers.run(main, seed=1)
+
+
+FORK_IN_C = """
+import ctypes, os, signal, sys, threading, time
+from mesi_cache.blocking import CacheNode
+from mesi_cache.vendor.nodekit.client.background import shared_loop
+
+def is_another_thread_running():
+    threads = set(os.listdir("/proc/self/task")) - {str(os.getpid())}
+    return any(") S " not in open(f"/proc/self/task/{thread}/stat").read() for thread in threads)
+
+with CacheNode(addr=sys.argv[1], data_dir=sys.argv[2]) as cache:
+    cache.set("k", 1)
+    # A child that inherits a request for the interpreter lock cannot run any code.
+    sys.setswitchinterval(60)
+    blocked, resume = threading.Event(), threading.Event()
+    shared_loop().call_soon(lambda: (blocked.set(), resume.wait()))
+    blocked.wait()
+    while is_another_thread_running():
+        time.sleep(0.01)
+    if not (pid := ctypes.PyDLL(None).fork()):
+        signal.alarm(30)
+        try:
+            cache.set("k", 2)
+        except RuntimeError:
+            os._exit(0)
+        os._exit(1)
+    resume.set()
+    assert os.waitpid(pid, 0)[1] == 0
+    assert cache.get("k") == 1
+"""
+
+
+@pytest.mark.cluster
+@pytest.mark.skipif(sys.platform != "linux", reason="forks through the C library")
+def test_write_after_a_fork_in_c_raises(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FORK_IN_C, f"127.0.0.1:{free_ports(1)[0]}", tmp_path]
+    subprocess.run(command, cwd=Path(__file__).parents[2], check=True)
