@@ -20,6 +20,7 @@ export class Copies {
   #live;
   #rows = new Map(); // key -> {key, home, copies, changeCounts, arrows}
   #total = 0;
+  #isLoaded = false;
   #searchText = "";
   #isPartial = false; // True if more keys match than the node returned.
   #memberSignature = ""; // The members' IDs and epochs, used to detect restarts.
@@ -40,6 +41,7 @@ export class Copies {
     if (requestId !== this.#lastRequestId) return; // A newer search has superseded this one.
     this.#rows = new Map(response.keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
     this.#total = response.total;
+    this.#isLoaded = true;
     this.#isPartial = response.next !== null;
     this.#loadDetails();
     redraw();
@@ -175,7 +177,7 @@ export class Copies {
               </tr></thead>
               <tbody>${rows.map((row) => this.#renderRow(row, nodes, unavailableHomes.has(row.home)))}</tbody>
             </table></div>`}
-          ${rows.length === 0 && !this.#searchText && html`<p class="empty">No keys are cached. Write or read a key to create a copy.</p>`}
+          ${rows.length === 0 && !this.#searchText && html`<p class="empty">${this.#isLoaded ? "No keys are cached. Write or read a key to create a copy." : "Loading…"}</p>`}
           ${offersLookup && html`
             <p>${rows.length === 0 && "No cached key matches. "}
               <button class="plain" aria-expanded=${this.#opened?.key === this.#searchText} onClick=${() => this.#toggleDetails(this.#searchText)}>Look up “${this.#searchText}” in the directory</button></p>

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -25,6 +26,16 @@ async def test_banner_follows_partition_and_loss_of_nodes(visitor: Visitor, tmp_
         banner, stale = page.get_by_role("region", name="Health"), page.get_by_text("Stale data")
         await expect(banner).to_contain_text("Healthy")
         await expect(page.get_by_role("row", name="jobs")).to_contain_text("exclusive")
+
+        held_requests = asyncio.Queue()
+        await page.route("**/overview*", lambda route: held_requests.put_nowait(route))
+        await page.reload()
+        await held_requests.get()
+        locks = page.get_by_role("region", name="Locks")
+        await expect(locks).to_contain_text("Loading")
+        await expect(locks).not_to_contain_text("in use", use_inner_text=True)
+        await page.unroute("**/overview*")
+        await expect(page.get_by_role("row", name="jobs")).to_be_visible()
 
         cluster.partition({viewed}, others, silent=True)
         leader = await cluster.leader(others)

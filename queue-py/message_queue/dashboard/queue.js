@@ -170,12 +170,12 @@ const sortableColumn = (order, title, options) => ({
 const Queues = () => html`
   <section aria-labelledby="queues">
     <div class="head"><h2 id="queues">Queues</h2>
-      <span class="soft">${pluralize(queues.messages, "message")} in ${pluralize(queues.matching, "queue")}</span>
+      <span class="soft" hidden=${!queues.at}>${pluralize(queues.messages, "message")} in ${pluralize(queues.matching, "queue")}</span>
       <span class="right"><button onClick=${() => send("")}>Send a message…</button></span>
     </div>
     ${countLeaderless() > 0 && html`<p class="warn">The queues of partitions without an owner are missing from this list. Their messages remain on disk.</p>`}
     ${Object.entries(queues.missing ?? {}).map(([node, reason]) => html`<p class="warn">Cannot list the queues of ${node}: ${describePeerError(reason)}</p>`)}
-    <${Table} label="queues" rows=${queues.queues} keyOf=${(queue) => queue.queue} total=${queues.matching} empty="No queues yet. Sending a message creates one."
+    <${Table} label="queues" rows=${queues.queues} keyOf=${(queue) => queue.queue} total=${queues.matching} isLoaded=${queues.at > 0} empty="No queues yet. Sending a message creates one."
       search=${(search) => { listQuery = { ...listQuery, search }; queuesLoader.now(); }} columns=${[
         sortableColumn("name", "Queue", { name: true, cell: ({ queue }) => html`<a href="#${encodeURIComponent(queue)}">${queue}</a>${queue.endsWith(".dead") && html` <span class="tag warn">dead letters</span>`}` }),
         sortableColumn("depth", "Messages", { number: true, cell: (queue) => formatNumber(depth(queue)) }),

@@ -13,7 +13,7 @@ const parseOptional = (text) => (text.trim() ? parseUserValue(text) : null);
 export class Topics {
   #live;
   #onPublish;
-  #listing = { topics: [], complete: true };
+  #listing = null; // The latest response of GET /topics.
 
   constructor(live, onPublish) {
     this.#live = live;
@@ -96,7 +96,7 @@ export class Topics {
 
   /** Return the section that lists the topics. */
   render() {
-    const { topics, complete } = this.#listing;
+    const { topics, complete } = this.#listing ?? { topics: [], complete: true };
     const textOf = ({ topic, subscriptions }) => [topic, ...subscriptions.map(({ queue }) => queue)].join("\n");
     return html`
       <section aria-labelledby="topics">
@@ -104,7 +104,7 @@ export class Topics {
           <span class="right"><button onClick=${() => this.#subscribe()}>Subscribe a queue…</button></span>
         </div>
         ${!complete && html`<p class="warn">Some topics may be missing, because their owner is unavailable.</p>`}
-        <${Table} label="topics" rows=${topics} keyOf=${({ topic }) => topic} textOf=${textOf} empty="No topics yet. Subscribing a queue creates one." columns=${[
+        <${Table} label="topics" rows=${topics} isLoaded=${this.#listing !== null} keyOf=${({ topic }) => topic} textOf=${textOf} empty="No topics yet. Subscribing a queue creates one." columns=${[
           { title: "Topic", name: true, cell: ({ topic }) => topic },
           { title: "Subscribed queues", name: true, cell: ({ topic, subscriptions }) => (subscriptions.length
             ? html`<ul class="subscriptions">${subscriptions.map((subscription) => this.#renderSubscription(topic, subscription))}</ul>`

@@ -9,6 +9,7 @@ const SEARCH_DEBOUNCE_MS = 200;
 export class Keys {
   #live;
   #names = [];
+  #isLoaded = false;
   #changed = new Map(); // Maps a key to the time of its last observed change.
   #hasMore = false;
   #prefix = "";
@@ -37,6 +38,7 @@ export class Keys {
       after = page.next;
     }
     this.#names = names;
+    this.#isLoaded = true;
     this.#hasMore = after !== null;
     if (this.#opened && !names.includes(this.#opened.key)) this.#opened = null;
     if (this.#opened) this.#loadHistory(this.#opened); // The token's permissions may have changed.
@@ -109,7 +111,7 @@ export class Keys {
           </div>
         </div>
         ${this.#names.length === 0
-          ? html`<p class="empty">${this.#prefix ? `No key that this token may list starts with “${this.#prefix}”.` : `There are no keys that this token may list (${roles.join(", ") || "no role"}).`}</p>`
+          ? html`<p class="empty">${!this.#isLoaded ? "Loading…" : this.#prefix ? `No key that this token may list starts with “${this.#prefix}”.` : `There are no keys that this token may list (${roles.join(", ") || "no role"}).`}</p>`
           : html`<table aria-labelledby="keys">
               <thead><tr><th scope="col">Key</th><th scope="col" class="number">Last change seen</th></tr></thead>
               <tbody>${this.#names.map((key) => this.#row(key))}</tbody>

@@ -105,7 +105,7 @@ function recordEvent(kind, data, at = Date.now()) {
 const RecentEvents = () => html`
   <section aria-labelledby="events">
     <div class="head"><h2 id="events">Recent events</h2></div>
-    ${recentEvents.length === 0 && html`<p class="empty">No events since this node started.</p>`}
+    ${recentEvents.length === 0 && html`<p class="empty">${live.state === "live" ? "No events since this node started." : "Loading…"}</p>`}
     <ol class="events">${recentEvents.map(({ text, at, times, bad }) => html`
       <li key=${at + text}><time class="soft">${formatTimestamp(at)}</time> <span class=${bad ? "bad" : ""}>${text}${times > 1 && ` (${times} times)`}</span></li>`)}
     </ol>
@@ -228,10 +228,10 @@ const Locks = () => html`
   <section aria-labelledby="locks">
     <div class="head">
       <h2 id="locks">Locks</h2>
-      <span class="soft">${formatNumber(locks.matching)} ${searchText ? "found" : "in use"}, ${formatNumber(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
+      <span class="soft" hidden=${!locks.at}>${formatNumber(locks.matching)} ${searchText ? "found" : "in use"}, ${formatNumber(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
       <span class="right"><span class="soft">${formatNumber(grants.at(-1) ?? 0)} grants/s</span><${Spark} values=${grants} label="Grants per second" /></span>
     </div>
-    <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} empty="No locks are in use."
+    <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} isLoaded=${locks.at > 0} empty="No locks are in use."
       search=${(text) => { searchText = text; locksLoader.now(); }}
       opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} lock=${expandedLock} />`} columns=${[
         { title: "Lock", name: true, cell: ({ lock_name: name, ...lock }) => html`
