@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import msgspec
 from dotenv.parser import Binding, parse_stream
 
+from secure_store.cli.foreign_formats import describe_foreign_format
 from secure_store.vendor.nodekit.formats import encoding
 
 _PLAIN_NAME = re.compile(r"[\w./:@+-]+")
@@ -33,6 +34,7 @@ _DAMAGED_WINDOWS_PATH = re.compile(r"[A-Za-z]:(?:\\.*)?[\a\b\f\n\r\t\v]")
 # Word processors replace straight quotes, and Node's dotenv also accepts backticks. python-dotenv
 # would make them part of the value.
 _FOREIGN_QUOTES = "\u201c\u201d\u201e\u2018\u2019`"
+_CIPHERTEXT_PREFIXES = ("ENC[AES256_GCM,", "encrypted:")  # Of sops and dotenvx.
 _decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -68,6 +70,8 @@ def parse(data: bytes) -> list[FileEntry]:
             )
     if not entries:
         raise FileError("the file contains no secrets")
+    if problem := describe_foreign_format({e.name: bytes(e.value) for e in entries.values()}):
+        raise FileError(problem)
     return list(entries.values())
 
 
@@ -131,7 +135,14 @@ def _to_entry(binding: Binding) -> FileEntry:
     if len(value) > 1 and opening_quote in _FOREIGN_QUOTES and value[-1] in _FOREIGN_QUOTES:
         raise FileError(f"line {line}: the value of {name} needs straight quotes (\" or ')")
     warning = ""
-    if opening_quote != "'" and _REFERENCE.search(value):
+    if value.startswith(_CIPHERTEXT_PREFIXES):
+        warning = f"line {line}: {name} is stored as written, although it seems to be encrypted"
+    elif opening_quote not in ("'", '"') and (reading := _describe_ambiguity(source, name, value)):
+        warning = (
+            f"line {line}: {name} is stored {reading}: put the value in quotes, or import JSON, "
+            "such as the output of `sops -d --output-type json`"
+        )
+    elif opening_quote != "'" and _REFERENCE.search(value):
         warning = (
             f"line {line}: {name} is stored as written, without expanding variables or commands"
         )
@@ -141,6 +152,22 @@ def _to_entry(binding: Binding) -> FileEntry:
             "Windows path, put it in single quotes"
         )
     return FileEntry(name, msgspec.Raw(msgspec.json.encode(value)), line, warning)
+
+
+def _describe_ambiguity(source: str, name: str, value: str) -> str:
+    r"""Return how an unquoted value was read if other tools read it differently, or else "".
+
+    For sops, Docker and `env`, the value is the whole rest of the line. sops also writes a line
+    break as `\n`.
+    """
+    if not source.startswith(f"{name}="):  # Those tools write neither `export` nor spaces.
+        return ""
+    rest = source.partition("=")[2].removesuffix("\n")
+    if rest.strip() != value:
+        return "without the text from # on, which counts as a comment"
+    if r"\n" in value:
+        return r"with \n as two characters, not as a line break"
+    return "" if rest == value else "without its surrounding spaces"
 
 
 def _parse_json(text: str) -> Iterator[FileEntry]:

@@ -142,3 +142,31 @@ def test_file_without_secrets_is_rejected(data: bytes) -> None:
 @given(st.sampled_from(["A", "a b", "#x", "export", "[x]"]), st.text("an'\"\\\r\n $#`\ufeff\u201c"))
 def test_exported_line_is_read_back_unchanged(name: str, value: str) -> None:
     assert parse_values(format_dotenv_line(name, value).encode()) == {name: value}
+
+
+@pytest.mark.parametrize("value", [r"BEGIN\nhunter2\n", "hunter2 #2", " hunter2", "hunter2 "])
+def test_unquoted_value_that_sops_reads_differently_is_reported(value: str) -> None:
+    entries = parse(f"A={value}\r\nB='{value}' # Note\r\nC=a#b c\r\nD = 1\r\nE=\r\n".encode())
+    assert [bool(entry.warning) for entry in entries] == [True, False, False, False, False]
+    assert "hunter2" not in entries[0].warning
+
+
+@pytest.mark.parametrize(
+    ("data", "tool"),
+    [
+        (b"A=ENC[AES256_GCM,data:x]\nsops_mac=ENC[AES256_GCM,data:y]\n", "sops"),
+        (b'{"A": "ENC[AES256_GCM,data:x]", "sops": {"mac": "ENC[AES256_GCM,data:y]"}}', "sops"),
+        (b'{"request_id": "1", "lease_id": "", "lease_duration": 0, "data": {}}', "Vault"),
+        (b'{"data": {"A": "1"}, "metadata": {"deletion_time": "", "version": 1}}', "Vault"),
+        (b'{"apiVersion": "v1", "kind": "Secret", "metadata": {}, "data": {}}', "Kubernetes"),
+        (b'{"ARN": "arn:aws:secretsmanager:x", "SecretString": "{}"}', "AWS"),
+    ],
+)
+def test_envelope_of_another_tool_is_rejected(data: bytes, tool: str) -> None:
+    with pytest.raises(FileError, match=tool):
+        parse(data)
+
+
+def test_secrets_may_have_the_names_that_envelopes_use() -> None:
+    secrets = {"data": {"a": 1}, "metadata": {"b": 2}, "sops": "key", "request_id": "1"}
+    assert parse_values(json.dumps(secrets).encode()) == secrets
