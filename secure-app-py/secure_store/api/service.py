@@ -177,6 +177,9 @@ class Authorizer(Protocol):
     def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
         """Return whether the principal may perform `verb` on `key`, optionally also at the head."""
 
+    def allows_below(self, principal: Principal, verb: Verb, folder: str) -> bool:
+        """Return whether the principal may perform `verb` on any key below a folder."""
+
     def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
         """Return whether `roles` allow anything that the principal may not do."""
 

@@ -1,4 +1,4 @@
-"""Detection of privilege escalation: whether one set of roles allows more than another.
+"""Questions about all keys at once, such as whether one set of roles allows more than another.
 
 A token must not create a token with more permissions than it has itself. Comparing role names is
 not enough, because a different role may grant less, and a wide pattern may cover a narrow one. This
@@ -8,6 +8,9 @@ segment that neither mentions.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import reduce
 
 from secure_store.core.policy import VERBS, CompiledRules, TrieNode, Verb
 
@@ -50,9 +53,30 @@ def _exceeds_for_verb(verb: Verb, child: CompiledRules, parent: CompiledRules) -
     return False
 
 
-def _segments_to_try(child_state: _SearchState, parent_state: _SearchState) -> set[str]:
+def allow_any_key_below(policies: Iterable[CompiledRules], verb: Verb, folder: str) -> bool:
+    """Return whether all `policies` allow `verb` on some common key below a folder such as `a/b`.
+
+    To fail safe, this returns False if the search needs more than `MAX_STEPS` steps.
+    """
+    roots: list[_SearchState] = [(policy.root(verb),) for policy in policies]
+    stack = [tuple(reduce(_step, folder.split("/"), root) for root in roots)]
+    seen, steps = set(stack), 0
+    while stack and steps < MAX_STEPS:
+        states = stack.pop()
+        for segment in _segments_to_try(*states):
+            steps += 1
+            next_states = tuple(_step(state, segment) for state in states)
+            if all(map(_decision, next_states)):
+                return True
+            if all(next_states) and next_states not in seen:
+                seen.add(next_states)
+                stack.append(next_states)
+    return False
+
+
+def _segments_to_try(*states: _SearchState) -> set[str]:
     return {_UNMENTIONED_SEGMENT}.union(
-        *(node.literal for node in (*child_state, *parent_state) if not isinstance(node, bool))
+        *(node.literal for state in states for node in state if not isinstance(node, bool))
     )
 
 

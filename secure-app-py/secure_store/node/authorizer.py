@@ -7,7 +7,7 @@ from collections.abc import Callable
 from secure_store import explain
 from secure_store.core.pair import PairState
 from secure_store.core.policy import PolicySet, Verb
-from secure_store.core.privilege_check import exceeds_permissions
+from secure_store.core.privilege_check import allow_any_key_below, exceeds_permissions
 from secure_store.core.tokens import Principal, RoleSets
 from secure_store.node.static_roles import StaticRoles
 from secure_store.storage.view import StoreView
@@ -52,6 +52,11 @@ class Authorizer:
             role_sets = self.static_roles.role_sets(principal)
             return _grants(self._view.head_policies, role_sets, verb, key)
         return allowed
+
+    def allows_below(self, principal: Principal, verb: Verb, folder: str) -> bool:
+        """Return whether the principal may perform `verb` on any key below a folder."""
+        policies = map(self._view.policies.compiled, self.role_sets(principal))
+        return allow_any_key_below(policies, verb, folder)
 
     def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
         """Return whether `roles` allow anything that the principal may not do."""

@@ -7,7 +7,7 @@ import msgspec
 from secure_store.api import access
 from secure_store.api.request import RequestContext, Response
 from secure_store.core.internal_keys import APPROLES_PREFIX
-from secure_store.vault.dialect import NO_CONTENT, envelope, read_body
+from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields, read_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 _DISPLAY_NAMES = {"kubernetes": "Kubernetes", "jwt": "JWT", "oidc": "OIDC"}
@@ -22,9 +22,7 @@ AUTH_METHODS = {
         "accessor": f"auth_{method}_secure_store",
         "config": _CONFIG,
         "options": None,
-        "local": False,
-        "seal_wrap": False,
-        "external_entropy_access": False,
+        **plugin_fields(f"auth/{method}"),
     }
     for method, description in (("approle", ""), ("token", "tokens of this store"))
 }

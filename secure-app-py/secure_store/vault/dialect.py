@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import uuid
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cache
@@ -193,3 +194,22 @@ def format_duration(ms: int) -> str:
     if hours or minutes:
         text = f"{minutes}m{text}"
     return f"{hours}h{text}" if hours else text
+
+
+def stable_uuid(name: str) -> str:
+    """Return a UUID that is the same on both nodes, and from which `name` cannot be read."""
+    return str(uuid.uuid5(uuid.NAMESPACE_URL, f"secure-store:{name}"))
+
+
+def plugin_fields(path: str) -> dict[str, object]:
+    """Return the fields that typed clients require of every mount and authentication method."""
+    return {
+        "uuid": stable_uuid(path),
+        "local": False,
+        "seal_wrap": False,
+        "external_entropy_access": False,
+        "deprecation_status": "supported",
+        "plugin_version": "",
+        "running_plugin_version": "",
+        "running_sha256": "",
+    }

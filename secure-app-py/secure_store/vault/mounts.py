@@ -24,9 +24,9 @@ from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.internal_keys import MOUNTS_KEY
 from secure_store.core.plan import OperationFailedError, SetOp
-from secure_store.core.policy import has_irregular_segment
+from secure_store.core.policy import Verb, has_irregular_segment
 from secure_store.vault.auth_methods import AUTH_METHODS
-from secure_store.vault.dialect import NO_CONTENT, envelope
+from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 ROOT_MOUNT = "secret"
@@ -36,6 +36,7 @@ MAX_DESCRIPTION_CHARACTERS = 1024
 RESERVED = ("sys", "auth", "identity", "cubbyhole")
 # The endpoints that are followed by the path of a secret. The only other one is `config`.
 SECRET_ENDPOINTS = ("data", "metadata", "delete", "undelete", "destroy", "subkeys")
+_SECRET_VERBS: tuple[Verb, ...] = ("read", "list", "write", "delete", "destroy")
 _encode = msgspec.json.Encoder().encode
 
 
@@ -102,20 +103,18 @@ def _describe(mount: str, enabled: Mapping[str, str]) -> dict[str, object]:
         "accessor": "kv_secure_store",
         "options": {"version": "2"},
         "config": {"default_lease_ttl": 0, "max_lease_ttl": 0, "force_no_cache": False},
-        "local": False,
-        "seal_wrap": False,
-        "external_entropy_access": False,
+        **plugin_fields(mount),
     }
 
 
 async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object]]:
-    """Describe the root mount and the enabled mounts in which the caller may read or list keys."""
+    """Describe the root mount and the enabled mounts in which the caller may use some key."""
     _, enabled = await _read_enabled(request)
+    allows_below = request.service.authorizer.allows_below
     visible = [
         mount
         for mount in enabled
-        if request.service.authorizer.allows(request.principal, "read", f"{mount}/*")
-        or request.service.authorizer.allows(request.principal, "list", f"{mount}/*")
+        if any(allows_below(request.principal, verb, mount) for verb in _SECRET_VERBS)
     ]
     return {f"{mount}/": _describe(mount, enabled) for mount in (ROOT_MOUNT, *visible)}
 

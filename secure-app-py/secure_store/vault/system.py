@@ -9,7 +9,7 @@ import msgspec
 
 from secure_store.api import access
 from secure_store.api.request import RequestContext, Response
-from secure_store.vault.dialect import JSON, find_token
+from secure_store.vault.dialect import JSON, find_token, stable_uuid
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 # Clients detect features by this version, so it names the Vault API that the store implements.
@@ -47,8 +47,14 @@ def health(request: RequestContext) -> Response:
         "replication_dr_mode": "disabled",
         "server_time_utc": now_s,
         "version": VERSION,
+        **_cluster_fields(request),
     }
     return Response(_encode(state), code, content_type=JSON)
+
+
+def _cluster_fields(request: RequestContext) -> dict[str, str]:
+    cluster_id = str(request.service.health.replication()["cluster_id"])
+    return {"cluster_name": "secure-store", "cluster_id": cluster_id and stable_uuid(cluster_id)}
 
 
 def initialized(request: RequestContext) -> Response:
@@ -62,7 +68,7 @@ def seal_status(request: RequestContext) -> Response:
     state = {"type": "none", "initialized": True, "sealed": is_sealed, "t": 1, "n": 1,
              "progress": 0, "nonce": "", "version": VERSION, "build_date": "", "migration": False,
              "recovery_seal": False, "storage_type": "replicated"}  # fmt: skip
-    return Response(_encode(state), content_type=JSON)
+    return Response(_encode(state | _cluster_fields(request)), content_type=JSON)
 
 
 async def leader(request: RequestContext) -> Response:

@@ -263,3 +263,16 @@ def test_settings_that_endanger_values_need_the_delete_permission(pair, method) 
     for change in (settings, {"max_versions": 6}, {"custom_metadata": {"owner": "ci"}}):
         assert send(pair, method, path, change, headers=writer).status_code == 204
     assert send(pair, method, path, {"max_versions": 1}).status_code == 204
+
+
+def test_mount_is_listed_for_a_token_that_may_read_a_part_of_it(pair: Cluster) -> None:
+    for mount in ("listed", "hidden"):
+        client(pair).sys.enable_secrets_engine("kv-v2", path=mount)
+    rules = [{"pattern": "listed/app/*", "verbs": ["read"]}]
+    send(pair, "PUT", "/policies/part", {"rules": rules}).raise_for_status()
+    token = send(pair, "POST", "/tokens", {"roles": ["part"]}).json()["token"]
+    mounts = client(pair, token=token).read("sys/internal/ui/mounts")["data"]["secret"]
+    assert mounts.keys() == {"secret/", "listed/"}
+    assert mounts["listed/"].keys() >= {"uuid", "plugin_version", "running_sha256"}
+    cluster_id = send(pair, "GET", "/v1/sys/health").json()["cluster_id"]
+    assert cluster_id == client(pair, 1).sys.read_seal_status()["cluster_id"] != ""

@@ -23,7 +23,7 @@ from secure_store.core.policy import (
     is_allowed,
     matches,
 )
-from secure_store.core.privilege_check import exceeds_permissions
+from secure_store.core.privilege_check import allow_any_key_below, exceeds_permissions
 
 
 @pytest.mark.parametrize(
@@ -202,3 +202,21 @@ def test_deciding_rule_matches_decision(rules: list[Rule], key: str) -> None:
     assert is_allowed(rules, "read", key) is (rule is not None and rule.effect is Effect.ALLOW)
     assert CompiledRules(rules).allows("read", key) is is_allowed(rules, "read", key)
     assert rule is None or matches(rule.pattern, key)
+
+
+SHORT_PATTERNS = ["*", "+", "a", "a/*", "a/+", "a/b", "a/b/*", "+/b/a", "a/+/b", "b/*", "+/+/*"]
+READ_RULES = st.builds(
+    Rule, st.sampled_from(SHORT_PATTERNS), st.just(("read",)), st.sampled_from(Effect)
+)
+
+
+@given(
+    st.lists(st.lists(READ_RULES, max_size=4), min_size=1, max_size=3),
+    st.sampled_from(["a", "a/b"]),
+)
+def test_search_below_a_folder_equals_trying_every_key(policies, folder) -> None:
+    keys = [
+        "/".join((folder, *rest)) for n in (1, 2, 3) for rest in itertools.product("abz", repeat=n)
+    ]
+    expected = any(all(is_allowed(rules, "read", key) for rules in policies) for key in keys)
+    assert allow_any_key_below(map(CompiledRules, policies), "read", folder) is expected
