@@ -34,6 +34,7 @@ class Machine(HostClocks):
     def __init__(self, world: World, error_ms: int) -> None:
         self.world, self.error_ms = world, error_ms
         self.booted_ms, self.boot_count = world.true_ms - 50_000, 1
+        self.tick_ms, self.phase_ms = 1.0, 0  # Of the monotonic clock.
         self.stored: ClockRecord | None = None
         self.start()
 
@@ -41,7 +42,8 @@ class Machine(HostClocks):
         return self.world.true_ms + self.error_ms
 
     def monotonic_ms(self) -> float:
-        return self.world.true_ms - self.booted_ms
+        uptime_ms = self.world.true_ms - self.booted_ms
+        return uptime_ms - (uptime_ms + self.phase_ms) % self.tick_ms
 
     def boot_id(self) -> str:
         return str(self.boot_count)
@@ -197,9 +199,7 @@ def test_node_with_an_empty_directory_does_not_cancel_a_step() -> None:
 def test_coarse_clocks_do_not_speed_up_time(coarse_count: int) -> None:
     world, rng = World(0, 0, 0), random.Random(0)
     for machine, phase_ms in zip(world.machines[:coarse_count], (0, 5, 11), strict=False):
-        machine.monotonic_ms = lambda read=machine.monotonic_ms, phase_ms=phase_ms: (
-            read() - (read() + phase_ms) % 15.625
-        )
+        machine.tick_ms, machine.phase_ms = 15.625, phase_ms
     for _ in range(3600):
         world.true_ms += rng.randrange(16)
         world.run(1000)

@@ -58,5 +58,6 @@ def list_classes(package: str) -> list[type]:
         for name, module in list(sys.modules.items())
         if name.startswith(f"{package}.")
         for value in vars(module).values()
-        if isinstance(value, type) and value.__module__ == name
+        # `isinstance` would evaluate a lazy object, such as Django's settings.
+        if issubclass(type(value), type) and value.__module__ == name
     ]
