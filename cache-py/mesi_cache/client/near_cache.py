@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import time
 import weakref
 from collections import Counter
@@ -30,6 +31,12 @@ RELEASE_TIMEOUT_S = 0.5  # For the homes' confirmation. Without it, the leases e
 MIN_RETRY_MS = 100
 MAX_RETRY_MS = 10_000
 FAILURES_BEFORE_WARNING = 7  # A failover or a restart causes fewer.
+# The pause after a stall grows quickly enough that one process cannot use up the delay budget that
+# it shares with its neighbors. See `core/near/delay_budget.py`.
+FIRST_STALL_PAUSE_MS = 2_000
+STALL_PAUSE_FACTOR = 4
+MAX_STALL_PAUSE_MS = 120_000
+STALL_MEMORY_MS = 60_000  # A stall this long after the end of a pause counts as the first one.
 
 
 class NearCache:
@@ -50,6 +57,8 @@ class NearCache:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failures = Counter[str]()  # Consecutive failures to start a session.
         self._retry_at_ms: dict[str, float] = {}
+        self._stall_pause_ms = 0  # The length of the latest pause after a stall.
+        self._paused_until_ms = -math.inf
 
     def reset_after_fork(self) -> None:
         """Forget the parent's copies, whose revocations a forked child would not receive."""
@@ -78,7 +87,7 @@ class NearCache:
         home = self._router.home(key)
         if (
             home
-            and now_ms() >= self._retry_at_ms.get(home, 0.0)
+            and now_ms() >= max(self._retry_at_ms.get(home, 0.0), self._paused_until_ms)
             and self._borrower.should_borrow(key, found.version, len(found.value))
             and can_run_background_thread()
         ):
@@ -118,11 +127,13 @@ class NearCache:
     # --- On the background loop ---
 
     def _borrow(self, home: str, key: str) -> None:
-        if _exit_watch.is_exiting:
+        if _exit_watch.is_exiting or now_ms() < self._paused_until_ms:
             return
         if home not in self._streams:
             _exit_watch.start()
-            stream = self._streams[home] = NearStream(self._borrower, self._flush_all)
+            stream = self._streams[home] = NearStream(
+                self._borrower, self._flush_all, self._pause_after_stall
+            )
             task = self._tasks[home] = asyncio.create_task(self._run(home, stream))
             task.add_done_callback(lambda _: self._forget(home))
         self._streams[home].borrow(key)
@@ -148,6 +159,25 @@ class NearCache:
             del self._failures[home]
         pause_ms = MIN_RETRY_MS << min(self._failures[home], FAILURES_BEFORE_WARNING)
         self._retry_at_ms[home] = now_ms() + min(pause_ms, MAX_RETRY_MS)
+
+    def _pause_after_stall(self) -> None:
+        """Keep no copies for a while, because each further stall would delay writes again."""
+        at_ms = now_ms()
+        if at_ms < self._paused_until_ms:  # Another session has reported the same stall.
+            return
+        is_repeated = at_ms < self._paused_until_ms + STALL_MEMORY_MS
+        pause_ms = (
+            self._stall_pause_ms * STALL_PAUSE_FACTOR if is_repeated else FIRST_STALL_PAUSE_MS
+        )
+        self._stall_pause_ms = min(pause_ms, MAX_STALL_PAUSE_MS)
+        self._paused_until_ms = at_ms + self._stall_pause_ms
+        log.log(
+            logging.WARNING if is_repeated else logging.INFO,
+            "process %d has stalled, which delays writes, so its near cache is off for %d s",
+            os.getpid(),
+            self._stall_pause_ms // 1000,
+        )
+        self._end_sessions(lambda: None)
 
     def _forget(self, home: str) -> None:
         del self._streams[home], self._tasks[home]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -16,6 +17,7 @@ from mesi_cache.core.near.messages import (
     PATH,
     PROTOCOL,
     Borrow,
+    Revoke,
     ToBorrower,
 )
 from mesi_cache.vendor.nodekit.client.asyncio_transport import open_connection
@@ -28,6 +30,7 @@ SILENCE_TIMEOUT_MS = 2 * MAX_LEASE_MS
 IDLE_TIMEOUT_MS = 300_000  # An unused client stops sending keepalives and delaying writes.
 KEEPALIVES_PER_LEASE = 4
 MIN_KEEPALIVE_INTERVAL_MS = 20
+STALL_MS = 200  # A keepalive that is this late shows that the process was not running.
 MAX_EARLY_KEYS = 1_000
 MAX_NODE_FRAME_BYTES = 64 << 20
 
@@ -47,11 +50,17 @@ class NearStream:
     Args:
         borrower: The client's copies.
         flush_all: Calls `flush` on all streams, because a new copy can evict one of another home.
+        on_stalled: Called if a stall of this process has delayed a write or ended the session.
     """
 
-    def __init__(self, borrower: Borrower, flush_all: Callable[[], None]) -> None:
+    def __init__(
+        self, borrower: Borrower, flush_all: Callable[[], None], on_stalled: Callable[[], None]
+    ) -> None:
         self._borrower = borrower
         self._flush_all = flush_all
+        self._on_stalled = on_stalled
+        self._keepalive_due_ms = math.inf
+        self._was_keepalive_late = False
         self._session = HomeSession()
         self._frames: OutgoingStream | None = None  # None until the home has accepted the session.
         self._early_keys: dict[str, None] = {}  # The keys to borrow at that time.
@@ -102,6 +111,7 @@ class NearStream:
                 self._on_frame(frames.first_frame.result())
                 frames.listen(self._on_frame)
                 await self._renew_until_closed(frames)
+                self._report_stall()
         finally:
             self.end()
             frames.abort()
@@ -111,8 +121,12 @@ class NearStream:
         while not frames.closed.done() and now_ms() < session.confirmed_ms + SILENCE_TIMEOUT_MS:
             interval_ms = (session.until_ms - session.confirmed_ms) / KEEPALIVES_PER_LEASE
             interval_ms = max(interval_ms, MIN_KEEPALIVE_INTERVAL_MS)
+            self._keepalive_due_ms = now_ms() + interval_ms
             await asyncio.wait((frames.closed,), timeout=interval_ms / 1000)
+            if frames.closed.done():
+                break
             at_ms = now_ms()
+            self._was_keepalive_late = at_ms > self._keepalive_due_ms + STALL_MS
             if session.hits:
                 used_ms = at_ms
             if at_ms >= used_ms + IDLE_TIMEOUT_MS:
@@ -124,7 +138,14 @@ class NearStream:
     def _on_frame(self, payload: bytes) -> None:
         for message in _decode(payload):
             self._borrower.receive(self._session, message)
+            if isinstance(message, Revoke):
+                self._report_stall()
         self._flush_all()
+
+    def _report_stall(self) -> None:
+        # After a stall, the loop may handle the overdue keepalive before or after waiting input.
+        if self._was_keepalive_late or now_ms() > self._keepalive_due_ms + STALL_MS:
+            self._on_stalled()
 
 
 async def _connect(home: str, nodes: Sequence[Node]) -> OutgoingStream:

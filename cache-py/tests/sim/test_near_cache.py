@@ -288,3 +288,25 @@ def test_memoized_results_are_served_from_copies(tmp_path):
             assert await local() == expected
 
     simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("stall_s", [0.6, 1.2])
+def test_worker_that_keeps_stalling_backs_off_and_spares_its_neighbors(tmp_path, caplog, stall_s):
+    async def script(cluster):
+        writer, keys = await start(cluster, size=1), KEYS[:1]
+        worker, delayed_count = await Worker(cluster).warm(keys), 0
+        for number in range(25):
+            worker.process.pause()
+            write = asyncio.ensure_future(duration_s(writer.set(keys[0], number)))
+            await asyncio.sleep(stall_s)
+            worker.process.resume()
+            delayed_count += await write > 0.1
+            for _ in range(8):
+                assert (await worker.read(keys))[0] == {keys[0]: number}
+                await asyncio.sleep(0.04)
+        assert delayed_count == 3
+        await asyncio.sleep(30)
+        await worker.warm(keys)
+
+    simulate(tmp_path, script)
+    assert "not lending" not in caplog.text
