@@ -114,6 +114,16 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
         except KeyError:
             raise ValueError(f"Key '{key}' not found") from None
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int | None:
+        """Move a value to another version, and return that. Raise ValueError if it is absent."""
+        new_version: int = (self.version if version is None else version) + delta
+        full_key, new_key = (self.make_and_validate_key(key, n) for n in (version, new_version))
+        try:
+            is_moved = self._web_cache.rename(full_key, new_key, self.default_timeout)
+        except KeyError:
+            raise ValueError(f"Key '{key}' not found") from None
+        return new_version if is_moved else None
+
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete `key`, and return whether it existed."""
         return self._web_cache.delete(self.make_and_validate_key(key, version))
@@ -148,7 +158,7 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
                 "cannot delete keys by their prefix, because KEY_FUNCTION does not return a fixed "
                 "text followed by the whole key: change it, or use delete_many() or clear()"
             )
-        return self._web_cache.clear(full_prefix)
+        return self._web_cache.clear(full_prefix) or 0
 
     def delete_pattern(
         self,
@@ -224,6 +234,12 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
         """Like `delete_many`, for coroutines."""
         await sync_to_async(self.delete_many)(keys, version)
 
+    async def aincr_version(
+        self, key: Any, delta: int = 1, version: int | None = None
+    ) -> int | None:
+        """Like `incr_version`, for coroutines."""
+        return await sync_to_async(self.incr_version)(key, delta, version)
+
     async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Like `incr`, for coroutines."""
         return await sync_to_async(self.incr)(key, delta, version)
@@ -233,7 +249,8 @@ class ClientCache(_Backend):
     """A backend that sends requests to a running cluster.
 
     `LOCATION` lists the nodes. `OPTIONS` takes the arguments of `mesi_cache.CacheClient`, and also
-    `namespace` and `ignore_write_errors`. With `capacity`, a hit needs no request.
+    `namespace`, `ignore_exceptions` and `ignore_write_errors`. With `capacity`, a hit needs no
+    request.
     """
 
     _is_embedded = False
@@ -243,7 +260,7 @@ class EmbeddedCache(_Backend):
     """A backend that runs a node in each process, so that a hit needs no network request.
 
     `LOCATION` lists one address for each process that may run. `OPTIONS` takes the arguments of
-    `mesi_cache.CacheNode`, and also `namespace` and `ignore_write_errors`.
+    `mesi_cache.CacheNode`, and also `namespace`, `ignore_exceptions` and `ignore_write_errors`.
     """
 
     _is_embedded = True

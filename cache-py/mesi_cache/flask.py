@@ -41,7 +41,7 @@ class _Backend(BaseCache):
         """Create the backend from the application's configuration. Flask-Caching calls this."""
         options = dict(kwargs)
         default_timeout = options.pop("default_timeout", 300)
-        options.pop("ignore_delete_many_errors", None)  # A failed delete always raises.
+        options.pop("ignore_delete_many_errors", None)  # See `ignore_exceptions`.
         web_cache = WebCache(
             config.get("CACHE_MESI_LOCATION"),
             options,
@@ -94,22 +94,21 @@ class _Backend(BaseCache):
         return self._web_cache.delete(key)
 
     def delete_many(self, *keys: str) -> list[Any]:
-        """Delete several keys, and return the keys that are now absent, which is all of them."""
-        self._web_cache.delete_many(keys)
-        return list(keys)
+        """Delete several keys, and return the keys that are now known to be absent."""
+        absent_keys = frozenset(self._web_cache.delete_many(keys))
+        return [key for key in keys if key in absent_keys]
 
     def clear(self) -> bool:
         """Delete all keys that have this backend's `CACHE_KEY_PREFIX`."""
-        self._web_cache.clear()
-        return True
+        return self._web_cache.clear() is not None
 
 
 class ClientCache(_Backend):
     """A backend that sends requests to a running cluster.
 
     `CACHE_MESI_LOCATION` lists the nodes. `CACHE_OPTIONS` takes the arguments of
-    `mesi_cache.CacheClient`, and also `ignore_write_errors`. With `capacity`, a hit needs no
-    request.
+    `mesi_cache.CacheClient`, and also `ignore_exceptions` and `ignore_write_errors`. With
+    `capacity`, a hit needs no request.
     """
 
     _is_embedded = False
@@ -119,7 +118,7 @@ class EmbeddedCache(_Backend):
     """A backend that runs a node in each process, so that a hit needs no network request.
 
     `CACHE_MESI_LOCATION` lists one address for each process that may run. `CACHE_OPTIONS` takes the
-    arguments of `mesi_cache.CacheNode`, and also `ignore_write_errors`.
+    arguments of `mesi_cache.CacheNode`, and also `ignore_exceptions` and `ignore_write_errors`.
     """
 
     _is_embedded = True

@@ -10,13 +10,12 @@ import logging
 import random
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-from mesi_cache.blocking import CacheClient, CacheNode
-from mesi_cache.blocking.base import BlockingCache
+from mesi_cache.blocking.shared_caches import get_client, get_node
 from mesi_cache.client.http_client import DEFAULT_TIMEOUT_S
 from mesi_cache.core.step import Unavailable
 from mesi_cache.errors import (
@@ -47,18 +46,6 @@ MAX_UNREADABLE_KEYS = 1_000
 _ABSENT = object()
 # The frameworks allow NUL and lone surrogates in keys. U+FFFF starts their escape sequences.
 _ESCAPED_CHARACTERS = re.compile("[\x00\ud800-\udfff\uffff]")
-
-
-class _SharedCache(NamedTuple):
-    """A node or client, and the settings from which it was created."""
-
-    arguments: dict[str, Any]
-    cache: BlockingCache
-
-
-# Django creates a backend for each thread, but a process needs only one node or connection pool.
-_nodes: dict[frozenset[str], _SharedCache] = {}  # By addresses.
-_clients: dict[tuple[str, ...], list[_SharedCache]] = {}
 
 
 class WebCache:
@@ -93,7 +80,10 @@ class WebCache:
             if check_prefix(namespace) and not namespace.endswith(":"):
                 namespace += ":"  # Clearing "shop" must not delete the keys of "shop2".
         self._namespace = check_prefix(namespace)
-        self._ignores_write_errors = arguments.pop("ignore_write_errors", False)
+        self._ignores_all = arguments.pop("ignore_exceptions", False)
+        if self._ignores_all not in (True, False):
+            raise TypeError(f"ignore_exceptions: expected True or False, got {self._ignores_all!r}")
+        self._ignores_writes = arguments.pop("ignore_write_errors", False) or self._ignores_all
         if isinstance(location, str):
             location = location.replace(",", " ").replace(";", " ").split()
         addresses = list(location or ())
@@ -101,9 +91,12 @@ class WebCache:
             {} if "serializer" in arguments else {"serializer": _create_serializer(*get_secrets())}
         )
         if is_embedded:
-            self.cache = _get_node(addresses, arguments, defaults)
+            shared = get_node(addresses, arguments, defaults)
         else:
-            self.cache = _get_client(addresses, defaults | arguments)
+            shared = get_client(
+                addresses, defaults | arguments, waits_for_restart=not self._ignores_all
+            )
+        self.cache, self._guard = shared.cache, shared.guard
         self._misses_on_outage = arguments.get("miss_on_outage", False)
         self._timeout_s = read_timeout(
             arguments.get("timeout"), arguments.get("timeout_s", DEFAULT_TIMEOUT_S)
@@ -120,6 +113,11 @@ class WebCache:
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent or cannot be decoded."""
         cache_key = self._to_cache_key(key)
+        if self._ignores_all:
+            return self._ignore_outage(cache_key, lambda: self._get(cache_key, default), default)
+        return self._get(cache_key, default)
+
+    def _get(self, cache_key: str, default: Any) -> Any:
         try:
             return self.cache.get(cache_key, default)
         except UnreadableValue:
@@ -143,14 +141,15 @@ class WebCache:
 
     def ttl(self, key: str) -> float | None:
         """Return the seconds until `key` expires, None if it does not, or 0 if `get` would miss."""
-        entry = self._read_entry(self._to_cache_key(key))
+        cache_key = self._to_cache_key(key)
+        entry = self._attempt(cache_key, lambda: self._read_entry(cache_key), None)
         return 0 if entry is None else entry.ttl
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of those `keys` that `get` would find."""
         by_cache_key = {self._to_cache_key(key): key for key in keys}
         try:
-            values = self.cache.get_many(by_cache_key)
+            values = self._attempt_many(by_cache_key, self.cache.get_many, dict[str, Any]())
         except UnreadableValue:
             found = {key: self.get(key, _ABSENT) for key in by_cache_key.values()}
             return {key: value for key, value in found.items() if value is not _ABSENT}
@@ -175,7 +174,7 @@ class WebCache:
                 return False
             return True
 
-        return self._attempt(write, False)
+        return self._attempt_write(cache_key, write)
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Write a value if the key is absent, and return whether it was written.
@@ -187,7 +186,7 @@ class WebCache:
             return not self.has(key)
         cache_key = self._to_cache_key(key)
         try:
-            return self._attempt(lambda: self._add(cache_key, value, ttl), False)
+            return self._attempt_write(cache_key, lambda: self._add(cache_key, value, ttl))
         except ValueTooLarge as error:
             log.warning("not caching %s: %s", label_key(cache_key), error)
             return False
@@ -211,38 +210,38 @@ class WebCache:
 
     def set_many(self, values: Mapping[str, Any], ttl: float | None) -> list[str]:
         """Write several values, and return the keys whose write may have failed."""
-        by_cache_key = {self._to_cache_key(key): value for key, value in values.items()}
+        by_cache_key = {self._to_cache_key(key): key for key in values}
 
-        def write() -> list[str]:
+        def write(cache_keys: Collection[str]) -> list[str]:
+            keys = [by_cache_key[cache_key] for cache_key in cache_keys]
             if _has_expired(ttl):
-                self.cache.delete_many(by_cache_key)
-                return []
+                self.cache.delete_many(cache_keys)
+                return keys
+            batch = {cache_key: values[by_cache_key[cache_key]] for cache_key in cache_keys}
             try:
-                self.cache.set_many(by_cache_key, ttl=_limit(ttl))
+                self.cache.set_many(batch, ttl=_limit(ttl))
             except ValueTooLarge:
-                return [key for key, value in values.items() if not self.set(key, value, ttl)]
-            return []
+                return [key for key in keys if self.set(key, values[key], ttl)]
+            return keys
 
-        return self._attempt(write, list(values))
+        written_keys = frozenset(
+            self._attempt_many(by_cache_key, write, list[str](), is_write=True)
+        )
+        return [key for key in values if key not in written_keys]
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Replace the expiry time of `key`, and return whether the key existed."""
         if _has_expired(ttl):
             return self.delete(key)
-        return self._attempt(lambda: self.cache.touch(self._to_cache_key(key), _limit(ttl)), False)
-
-    def _attempt(self, write: Callable[[], T], on_outage: T) -> T:
-        try:
-            return write()
-        except CacheUnavailable as error:
-            if not self._ignores_write_errors:
-                raise
-            log.warning("ignoring a failed write to the cache: %s", _describe_without_key(error))
-            return on_outage
+        cache_key = self._to_cache_key(key)
+        return self._attempt_write(cache_key, lambda: self.cache.touch(cache_key, _limit(ttl)))
 
     def increment(self, key: str, delta: Any, ttl: float | None) -> Any:
         """Atomically add to a number. An absent key counts as 0 and is created with `ttl`."""
         cache_key = self._to_cache_key(key)
+        return self._attempt(cache_key, lambda: self._increment(cache_key, delta, ttl), None)
+
+    def _increment(self, cache_key: str, delta: Any, ttl: float | None) -> Any:
         if type(delta) is int and abs(delta) <= MAX_INCREMENT:
             with suppress(NotAnInteger):
                 return self.cache.incr(cache_key, delta, ttl=_limit(ttl))
@@ -258,6 +257,9 @@ class WebCache:
     def increment_existing(self, key: str, delta: Any) -> Any:
         """Atomically add to a number and keep its expiry time. Raise KeyError if it is absent."""
         cache_key = self._to_cache_key(key)
+        return self._attempt(cache_key, lambda: self._increment_existing(cache_key, delta), None)
+
+    def _increment_existing(self, cache_key: str, delta: Any) -> Any:
         total = self.cache._incr_existing(cache_key, delta)
         return self._increment_with_cas(cache_key, delta) if total is None else total
 
@@ -293,14 +295,38 @@ class WebCache:
 
     def delete(self, key: str) -> bool:
         """Delete `key`, and return whether it existed."""
-        return self.cache.delete(self._to_cache_key(key))
+        cache_key = self._to_cache_key(key)
+        return self._attempt(cache_key, lambda: self.cache.delete(cache_key), False)
 
-    def delete_many(self, keys: Iterable[str]) -> int:
-        """Delete several keys, and return how many existed."""
-        return self.cache.delete_many([self._to_cache_key(key) for key in keys])
+    def delete_many(self, keys: Iterable[str]) -> list[str]:
+        """Delete several keys, and return those that are now known to be absent."""
+        by_cache_key = {self._to_cache_key(key): key for key in keys}
 
-    def clear(self, prefix: str = "") -> int:
-        """Delete the keys of this namespace that start with `prefix`, and return their number."""
+        def delete(cache_keys: Collection[str]) -> list[str]:
+            self.cache.delete_many(cache_keys)
+            return [by_cache_key[cache_key] for cache_key in cache_keys]
+
+        return self._attempt_many(by_cache_key, delete, [])
+
+    def rename(self, key: str, new_key: str, ttl: float | None) -> bool:
+        """Move a value. Return False in an ignored outage, and raise KeyError if it is absent."""
+        cache_key = self._to_cache_key(key)
+
+        def move() -> bool:
+            if (value := self._get(cache_key, _ABSENT)) is _ABSENT:
+                raise KeyError(key)
+            self.set(new_key, value, ttl)
+            self.cache.delete(cache_key)
+            return True
+
+        return self._attempt(cache_key, move, False)
+
+    def clear(self, prefix: str = "") -> int | None:
+        """Delete the keys of this namespace that start with `prefix`.
+
+        Returns:
+            The number of deleted keys, or None in an ignored outage.
+        """
         if not prefix and (not self._namespace or self._namespace[-1].isalnum()):
             # Appending a separator here would hide the stored values, and during a deployment the
             # old and the new workers would not see each other's writes.
@@ -309,39 +335,43 @@ class WebCache:
                 "end CACHE_KEY_PREFIX with a colon, or set the namespace option",
                 self._namespace,
             )
-        return self.cache.clear(self._to_cache_key(prefix))
+        return self._attempt(None, lambda: self.cache.clear(self._to_cache_key(prefix)), None)
 
+    # --- Outages ---
 
-def _get_node(
-    addresses: list[str], arguments: dict[str, Any], defaults: dict[str, Any]
-) -> BlockingCache:
-    """Return this process's node for `addresses`. A second node would take a worker's address.
+    def _attempt(self, cache_key: str | None, call: Callable[[], T], on_outage: T) -> T:
+        """Make a call that only `ignore_exceptions` covers."""
+        return self._ignore_outage(cache_key, call, on_outage) if self._ignores_all else call()
 
-    The node keeps its first `defaults`, because tests and application factories change the secret.
-    """
-    if not addresses:
-        raise ValueError("an embedded cache needs a location with one address for each process")
-    shared = _nodes.get(frozenset(addresses))
-    if shared is None:
-        node = CacheNode(addresses, **defaults, **arguments)
-        shared = _nodes.setdefault(frozenset(addresses), _SharedCache(arguments, node))
-    names = shared.arguments.keys() | arguments.keys()
-    if differing := sorted(n for n in names if shared.arguments.get(n) != arguments.get(n)):
-        raise ValueError(
-            f"embedded caches with the location {','.join(addresses)} share one node, but their "
-            f"options differ in {', '.join(differing)}: use the same options or other addresses"
-        )
-    return shared.cache
+    def _attempt_write(self, cache_key: str, write: Callable[[], bool]) -> bool:
+        """Make a call that `ignore_write_errors` covers too."""
+        return self._ignore_outage(cache_key, write, False) if self._ignores_writes else write()
 
+    def _attempt_many(
+        self,
+        cache_keys: Collection[str],
+        call: Callable[[Collection[str]], T],
+        on_outage: T,
+        *,
+        is_write: bool = False,
+    ) -> T:
+        """Make a call for several keys. In an ignored outage, omit those whose home is down."""
+        if not (self._ignores_writes if is_write else self._ignores_all):
+            return call(cache_keys)
+        keys = [key for key in cache_keys if not self._guard.is_down(key)] or list(cache_keys)
+        return self._ignore_outage(keys[0], lambda: call(keys), on_outage) if keys else on_outage
 
-def _get_client(addresses: list[str], arguments: dict[str, Any]) -> BlockingCache:
-    """Return this process's client for `addresses` and `arguments`."""
-    clients = _clients.setdefault(tuple(addresses), [])
-    if all(shared.arguments != arguments for shared in clients):
-        clients.append(_SharedCache(arguments, CacheClient(addresses or None, **arguments)))
-    # Threads that start together may each add a client. All of them use the first one, so the
-    # others never connect.
-    return next(shared.cache for shared in clients if shared.arguments == arguments)
+    def _ignore_outage(self, cache_key: str | None, call: Callable[[], T], on_outage: T) -> T:
+        if self._guard.is_down(cache_key):
+            if not self._ignores_all:  # `ignore_write_errors` promises a warning for each write.
+                log.warning("not writing %s: the cache is unavailable", label_key(cache_key or ""))
+            return on_outage
+        try:
+            return call()
+        except CacheUnavailable as error:
+            log.warning("continuing without the cache: %s", _describe_without_key(error))
+            self._guard.record_failure(error)
+            return on_outage
 
 
 def _create_serializer(

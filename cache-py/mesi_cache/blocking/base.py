@@ -39,6 +39,10 @@ class BlockingCache(ABC):
         """Return operations that block the calling thread instead of suspending."""
 
     @abstractmethod
+    def _home(self, key: str) -> str:
+        """Return the name of the key's home without waiting, or "" if it is not known."""
+
+    @abstractmethod
     def _result_source(self) -> ResultSource:
         """Return the means by which memoized functions reach the cache."""
 

@@ -95,5 +95,12 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     def _operations(self) -> CacheOperations:
         return self._socket_client
 
+    def _home(self, key: str) -> str:
+        return self._socket_client._cluster.router.home(check_key(key))
+
+    def _stop_waiting_for_restarts(self) -> None:
+        """Make calls fail immediately if every node refuses the connection."""
+        self._socket_client._cluster.waits_for_restart = False
+
     def _result_source(self) -> ResultSource:
         return self._source

@@ -21,6 +21,7 @@ from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.memoize.computations import consume_exception
 from mesi_cache.operations import CacheOperations
 from mesi_cache.storage.executor import ExitSafeExecutor
+from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client import forking
 from mesi_cache.vendor.nodekit.client.blocking import Blocking, run, signature_of, wrap_method
 
@@ -143,6 +144,10 @@ class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
     def _operations(self) -> CacheOperations:
         forking.check()
         return (self._client or self.inner()).for_threads
+
+    def _home(self, key: str) -> str:
+        node = client._member.node if (client := self._client) is not None else None
+        return "" if node is None else node.machine.placement.home(check_key(key))
 
     def _result_source(self) -> ResultSource:
         return self._source

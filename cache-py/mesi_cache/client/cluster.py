@@ -56,6 +56,9 @@ class Cluster:
 
     Methods that take `fail_after_s` use it for reads whose caller has an alternative to the cache.
     Such a read tries each node at most once, within that time.
+
+    Attributes:
+        waits_for_restart: Whether to keep trying while no node accepts a connection.
     """
 
     def __init__(
@@ -63,6 +66,7 @@ class Cluster:
     ) -> None:
         self.group = NodeGroup(settings, transport)
         self.router = HomeRouter(self.group, is_enabled=route_to_home)
+        self.waits_for_restart = True
         self._now = transport.now
         # Until a node has responded, the URLs may be wrong, and waiting would not help.
         self._limits = replace(limits_for(timeout_s), retry_unreachable=False)
@@ -175,7 +179,7 @@ class Cluster:
         return parse_response(request, response), response.url
 
     def _record_response(self, chosen_url: str | None, response: Response) -> None:
-        if not self._limits.retry_unreachable:
+        if not self._limits.retry_unreachable and self.waits_for_restart:
             self._limits = replace(self._limits, retry_unreachable=True)
         self.router.record_response(chosen_url, response)
 

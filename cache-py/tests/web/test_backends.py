@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
-from itertools import chain
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -18,29 +17,12 @@ import pytest
 
 from cache_support.embedded_nodes import free_ports
 from mesi_cache import web_cache
-from mesi_cache.blocking import CacheNode, CacheUnavailable, PickleSerializer
+from mesi_cache.blocking import CacheNode, CacheUnavailable, PickleSerializer, shared_caches
 from mesi_cache.errors import NotAnInteger
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
 
 CreateBackend = Callable[..., Any]
-
-
-@pytest.fixture
-def create_backend(monkeypatch: pytest.MonkeyPatch) -> Iterator[CreateBackend]:
-    """Yield a function that creates a backend as Django does for an alias."""
-    pytest.importorskip("django")
-    from mesi_cache import django as backends
-
-    def create(location: Any, name: str = "ClientCache", signer: str = "s", **options: Any) -> Any:
-        monkeypatch.setattr(backends, "_get_secrets", lambda: (signer, ()))
-        return getattr(backends, name)(location, {"OPTIONS": options})
-
-    monkeypatch.setattr(web_cache, "_nodes", {})
-    monkeypatch.setattr(web_cache, "_clients", {})
-    yield create
-    for shared in chain(web_cache._nodes.values(), *web_cache._clients.values()):
-        shared.cache.close()
 
 
 @pytest.fixture(scope="module")
@@ -280,7 +262,7 @@ def test_delete_pattern_accepts_only_a_prefix(create_backend: CreateBackend, url
 
 
 def test_threads_that_start_together_share_one_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    barrier, client_class = threading.Barrier(2), web_cache.CacheClient
+    barrier, client_class = threading.Barrier(2), shared_caches.CacheClient
 
     def create_client_together(*args, **kwargs):
         barrier.wait(60)
@@ -291,7 +273,7 @@ def test_threads_that_start_together_share_one_client(monkeypatch: pytest.Monkey
             "127.0.0.1:1", {}, "shop:", lambda: ("secret", []), is_embedded=False
         )
 
-    monkeypatch.setattr(web_cache, "CacheClient", create_client_together)
+    monkeypatch.setattr(shared_caches, "CacheClient", create_client_together)
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(create_backend, range(2))
     assert first.cache is second.cache
