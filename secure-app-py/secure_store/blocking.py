@@ -138,6 +138,7 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     policies = wrap_inline(client.SecureClient.policies)
     policy = wrap_inline(client.SecureClient.policy)
     put_policy = wrap_inline(client.SecureClient.put_policy)
+    delete_policy = wrap_inline(client.SecureClient.delete_policy)
     check_policy = wrap_inline(client.SecureClient.check_policy)
     ask = wrap_inline(client.SecureClient.ask)
     get_bytes = wrap_inline(client.SecureClient.get_bytes)

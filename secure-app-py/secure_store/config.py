@@ -135,7 +135,7 @@ class Config:
     policies_file: Path | None = setting(
         existing_file,
         "JSON file that maps roles to rules, reloaded when it changes. A policy set through the "
-        "API takes precedence.",
+        "API takes precedence until `policy delete` removes it.",
         default=None,
     )
     master_key_file: Path | None = setting(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from secure_store.core.changes import Change, Destroy, MarkDeleted, PutPolicy, PutToken, PutValue
 from secure_store.core.messages import Ack, Message, Records
 from secure_store.core.policy import Effect, PolicySet, Verb, find_deciding_rule
-from secure_store.core.tokens import Principal
+from secure_store.core.tokens import Principal, role_names
 
 
 def describe_denial(
@@ -23,8 +23,10 @@ def describe_denial(
         reason = "no rule allows it"
     elif rule.effect is Effect.DENY:
         reason = f"the rule for {rule.pattern} denies it"
-    elif not all(policies.allows(roles, verb, key) for roles in principal.ceilings):
+    elif limits := [roles for roles in principal.ceilings if not policies.allows(roles, verb, key)]:
         reason = "a parent token lacks this permission"
+        if undefined := [role for role in role_names(tuple(limits)) if role not in policies.roles]:
+            reason = f"it is limited by inherited roles that do not exist: {', '.join(undefined)}"
     else:
         reason = "a stricter policy is being committed"
     return f"DENIED {roles_text}: {verb} {key if display_key is None else display_key} ({reason})"

@@ -9,6 +9,7 @@ import msgspec
 from secure_store.api import access
 from secure_store.api.operations import write
 from secure_store.api.request import RequestContext, Response, json_response
+from secure_store.api.responses import PolicyPut
 from secure_store.api.schemas import (
     AuditQuery,
     CheckQuery,
@@ -22,9 +23,10 @@ from secure_store.api.schemas import (
 )
 from secure_store.api.service import RotationRejectedError
 from secure_store.core.changes import PutPolicy
-from secure_store.core.plan import AddOp
+from secure_store.core.plan import AddOp, DeletePolicyOp, OperationFailedError
 from secure_store.core.policy import (
     Effect,
+    Rule,
     check_role_name,
     check_rules,
     effective_rules,
@@ -42,7 +44,8 @@ _encode = msgspec.json.Encoder().encode
 def list_policies(context: RequestContext) -> Response:
     """Return the rules of all roles."""
     access.require(context, "admin", "policies")
-    return json_response({"roles": context.service.view.policies.roles})
+    policies = context.service.view.policies
+    return json_response({"roles": policies.roles, "stored": sorted(policies.stored)})
 
 
 def check_policy(context: RequestContext) -> Response:
@@ -77,16 +80,44 @@ async def put_policy(context: RequestContext) -> Response:
     body = read_json(context, _policy_decoder, check_nested_keys=True)
     validate(body.rules, check_rules, "rules")
     access.require(context, "admin", "policies")
-    service, principal = context.service, context.principal
-    if role in principal.roles:
-        policies = {**service.view.policies.roles, role: body.rules}
-        combined_rules = [rule for name in principal.roles for rule in policies.get(name, ())]
-        if not is_allowed(combined_rules, "admin", "policies"):
-            raise ApiError(409, "This would lock you out of the policies")
-    response_body = _encode({"status": "ok", "role": role})
+    _reject_lockout(context, role, body.rules)
+    warnings = []
+    if role in context.service.view.policies.file_roles:
+        warnings.append(
+            f"this policy overrides the role {role!r} in the policies file, so changes to that "
+            f"file have no effect on the role until you run `policy delete {role}`"
+        )
+    response_body = _encode(PolicyPut("ok", role, warnings or msgspec.UNSET))
     return await write(
         context, (AddOp(PutPolicy.from_rules(role, body.rules)),), lambda _: response_body
     )
+
+
+async def delete_policy(context: RequestContext) -> Response:
+    """Delete a role's stored policy, unless the caller would lose access to policies."""
+    role = _role_from_path(context)
+    access.require(context, "admin", "policies")
+    access.require_primary(context.service)  # The nodes' policies files may differ.
+    _reject_lockout(context, role, context.service.view.policies.base_rules(role))
+    response_body = _encode(PolicyPut("ok", role))
+    try:
+        return await write(context, (DeletePolicyOp(role),), lambda _: response_body)
+    except OperationFailedError:
+        detail = (
+            f"the role {role!r} has no stored policy. Built-in roles and those in the policies "
+            "file cannot be deleted through the API"
+        )
+        raise ApiError(404, "Role not found", detail=detail) from None
+
+
+def _reject_lockout(context: RequestContext, role: str, rules: tuple[Rule, ...]) -> None:
+    """Raise a 409 if giving these rules to a role would end the caller's access to policies."""
+    roles = context.principal.roles
+    if role in roles:
+        policies = {**context.service.view.policies.roles, role: rules}
+        combined_rules = [rule for name in roles for rule in policies.get(name, ())]
+        if not is_allowed(combined_rules, "admin", "policies"):
+            raise ApiError(409, "This would lock you out of the policies")
 
 
 def _role_from_path(context: RequestContext) -> str:

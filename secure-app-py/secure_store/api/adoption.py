@@ -20,7 +20,7 @@ from secure_store.api.schemas import AdoptBody, read_json
 from secure_store.api.service import Service
 from secure_store.core.changes import PutToken
 from secure_store.core.plan import AdoptOp, CheckOp, DestroyOp, Op, SetOp
-from secure_store.core.tokens import FILE_PREFIX, Adoption, Principal
+from secure_store.core.tokens import FILE_PREFIX, Adoption, Principal, role_names
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 # A request stops adding credentials at this number, so that its record does not delay heartbeats.
@@ -74,7 +74,9 @@ async def adopt_tokens(context: RequestContext) -> Response:
         _, headers = await submit_write(context, tuple(ops), cache_response=False)
         # Search again, because a login may have been planned just before this write.
         has_more = bool(_find_tokens(service, adoption)) or any(_find_approles(service, adoption))
-        return json_response(TokensAdopted("ok", len(tokens), approle_count, has_more), headers)
+        limits = _find_limits(adoption, approles[:approle_count], tokens)
+        body = TokensAdopted("ok", len(tokens), approle_count, has_more, limits)
+        return json_response(body, headers)
 
     return await approle_registry.retry_on_conflict(context, attempt)
 
@@ -94,6 +96,17 @@ def _find_approles(service: Service, adoption: Adoption) -> Iterator[_AffectedAp
         ]
         if secret_ids or adoption.applies_to(approle.ceilings):
             yield _AffectedAppRole(approle, version, secret_ids)
+
+
+def _find_limits(
+    adoption: Adoption, approles: list[_AffectedAppRole], tokens: list[PutToken]
+) -> list[str]:
+    """Return the roles that limit any of these credentials after the adoption."""
+    inherited = {token.ceilings for token in tokens}
+    for affected in approles:
+        inherited.add(affected.approle.ceilings)
+        inherited.update(stored.secret_id.ceilings for stored in affected.secret_ids)
+    return role_names(tuple(roles for each in inherited for roles in (*each, *adoption.ceilings)))
 
 
 def _authorize(

@@ -39,6 +39,7 @@ from secure_store.core.plan import (
 from secure_store.core.policy import check_role_name
 from secure_store.core.token_capacity import LimitExceededError
 from secure_store.core.token_quotas import APPROLE_PREFIX
+from secure_store.core.tokens import inherited_principal, role_names
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 T = TypeVar("T")
@@ -195,6 +196,15 @@ def list_secret_ids(service: Service, approle: AppRole) -> list[StoredSecretId]:
     """Return the AppRole's secret IDs that have not expired."""
     now_ms = service.clock.now_ms()
     return [each for each in _all_secret_ids(service, approle) if not each.has_expired(now_ms)]
+
+
+def required_roles(service: Service, approle: AppRole) -> list[str]:
+    """Return the roles of the AppRole's logins, and the inherited roles that limit them."""
+    ceilings = set(approle.ceilings)
+    for stored in list_secret_ids(service, approle):
+        ceilings.update(stored.secret_id.ceilings)
+    login = inherited_principal(approle.settings.roles, tuple(ceilings))
+    return role_names(service.authorizer.role_sets(login))
 
 
 def find_secret_id_by_accessor(

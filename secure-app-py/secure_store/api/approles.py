@@ -107,8 +107,8 @@ class AppRoleInfo(msgspec.Struct, frozen=True):
         role_id: The identifier of the AppRole, which acts as its user name. Example:
             "8b71ad02-1b61-40d5-8960-da4a04316c8e"
         roles: The roles of its tokens. Example: ["user"]
-        undefined_roles: The roles that have no policy, and therefore grant nothing. Example:
-            ["biling"]
+        undefined_roles: The roles that have no policy, and therefore grant nothing. This includes
+            the inherited roles that limit its logins. Example: ["biling"]
         token_ttl_ms: The lifetime of a token after a login or a renewal. Null means 32 days.
             Example: 3600000
         token_max_ttl_ms: The longest total lifetime of a token. Null means 32 days. Example:
@@ -305,7 +305,9 @@ def _describe(context: RequestContext, approle: registry.AppRole) -> AppRoleInfo
         name=approle.name,
         role_id=approle.role_id,
         roles=settings.roles,
-        undefined_roles=undefined_roles(context, settings.roles),
+        undefined_roles=undefined_roles(
+            context, tuple(registry.required_roles(context.service, approle))
+        ),
         token_ttl_ms=settings.token_ttl_ms or None,
         token_max_ttl_ms=settings.token_max_ttl_ms or None,
         token_period_ms=settings.token_period_ms or None,

@@ -132,6 +132,11 @@ OPERATIONS = {
         "Creates a role or replaces its rules, with immediate effect on existing tokens. A change "
         "that would lock the caller out of the policies gets 409. Needs `admin` on `policies`."
     ),
+    "delete_policy": (
+        "Deletes the policy that `PUT` has stored. The role then has its rules from the policies "
+        "file or its built-in rules, or no longer exists. A deletion that would lock the caller "
+        "out of the policies gets 409. Needs `admin` on `policies`."
+    ),
     "promote": (
         "Makes this node the primary of a new epoch. Without `force`, it responds with 409 if "
         "acknowledged writes could be lost. Needs `admin` on `admin`."

@@ -180,6 +180,8 @@ class TokenInfo(_StrictResponse, frozen=True):
         uses_left: The number of remaining requests, or null for unlimited. Example: 100
         parent: The accessor of the token that created it, or the name of a static token or an
             AppRole. Example: "file:ops"
+        limited_by: The roles of its creators and adopters, which permanently limit the token.
+            Example: ["admin"]
     """
 
     accessor: str
@@ -189,6 +191,7 @@ class TokenInfo(_StrictResponse, frozen=True):
     expires_ms: Count | None
     uses_left: Count | None
     parent: str | None
+    limited_by: list[str]
 
 
 class Tokens(_StrictResponse, frozen=True):
@@ -199,11 +202,14 @@ class Tokens(_StrictResponse, frozen=True):
         total: The number of all tokens. It is present if `limit` was given. Example: 250
         next: Pass this as `after` to get the next page. It is null at the end. Example:
             "1f3a9c0d5e7b2468"
+        static: The names of this node's static tokens. It is present if `limit` was given.
+            Example: ["file:ops"]
     """
 
     tokens: tuple[TokenInfo, ...]
     total: Count | None = None
     next: str | None = None
+    static: list[str] | None = None
 
 
 class TokenMade(_StrictResponse, frozen=True):
@@ -255,10 +261,13 @@ class TokenRevoked(_StrictResponse, frozen=True):
     Attributes:
         status: Always `ok`.
         accessor: The public identifier of the token. Example: "1f3a9c0d5e7b2468"
+        warnings: Present if the accessor names a static token that a node may still accept.
+            Example: ["file:ops itself is still valid on node b"]
     """
 
     status: Ok
     accessor: str
+    warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class TokensAdopted(_StrictResponse, frozen=True):
@@ -269,12 +278,14 @@ class TokensAdopted(_StrictResponse, frozen=True):
         tokens: The number of adopted tokens, without their descendants. Example: 12
         approles: The number of AppRoles that were adopted or had secret IDs adopted. Example: 2
         more: Whether the request must be repeated to adopt the rest. Example: false
+        limited_by: The roles that permanently limit the adopted credentials. Example: ["admin"]
     """
 
     status: Ok
     tokens: int
     approles: int
     more: bool
+    limited_by: list[str]
 
 
 class Policies(_StrictResponse, frozen=True):
@@ -282,9 +293,11 @@ class Policies(_StrictResponse, frozen=True):
 
     Attributes:
         roles: The rules of each role.
+        stored: The roles whose policies were set through the API. Example: ["billing"]
     """
 
     roles: dict[str, tuple[Rule, ...]]
+    stored: list[str]
 
 
 class Policy(_StrictResponse, frozen=True):
@@ -300,15 +313,18 @@ class Policy(_StrictResponse, frozen=True):
 
 
 class PolicyPut(_StrictResponse, frozen=True):
-    """The response to `PUT /policies/{role}`.
+    """The response to `PUT /policies/{role}` and `DELETE /policies/{role}`.
 
     Attributes:
         status: Always `ok`.
         role: The name of the role. Example: "billing"
+        warnings: Present if the policy overrides a role in the policies file. Example:
+            ["this policy overrides the role 'billing' in the policies file"]
     """
 
     status: Ok
     role: str
+    warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PolicyVerdict(_StrictResponse, frozen=True):

@@ -370,6 +370,16 @@ ROUTES = reauthorize_reads(
         is_write=True,
     ),
     Route(
+        "DELETE",
+        "/policies/{role}",
+        administration.delete_policy,
+        "Delete a role's stored policy",
+        response=responses.PolicyPut,
+        error_statuses=(404, *_WRITE_ERRORS),
+        headers=_WRITE_HEADERS,
+        is_write=True,
+    ),
+    Route(
         "POST",
         "/admin/promote",
         administration.promote,

@@ -158,6 +158,9 @@ class Authenticator(Protocol):
     def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
         """Return whether the principal's token is still valid. `at_head` adds undecided records."""
 
+    def static_names(self) -> list[str]:
+        """Return the names of this node's static tokens."""
+
     def new_token_hash(self, token: str) -> bytes:
         """Return the hash under which a token is stored."""
 

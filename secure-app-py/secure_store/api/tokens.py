@@ -8,7 +8,7 @@ from operator import attrgetter
 
 import msgspec
 
-from secure_store.api import access, token_lifecycle
+from secure_store.api import access, static_tokens, token_lifecycle
 from secure_store.api.operations import write
 from secure_store.api.request import RequestContext, Response, json_response
 from secure_store.api.responses import (
@@ -30,13 +30,13 @@ from secure_store.api.schemas import (
     read_query,
     validate_key,
 )
+from secure_store.api.service import Service
 from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.core.changes import PutToken
 from secure_store.core.plan import OperationFailedError, RevokeOp
 from secure_store.core.policy import VERBS, Effect
-from secure_store.core.tokens import FILE_PREFIX, TOKEN_PREFIX
+from secure_store.core.tokens import FILE_PREFIX, TOKEN_PREFIX, role_names
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
 _token_decoder = msgspec.json.Decoder(TokenBody)
@@ -83,20 +83,20 @@ async def list_tokens(context: RequestContext) -> Response:
     """List all tokens, or one page of them if the query has a `limit`."""
     query = read_query(context, TokensQuery)
     access.require(context, "admin", "tokens")
-    clock = context.service.clock
+    service = context.service
     # Copy the tokens, because they can change while this handler yields to the event loop.
-    tokens, encoded_batches = tuple(context.service.view.tokens.by_accessor.values()), []
+    tokens, encoded_batches = tuple(service.view.tokens.by_accessor.values()), []
     if query.limit is not None:
-        return await _list_token_page(clock, tokens, query.limit, query.after)
+        return await _list_token_page(service, tokens, query.limit, query.after)
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
-        rows = [_describe_token(clock, each) for each in tokens[start : start + TOKEN_BATCH_SIZE]]
+        rows = [_describe_token(service, each) for each in tokens[start : start + TOKEN_BATCH_SIZE]]
         encoded_batches.append(_encode(rows)[1:-1])  # Strip the brackets of the JSON array.
         await asyncio.sleep(0)
     return Response(b'{"tokens":[%s]}' % b",".join(encoded_batches))
 
 
 async def _list_token_page(
-    clock: ClusterClock, tokens: tuple[PutToken, ...], limit: int, after: str
+    service: Service, tokens: tuple[PutToken, ...], limit: int, after: str
 ) -> Response:
     page: list[PutToken] = []
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
@@ -106,11 +106,17 @@ async def _list_token_page(
         page = nsmallest(limit + 1, page + candidates, key=attrgetter("accessor"))
         await asyncio.sleep(0)
     next_accessor = page[limit - 1].accessor if len(page) > limit else None
-    rows = [_describe_token(clock, token) for token in page[:limit]]
-    return Response(_encode({"tokens": rows, "total": len(tokens), "next": next_accessor}))
+    rows = [_describe_token(service, token) for token in page[:limit]]
+    static = service.authenticator.static_names()
+    return json_response(
+        {"tokens": rows, "total": len(tokens), "next": next_accessor, "static": static}
+    )
 
 
-def _describe_token(clock: ClusterClock, token: PutToken) -> dict[str, object]:
+def _describe_token(service: Service, token: PutToken) -> dict[str, object]:
+    clock, tokens, ceilings = service.clock, service.view.tokens, token.ceilings
+    if token.parent in tokens.by_accessor:  # An adoption changes only the oldest ancestor.
+        ceilings += tokens.find_root(token.parent).ceilings
     return {
         "accessor": token.accessor,
         "name": token.name,
@@ -119,6 +125,7 @@ def _describe_token(clock: ClusterClock, token: PutToken) -> dict[str, object]:
         "expires_ms": clock.to_unix_ms(token.expires_ms) or None,
         "uses_left": None if token.uses_left < 0 else token.uses_left,
         "parent": token.parent or None,
+        "limited_by": role_names(ceilings),
     }
 
 
@@ -185,8 +192,7 @@ async def revoke_token(context: RequestContext) -> Response:
     if not token_lifecycle.is_own_child(context, body.accessor):
         access.require(context, "admin", "tokens")
     if body.accessor.startswith(FILE_PREFIX):
-        # A token that was just removed from the file must not create children after this write.
-        context.service.reload_access_files(settle=False)
+        return await _revoke_descendants(context, body.accessor)
     response_body = _encode(TokenRevoked("ok", body.accessor))
     try:
         return await write(context, (RevokeOp(body.accessor),), lambda _: response_body)
@@ -196,3 +202,18 @@ async def revoke_token(context: RequestContext) -> Response:
             detail = "nothing was revoked: pass the token's accessor, or let it revoke itself"
             raise ApiError(404, "Token not found", detail=detail) from None
         raise ApiError(404, "Token not found") from None
+
+
+async def _revoke_descendants(context: RequestContext, name: str) -> Response:
+    """Revoke the descendants of a static token, and report where that token remains valid."""
+    # A token that was just removed from the file must not create children after this write.
+    context.service.reload_access_files(settle=False)
+    cached_body = _encode(TokenRevoked("ok", name))
+    try:
+        response = await write(context, (RevokeOp(name),), lambda _: cached_body)
+    except OperationFailedError:
+        warnings = await static_tokens.describe_validity(context, name)
+        detail = "; ".join([f"{name} has no descendants to revoke", *warnings])
+        raise ApiError(404, "Token not found", detail=detail) from None
+    warnings = await static_tokens.describe_validity(context, name)
+    return json_response(TokenRevoked("ok", name, warnings or msgspec.UNSET), response.headers)

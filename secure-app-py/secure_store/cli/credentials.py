@@ -135,8 +135,15 @@ def warn_about_roles(undefined_roles: Iterable[str]) -> None:
         )
 
 
+def report_warnings(result: Written) -> None:
+    """Print the warnings that a node has returned for a write."""
+    for warning in result.warnings:
+        warn(f"{process.program}: warning: {warning}")
+
+
 def report_revocation(message: str, result: Written) -> int:
     """Print the result of a revocation. Return exit code 3 if the replica has not applied it."""
+    report_warnings(result)
     if result.degraded:
         echo(f"{message} on the primary only: the replica is unreachable")
         return 3

@@ -1,4 +1,4 @@
-"""The `policy` commands: get, list, put and check."""
+"""The `policy` commands: get, list, put, delete and check."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from secure_store.cli.common import echo, expand_path
+from secure_store.cli.credentials import report_revocation, report_warnings
 from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.config import ConfigError
@@ -84,7 +85,22 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> int:
     result = run_admin_request(connection, lambda client: client.put_policy(role, rules))
     note = " (the replica is unreachable)" if result.degraded else ""
     echo(f"put {role}: {len(rules)} rules{note}")
+    report_warnings(result)
     return 0
+
+
+@policy_group.command("delete", examples=["main.py policy delete billing"])
+@click.argument("role")
+@connection_options()
+def delete_policy(connection: ConnectionOptions, role: str) -> int:
+    """Delete the policy that `policy put` has stored.
+
+    The role then has its rules from the policies file or its built-in rules, or no longer exists.
+    Exit code 3 means that the replica is unreachable and will apply this when it reconnects.
+    """
+    _validate_role(role)
+    result = run_admin_request(connection, lambda client: client.delete_policy(role))
+    return report_revocation(f"deleted the stored policy of {role}", result)
 
 
 @policy_group.command(

@@ -27,7 +27,7 @@ from secure_store.cli.remote import ConnectionOptions, connection_options, run_a
 from secure_store.client import NewToken, SecureClient, Written
 from secure_store.config import ConfigError
 from secure_store.core.policy import PolicyError, check_role_name
-from secure_store.core.tokens import TOKEN_PREFIX
+from secure_store.core.tokens import TOKEN_PREFIX, is_static
 from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
@@ -176,7 +176,7 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
         for token in tokens:
             echo(msgspec.json.encode(token).decode())
         return 0
-    rows = [("ACCESSOR", "ROLES", "EXPIRES", "USES LEFT", "PARENT", "NAME")]
+    rows = [("ACCESSOR", "ROLES", "EXPIRES", "USES LEFT", "PARENT", "NAME", "LIMITED BY")]
     rows += [
         (
             token["accessor"],
@@ -185,6 +185,7 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
             "" if token["uses_left"] is None else str(token["uses_left"]),
             token["parent"] or "",
             token["name"],
+            ",".join(token.get("limited_by", ())),
         )
         for token in tokens
     ]
@@ -214,7 +215,8 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
     replica is unreachable and will apply it when it reconnects.
     """
     result = run_admin_request(connection, lambda client: client.revoke_token(accessor))
-    return report_revocation(f"revoked {accessor}", result)
+    subject = f"the descendants of {accessor}" if is_static(accessor) else accessor
+    return report_revocation(f"revoked {subject}", result)
 
 
 @token_group.command("adopt", examples=["main.py token adopt file:ops --token_file ana.token"])
@@ -230,7 +232,10 @@ def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     if not (result.tokens or result.approles):
         warn(f"{process.program}: warning: nothing descends from {name}, or it is misspelled")
     message = f"adopted {result.tokens} tokens and {result.approles} AppRoles from {name}"
-    return report_revocation(message, Written(None, result.degraded))
+    exit_code = report_revocation(message, Written(None, result.degraded))
+    if result.limited_by:
+        echo(f"these roles still limit them, and must stay defined: {', '.join(result.limited_by)}")
+    return exit_code
 
 
 @token_group.command(

@@ -29,10 +29,12 @@ class Written(msgspec.Struct, frozen=True):
     Attributes:
         version: The affected version of the key, or None if the write has none.
         degraded: True if only the primary has stored the write, because the replica is unreachable.
+        warnings: Messages for the operator, from `put_policy` and `revoke_token`.
     """
 
     version: int | None
     degraded: bool
+    warnings: tuple[str, ...] = ()
 
 
 class Change(Redacted, msgspec.Struct, frozen=True):
@@ -80,8 +82,10 @@ class Adopted(msgspec.Struct, frozen=True):
         tokens: The number of adopted tokens, without their descendants.
         approles: The number of AppRoles that were adopted or had secret IDs adopted.
         degraded: Whether the replica has not applied the adoption yet.
+        limited_by: The roles that limit the adopted credentials, and so must remain defined.
     """
 
     tokens: int
     approles: int
     degraded: bool
+    limited_by: tuple[str, ...] = ()

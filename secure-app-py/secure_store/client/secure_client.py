@@ -510,7 +510,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """
         body = _encode_fields(accessor=accessor)
         response = await self._mutate("DELETE", "/tokens", body, idempotency_key=idempotency_key)
-        return Written(None, response.degraded)
+        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
 
     async def adopt_tokens(self, accessor: str) -> Adopted:
         """Adopt the tokens, AppRoles and secret IDs that descend from another static token.
@@ -530,12 +530,14 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """
         body = _encode_fields(accessor=accessor)
         tokens = approles = 0
+        limits: set[str] = set()
         while True:
             response = await self._mutate("POST", "/tokens/adopt", body)
             tokens += response.body["tokens"]
             approles += response.body["approles"]
+            limits.update(response.body.get("limited_by", ()))
             if not response.body["more"]:
-                return Adopted(tokens, approles, response.degraded)
+                return Adopted(tokens, approles, response.degraded, tuple(sorted(limits)))
 
     async def policies(self) -> dict[str, Rows]:
         """Read all policies.
@@ -582,6 +584,27 @@ class SecureClient(CredentialMethods, AsyncOnly):
         body = {"rules": _to_rows(rules, "rules")}
         path = f"/policies/{quote(role, safe='')}"
         response = await self._mutate("PUT", path, body, idempotency_key=idempotency_key)
+        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
+
+    async def delete_policy(self, role: str, *, idempotency_key: str | None = None) -> Written:
+        """Delete the policy that `put_policy` has stored.
+
+        The role then has its rules from the policies file or its built-in rules. If it has neither,
+        it no longer exists, so it neither grants nor denies anything.
+
+        Args:
+            role: The name of the role.
+            idempotency_key: As for `put_policy`.
+
+        Returns:
+            The result of the write.
+
+        Raises:
+            NotFound: The role has no stored policy.
+            Conflict: The deletion would remove the client's own access to policies.
+        """
+        path = f"/policies/{quote(role, safe='')}"
+        response = await self._mutate("DELETE", path, {}, idempotency_key=idempotency_key)
         return Written(None, response.degraded)
 
     async def check_policy(self, role: str, verb: str, key: str) -> dict[str, Any]:

@@ -14,11 +14,13 @@ from __future__ import annotations
 import msgspec
 
 from secure_store.core.internal_keys import INTERNAL_PREFIX
-from secure_store.core.policy import Rule
+from secure_store.core.policy import PolicySet, Rule
 
 # In a stored policy, this rule adds `destroy` to the verbs of the rule before it. Its pattern
 # matches no valid key, so a node of the previous release stores the rule and otherwise ignores it.
 _DESTROY_MARKER = Rule(INTERNAL_PREFIX + "destroy", ())
+# As the last rule of a stored policy, this marks the policy as deleted.
+_DELETION_MARKER = Rule(INTERNAL_PREFIX + "deleted", ())
 
 
 class PutValue(msgspec.Struct, frozen=True, array_like=True, tag="put"):
@@ -97,7 +99,7 @@ class UseToken(msgspec.Struct, frozen=True, array_like=True, tag="use"):
 
 
 class PutPolicy(msgspec.Struct, frozen=True, array_like=True, tag="policy"):
-    """Replace the rules of a role. Build it with `from_rules`, and read it with `to_rules`."""
+    """Replace or delete a role's stored policy. Build it with `from_rules` or `for_deletion`."""
 
     role: str
     stored_rules: tuple[Rule, ...]
@@ -112,6 +114,27 @@ class PutPolicy(msgspec.Struct, frozen=True, array_like=True, tag="policy"):
             if "destroy" in rule.verbs:
                 stored_rules.append(_DESTROY_MARKER)
         return cls(role, tuple(stored_rules))
+
+    @classmethod
+    def for_deletion(cls, role: str, base_rules: tuple[Rule, ...]) -> PutPolicy:
+        """Build the change that deletes a stored policy.
+
+        A node of release 0.4.0 cannot delete one. It stores `base_rules`, which are the rules that
+        now apply on the primary, and recognizes the deletion when it is upgraded.
+        """
+        return cls.from_rules(role, (*base_rules, _DELETION_MARKER))
+
+    @property
+    def is_deletion(self) -> bool:
+        """Whether this change deletes the stored policy."""
+        return self.stored_rules[-1:] == (_DELETION_MARKER,)
+
+    def apply_to(self, policies: PolicySet) -> None:
+        """Replace or delete the role's stored policy."""
+        if self.is_deletion:
+            policies.delete(self.role)
+        else:
+            policies.put(self.role, self.to_rules())
 
     def to_rules(self) -> tuple[Rule, ...]:
         """Return the rules that were passed to `from_rules`."""

@@ -25,6 +25,7 @@ from secure_store.core.changes import (
     UseToken,
 )
 from secure_store.core.kv import KeyState
+from secure_store.core.policy import PolicySet
 from secure_store.core.token_capacity import make_room
 from secure_store.core.tokens import FILE_PREFIX, Adoption, TokenSet, is_static
 
@@ -128,9 +129,15 @@ class AddOp(msgspec.Struct, frozen=True):
     change: PutToken | PutPolicy
 
 
+class DeletePolicyOp(msgspec.Struct, frozen=True):
+    """Delete the stored policy of a role."""
+
+    role: str
+
+
 KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp | ConsumeOp
 AccessOp = RenewOp | RevokeOp | AdoptOp | UseTokenOp | AddOp
-Op = KeyOp | AccessOp
+Op = KeyOp | AccessOp | DeletePolicyOp
 
 
 class Idempotency(msgspec.Struct, frozen=True):
@@ -262,6 +269,10 @@ class HeadView(Protocol):
     def head_tokens(self) -> TokenSet:
         """All tokens."""
 
+    @property
+    def head_policies(self) -> PolicySet:
+        """All policies."""
+
 
 def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     """Plan a write, or replay the cached response if it is a retry.
@@ -336,6 +347,10 @@ def _plan_op(
     has_condition: bool,
 ) -> tuple[list[Change], int]:
     """Return an operation's changes, and the version to report or 0."""
+    if isinstance(op, DeletePolicyOp):
+        if op.role not in view.head_policies.stored:
+            raise kv.MissingError
+        return [PutPolicy.for_deletion(op.role, view.head_policies.base_rules(op.role))], 0
     if isinstance(op, AccessOp):
         return _plan_access_op(op, view.head_tokens, now_ms), 0
     change, version = _plan_key_op(op, updated_states, view, now_ms, has_condition=has_condition)

@@ -255,18 +255,29 @@ class PolicySet:
 
     def __init__(self, roles: dict[str, tuple[Rule, ...]] | None = None) -> None:
         self.roles: dict[str, tuple[Rule, ...]] = dict(BUILT_IN_ROLES if roles is None else roles)
-        self._stored_roles: dict[str, tuple[Rule, ...]] = {}  # The roles that `put` has set.
+        self.stored: dict[str, tuple[Rule, ...]] = {}  # The roles that `put` has set.
+        self.file_roles: dict[str, tuple[Rule, ...]] = {}
         self._compiled: dict[tuple[str, ...], CompiledRules] = {}
         self._decisions: dict[tuple[tuple[str, ...], Verb, str], bool] = {}
 
     def put(self, role: str, rules: tuple[Rule, ...]) -> None:
         """Replace the rules of a role. They must have passed `check_rules`."""
-        self.roles[role] = self._stored_roles[role] = rules
+        self.roles[role] = self.stored[role] = rules
         self._clear_caches()
+
+    def delete(self, role: str) -> None:
+        """Undo `put`, so that the role has its base rules again or becomes undefined."""
+        if self.stored.pop(role, None) is not None:
+            self.set_base_roles(self.file_roles)
+
+    def base_rules(self, role: str) -> tuple[Rule, ...]:
+        """Return the rules that a role has without a stored policy."""
+        return self.file_roles.get(role, BUILT_IN_ROLES.get(role, ()))
 
     def set_base_roles(self, roles: dict[str, tuple[Rule, ...]]) -> None:
         """Replace the roles from the policies file. Those that `put` has set take precedence."""
-        self.roles = {**BUILT_IN_ROLES, **roles, **self._stored_roles}
+        self.file_roles = roles
+        self.roles = {**BUILT_IN_ROLES, **roles, **self.stored}
         self._clear_caches()
 
     def _clear_caches(self) -> None:

@@ -76,6 +76,17 @@ def _static_names(ceilings: RoleSets) -> tuple[str, ...]:
     return tuple(role for roles in ceilings for role in roles if role.startswith(FILE_PREFIX))
 
 
+def inherited_principal(roles: tuple[str, ...], ceilings: RoleSets) -> Principal:
+    """Return a nameless principal with the limits that stored ceilings stand for."""
+    role_sets = _without_static_names(ceilings)
+    return Principal("", roles, ceilings=role_sets, static_names=_static_names(ceilings))
+
+
+def role_names(role_sets: RoleSets) -> list[str]:
+    """Return the sorted names of the roles in some role sets or stored ceilings."""
+    return sorted({r for roles in role_sets for r in roles if not r.startswith(FILE_PREFIX)})
+
+
 class Adoption(msgspec.Struct, frozen=True):
     """The transfer of credentials from one static token to another.
 

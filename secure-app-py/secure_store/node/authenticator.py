@@ -69,6 +69,10 @@ class Authenticator:
         token = tokens.by_accessor.get(principal.accessor)
         return token is not None and not 0 < token.expires_ms <= self._clock.now_ms()
 
+    def static_names(self) -> list[str]:
+        """Return the names of this node's static tokens."""
+        return sorted(self._access_files.tokens.value.roles)
+
     def clear_cache(self) -> None:
         """Clear the token cache. Call this whenever a token may have changed or been revoked."""
         self._token_cache.clear()

@@ -15,6 +15,8 @@ from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms
 from secure_store.node.failover_monitor import FailoverMonitor
 from secure_store.node.key_rotation import KeyRotation
+from secure_store.node.master_key_monitor import MasterKeyMonitor
+from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
 from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit_log import AuditLog
@@ -44,6 +46,8 @@ class Health:
         audit: AuditLog,
         checkpoints: CheckpointExchange,
         access_files: AccessFiles,
+        role_monitor: RoleMonitor,
+        master_key_monitor: MasterKeyMonitor,
         metrics: Metrics,
         tls: Tls,
         witness_tls: Tls | None,
@@ -59,6 +63,8 @@ class Health:
         self._audit = audit
         self._checkpoints = checkpoints
         self._access_files = access_files
+        self._role_monitor = role_monitor
+        self._master_key_monitor = master_key_monitor
         self._metrics = metrics
         self._common_metrics = CommonMetrics(
             "secure-store",
@@ -105,6 +111,8 @@ class Health:
                 self._engine.state, self._config, monotonic_ms(), rejects_links=self.rejects_links()
             ),
             *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
+            *self._master_key_monitor.readiness_warnings(),
+            *self._role_monitor.readiness_warnings(),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),
             *self._access_files.readiness_warnings(),
             *self._engine.links.peer_warnings(),

@@ -35,6 +35,7 @@ from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.pair import PairState
 from secure_store.core.records import Position
 from secure_store.metrics import Metrics
+from secure_store.node.access_file_audit import AccessFileAudit
 from secure_store.node.audit_access import AuditAccess
 from secure_store.node.audit_checkpoints import CheckpointExchange, derive_log_id
 from secure_store.node.audit_outbox import AuditOutbox
@@ -47,6 +48,8 @@ from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.health import Health
 from secure_store.node.key_reader import KeyReader
 from secure_store.node.key_rotation import KeyRotation
+from secure_store.node.master_key_monitor import MasterKeyMonitor
+from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
 from secure_store.node.static_roles import StaticRoles
 from secure_store.node.write_gate import WriteGate
@@ -118,7 +121,7 @@ class StoreNode:
         self._access_files = access_files
         # The contents of both files that the view, the token cache and the streams reflect.
         self._applied_files = access_files.tokens.value, access_files.policies.value
-        self._static_roles_task: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._sweeper: ExpirySweeper | None = None
 
         self.audit = audit = AuditLog(
@@ -132,6 +135,7 @@ class StoreNode:
         )
         self.audit_access = AuditAccess(config, audit, keyring)
         self.checkpoints = CheckpointExchange(config, audit, keyring)
+        self._file_audit = AccessFileAudit(config.node_id, access_files, audit, keyring)
         self.outbox = AuditOutbox(config.node_id, audit)
 
         self.engine = engine = Engine(
@@ -156,6 +160,8 @@ class StoreNode:
         self.writes = WriteGate(config.data_dir, engine, self.routing, audit, self.metrics)
         self.disk = DiskMonitor(config, engine, self.writes, audit, request_repair, request_rescue)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
+        self._role_monitor = RoleMonitor(self, access_files)
+        self._master_key_monitor = MasterKeyMonitor(config.master_key_path, keyring)
         self.health = Health(
             config,
             engine,
@@ -167,6 +173,8 @@ class StoreNode:
             audit=audit,
             checkpoints=self.checkpoints,
             access_files=access_files,
+            role_monitor=self._role_monitor,
+            master_key_monitor=self._master_key_monitor,
             tls=tls,
             witness_tls=witness_tls,
             metrics=self.metrics,
@@ -183,10 +191,15 @@ class StoreNode:
         )
 
     def start_background_tasks(self, conservative_clock: ConservativeClock) -> None:
-        """Start re-encryption, expiry and the replication of static roles, after the engine."""
+        """Audit the access files, and start the periodic work. The engine must be running."""
+        self._file_audit.record_changes()
         self.rotation.start_reencryption()
         replicate = partial(self.authorizer.static_roles.replicate, self.engine)
-        self._static_roles_task = start_restarting("static roles", replicate)
+        self._tasks = [
+            start_restarting("static roles", replicate),
+            start_restarting("role check", self._role_monitor.run),
+            start_restarting("master key check", self._master_key_monitor.run),
+        ]
         self._sweeper = ExpirySweeper(
             self.node_id,
             self.view,
@@ -213,6 +226,7 @@ class StoreNode:
             self.view.set_base_roles(files.policies.value)
             self._revalidate_tokens()
             self.dashboard.on_rights_changed()
+            self._file_audit.record_changes()
             self._applied_files = contents
 
     async def promote(self, *, force: bool) -> PromotionResult:
@@ -325,8 +339,8 @@ class StoreNode:
 
     async def stop(self) -> None:
         """Stop all background work, and flush the database and the audit log."""
-        if self._static_roles_task is not None:
-            self._static_roles_task.cancel()
+        for task in self._tasks:
+            task.cancel()
         await self.engine.stop()
         if self._sweeper is not None:
             await self._sweeper.stop()

@@ -32,6 +32,7 @@ import os
 import struct
 import threading
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -183,6 +184,21 @@ class Keyring:
             return False
         return True
 
+    def check_master_file(self, path: Path) -> None:
+        """Raise `ConfigError` unless a start would find the master key that is in use."""
+        with self._lock:  # At each step of a rotation, one of the files has that key.
+            if hmac.compare_digest(read_master_key(path), self._master_key):
+                return
+            for suffix in _fallback_suffixes(path):
+                with suppress(ConfigError):  # A start also skips an unusable fallback.
+                    key = read_master_key(append_suffix(path, suffix))
+                    if hmac.compare_digest(key, self._master_key):
+                        return
+        raise ConfigError(
+            f"{path} is not the master key that is in use: put the correct file back, or run "
+            "`key rotate --master` on this node to switch to the key in that file"
+        )
+
     def restore_file(self) -> None:
         """Write the file again from memory if it is missing or has changed."""
         with self._lock:
@@ -308,6 +324,11 @@ def old_suffixes(path: Path) -> list[str]:
     return sorted(old_path.name.removeprefix(path.name) for old_path in paths)
 
 
+def _fallback_suffixes(path: Path) -> list[str]:
+    """Return the suffixes of the files that can hold the key after an unfinished rotation."""
+    return [".next", ".was", *old_suffixes(path)]
+
+
 def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyring:
     """Open a node's keyring, even if a master key rotation was interrupted.
 
@@ -342,7 +363,7 @@ def _open_with_any_master(keyring_path: Path, master_path: Path) -> tuple[Keyrin
     except ConfigError:
         if not (master_path.exists() and keyring_path.exists()):
             raise
-        for suffix in (".next", ".was", *old_suffixes(master_path)):
+        for suffix in _fallback_suffixes(master_path):
             candidate = append_suffix(master_path, suffix)
             if candidate.exists():
                 try:

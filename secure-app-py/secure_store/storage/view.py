@@ -90,7 +90,7 @@ class StoreView:
         for policies in (self.policies, self.head_policies):
             policies.set_base_roles(self._base_roles or {})
             for policy in self._database.load_policies():
-                policies.put(policy.role, policy.to_rules())
+                policy.apply_to(policies)
         self.token_key = self._database.token_key()
 
     def set_base_roles(self, base_roles: dict[str, tuple[Rule, ...]] | None) -> None:
@@ -133,7 +133,7 @@ class StoreView:
             elif isinstance(change, TokenChange):
                 self.head_tokens.apply(change)
             elif isinstance(change, PutPolicy):
-                self.head_policies.put(change.role, change.to_rules())
+                change.apply_to(self.head_policies)
 
     def has_undecided(self, key: str, visible_seq: int) -> bool:
         """Return whether an undecided record changes this key."""
@@ -178,7 +178,7 @@ class StoreView:
             elif isinstance(change, TokenChange):
                 self.tokens.apply(change)
             elif isinstance(change, PutPolicy):
-                self.policies.put(change.role, change.to_rules())
+                change.apply_to(self.policies)
             else:  # Genesis, the first record of a cluster.
                 self.token_key = change.token_key
 

@@ -119,7 +119,8 @@ class Comparison:
             self.create_secret_id: 7,
             self.destroy_secret_id: 1,
             self.log_in: 10,
-            self.put_policy: 3,
+            self.put_policy: 4,
+            self.delete_policy: 3,
             self.change_tokens_file: 9,
             self.change_policies_file: 4,
             self.damage_files: 1,
@@ -370,6 +371,14 @@ class Comparison:
             is_allowed = self.model.allows(caller, "admin", "policies")
             if await self._attempt(caller, is_allowed, "PUT", f"/policies/{role}", body):
                 self.model.stored_policies[role] = rules
+
+    async def delete_policy(self) -> None:
+        caller, stored = self._random_caller(), self.model.stored_policies
+        if roles := [role for role in stored if role not in self.model.roles(caller)]:
+            role = self.random.choice(roles)
+            is_allowed = self.model.allows(caller, "admin", "policies")
+            if await self._attempt(caller, is_allowed, "DELETE", f"/policies/{role}"):
+                del stored[role]
 
     def _write_files(self, node: int) -> None:
         files, host = self.files[node], self.pair.nodes[node]

@@ -1,0 +1,45 @@
+"""A periodic check that the master key file would open the keyring at the next start."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+
+from secure_store.config import ConfigError
+from secure_store.storage.keyring import Keyring
+
+log = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 2.0
+WARNING = (
+    "The master key file does not open the keyring, so the next start would fail. Do not stop this "
+    "node. See its log."
+)
+
+
+class MasterKeyMonitor:
+    """The reporter of a master key file that is missing, unusable or replaced."""
+
+    def __init__(self, path: Path, keyring: Keyring) -> None:
+        self._path = path
+        self._keyring = keyring
+        self._is_regular_file = path.is_file()  # A pipe can be read only once.
+        self._problem = ""  # The result of the last check, or "" if that check passed.
+
+    def readiness_warnings(self) -> list[str]:
+        """Return a warning if the last check failed."""
+        return [WARNING] if self._problem else []
+
+    async def run(self) -> None:
+        """Check the file until canceled."""
+        while self._is_regular_file:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            try:
+                await asyncio.to_thread(self._keyring.check_master_file, self._path)
+            except (ConfigError, OSError) as error:
+                if str(error) != self._problem:
+                    log.warning("the next start would fail: %s", error)
+                self._problem = str(error)
+            else:
+                self._problem = ""

@@ -1,0 +1,103 @@
+"""Warnings about roles that are in use but undefined, or that are defined in two places.
+
+`/readyz` needs no token, so only the log names the roles.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterable
+from itertools import chain, islice
+
+from secure_store.api import approle_registry
+from secure_store.api.service import Availability, Service
+from secure_store.storage.static_access import AccessFiles
+
+log = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 0.5
+TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
+MAX_LOGGED_ROLES = 50  # Any token can create children with arbitrary role names.
+
+
+class RoleMonitor:
+    """The comparison of the access files with the stored policies and credentials."""
+
+    def __init__(self, service: Service, files: AccessFiles) -> None:
+        self._service = service
+        self._files = files
+        # The roles in the policies file and the overridden ones, as of the last check.
+        self._file_roles = files.policies.value or {}
+        self._overridden: set[str] = set()
+        self._undefined_static: set[str] = set()  # The undefined roles of static tokens.
+
+    def readiness_warnings(self) -> list[str]:
+        """Return a warning for each access file that does not have its apparent effect."""
+        problems = (
+            (self._overridden, "A stored policy overrides a role in the policies file."),
+            (self._undefined_static, "The tokens file names a role that does not exist."),
+        )
+        return [f"{text} See this node's log." for roles, text in problems if roles]
+
+    async def run(self) -> None:
+        """Check the roles at startup and after each change, until canceled."""
+        checked: object = None
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            availability = self._service.routing.availability()
+            if availability not in (Availability.SERVING, Availability.EMPTY):
+                continue  # The stored policies may be incomplete.
+            self._check_overrides()
+            defined, static = set(self._service.view.policies.roles), self._files.tokens.value.roles
+            if checked != (defined, static):
+                checked = defined, static
+                self._undefined_static = set(chain(*static.values())) - defined
+                await self._log_undefined_roles(defined)
+
+    def _check_overrides(self) -> None:
+        stored, file_roles = self._service.view.policies.stored, self._files.policies.value or {}
+        overridden = stored.keys() & file_roles.keys()
+        # This includes a role that was removed from the file, but that still grants its rules.
+        edited = {role for role in stored if file_roles.get(role) != self._file_roles.get(role)}
+        for role in sorted(edited | (overridden - self._overridden)):
+            log.warning(
+                "the policies file has no effect on the role %r, because a stored policy overrides "
+                "it: remove that policy with `policy delete %s`",
+                role,
+                role,
+                extra={"event": "role_overridden"},
+            )
+        self._file_roles, self._overridden = file_roles, overridden
+
+    async def _log_undefined_roles(self, defined: set[str]) -> None:
+        examples: dict[str, str] = {}
+        async for credential, roles in self._roles_in_use():
+            for role in roles:
+                if role not in defined:
+                    examples.setdefault(role, credential)
+        for role, credential in islice(examples.items(), MAX_LOGGED_ROLES):
+            log.warning(
+                "the role %r does not exist, so it neither grants nor denies anything, but %s "
+                "depends on it: check its spelling, or define it",
+                role,
+                credential,
+                extra={"event": "role_undefined"},
+            )
+
+    async def _roles_in_use(self) -> AsyncIterator[tuple[str, Iterable[str]]]:
+        """Yield each valid credential's name, and the roles that it has or that limit it."""
+        service = self._service
+        for static_token in self._files.tokens.value.roles.items():
+            yield static_token
+        for name in approle_registry.all_names(service):
+            if (stored := approle_registry.find(service, name)) is not None:
+                approle, _ = stored
+                yield approle.principal_name, approle_registry.required_roles(service, approle)
+            await asyncio.sleep(0)
+        now_ms = service.clock.now_ms()
+        for count, token in enumerate(tuple(service.view.tokens.by_accessor.values()), 1):
+            if (principal := service.view.tokens.find(token.token_hash, now_ms)) is not None:
+                yield principal.name, chain(*service.authorizer.role_sets(principal))
+            if count % TOKEN_BATCH_SIZE == 0:
+                await asyncio.sleep(0)
