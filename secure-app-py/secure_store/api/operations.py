@@ -96,7 +96,7 @@ def _read_value(
     context: RequestContext, key: str, requested_version: int | None
 ) -> Response | Awaitable[Response]:
     context.service.metrics.gets += 1
-    stored = context.read_value(key, requested_version)
+    stored = context.service.reader.read(key, requested_version)
     if stored is None:
         raise not_found()
     version, text = stored
@@ -108,6 +108,7 @@ def _read_value(
             return Response(b"", 304, headers)
         raise PreconditionFailedError(version)
     if text.startswith(MANIFEST_MARK):
+        context.value_read = key, version, text  # Only a large value waits after it was read.
         return _read_large_value(context.service, key, text, headers)
     return Response(_VALUE_TEMPLATE % (_encode(key), text), 200, headers)
 

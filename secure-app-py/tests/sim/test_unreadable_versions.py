@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from secure_store.api import large_values
+from secure_store.api import large_values, operations
 from secure_store.api.watch import Watcher
 from store_support.simulated_pair import SimulatedPair, simulated
 from store_support.value_comparison import FROM_START, find_markers
@@ -91,15 +91,21 @@ async def test_value_that_is_destroyed_during_its_assembly_is_neither_sent_nor_c
         return text
 
     monkeypatch.setattr(large_values, "resolve", resolve_slowly)
+    monkeypatch.setattr(operations, "MANIFEST_MARK", b"")  # Every value counts as large.
     await pair.set(pair.a, "terraform/v", {"marker-1": 1})
-    paths = "/terraform/v", "/v1/terraform/data/v", "/v1/terraform/subkeys/v"
+    paths = (
+        "/terraform/v",
+        "/v1/terraform/data/v",
+        "/v1/terraform/subkeys/v",
+        "/get?key=terraform/v",
+    )
     replies = asyncio.gather(
         *(pair.get(pair.a, path) for path in paths),
         pair.request(pair.a, "PATCH", paths[1], {"data": {"other": 1}}),
     )
     await asyncio.sleep(0.5)
     await pair.request(pair.a, "POST", "/destroy", {"key": "terraform/v", "version": 1})
-    assert [reply.status for reply in await replies] == [503, 503, 503, 404]
+    assert [reply.status for reply in await replies] == [503, 503, 503, 503, 404]
     assert (await pair.get(pair.a, "/get?key=terraform/v")).status == 404
 
 
