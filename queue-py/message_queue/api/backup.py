@@ -28,6 +28,7 @@ from message_queue.api.service import Service
 from message_queue.api.topics import check_filter
 from message_queue.clock import wall_ms
 from message_queue.core.backup_records import BackupRecord, MessageRecord, QueueRecord, TopicRecord
+from message_queue.core.delivery.inbox import RESTORE_SOURCE
 from message_queue.core.ids import WireLsn, lsn_from_wire
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -52,8 +53,6 @@ PAGE_BYTES: Final = 1 << 20
 PAGE_TIME_S: Final = 0.5
 MAX_RESTORE_BYTES: Final = 48 << 20
 """The size limit of a restore request. It allows for the escaping of one large message."""
-RESTORE_SOURCE: Final = "\0restore"
-"""The name under which a queue stores its position in a restore. No topic can have this name."""
 
 
 class BackupQuery(Struct, frozen=True, forbid_unknown_fields=True):

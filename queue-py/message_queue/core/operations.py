@@ -330,6 +330,8 @@ class ShowTopic(Struct, frozen=True, array_like=True, tag=20):
     topic: Name
     with_end: bool = False
     """Whether to add the field `end`, the position of a subscriber that has every message."""
+    after: tuple[Count, WireLsn] = (0, 0)
+    """A (lineage, LSN) position up to which no message counts as `pending`."""
 
 
 class ListTopics(Struct, frozen=True, array_like=True, tag=21):
@@ -337,6 +339,8 @@ class ListTopics(Struct, frozen=True, array_like=True, tag=21):
 
     partition: PartitionId | None = None
     """As in `ListQueues`."""
+    queues: tuple[str, ...] | None = None
+    """If set, topics to which none of these queues subscribes may be omitted."""
 
 
 class Transfer(Struct, frozen=True, array_like=True, tag=22):

@@ -17,7 +17,7 @@ from msgspec import Struct
 from message_queue.api.rendering import encode_json_list
 from message_queue.core.operations import ListQueues, ListTopics, Operation, Response
 from message_queue.core.placement.ring import PARTITIONS
-from message_queue.node.partition_leader import PartitionLeader
+from message_queue.node.fanout import Fanout
 from message_queue.step_scheduler import iter_chunks
 
 RETRY_FOR_S: Final = 1.5
@@ -51,23 +51,37 @@ class ListingNode(Protocol):
         """Run an operation on the leader of its partition."""
 
 
-async def list_share(leaders: Sequence[PartitionLeader], op: ListQueues | ListTopics) -> Response:
+class ListingLeader(Protocol):
+    """The part of `PartitionLeader` that a listing uses."""
+
+    partition: int
+    fanout: Fanout
+
+    def queue_names(self) -> list[str]:
+        """Return the names of the queues in this partition."""
+
+    def queue_stats(self, queue: str) -> dict[str, object]:
+        """Return a queue's statistics."""
+
+
+async def list_share(leaders: Sequence[ListingLeader], op: ListQueues | ListTopics) -> Response:
     """Return the response to a list operation, given the leaders that serve on this node."""
-    describe = _queues if isinstance(op, ListQueues) else _topics
-    items = await encode_json_list(item for leader in leaders for item in describe(leader))
+    items = await encode_json_list(item for leader in leaders for item in _describe(leader, op))
     if op.partition is None:
         return Response(200, items)
     partitions = msgspec.json.encode([leader.partition for leader in leaders])
     return Response(200, b'{"partitions":%b,"items":%b}' % (partitions, items))
 
 
-def _queues(leader: PartitionLeader) -> Iterable[object]:
-    return map(leader.queue_stats, leader.queue_names())
-
-
-def _topics(leader: PartitionLeader) -> Iterable[object]:
+def _describe(leader: ListingLeader, op: ListQueues | ListTopics) -> Iterable[object]:
+    if isinstance(op, ListQueues):
+        return map(leader.queue_stats, leader.queue_names())
     topics = leader.fanout.topics
-    return map(topics.describe, list(topics.by_name.values()))
+    return (
+        topics.describe(topic)
+        for topic in list(topics.by_name.values())
+        if op.queues is None or not topic.subscribers.keys().isdisjoint(op.queues)
+    )
 
 
 async def collect(

@@ -77,7 +77,9 @@ from message_queue.node.dead_letters import DeadLetterMover, MovingNode
 from message_queue.node.drop_reporter import DropReporter
 from message_queue.node.export import export_page
 from message_queue.node.fanout import Fanout
+from message_queue.node.listing import ListingNode
 from message_queue.node.memory_budget import MemoryBudget
+from message_queue.node.purging import Purger
 from message_queue.node.queue_keeper import QueueKeeper
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
@@ -153,7 +155,7 @@ class PendingConsume(msgspec.Struct, eq=False):
     """
 
 
-class LeadingNode(MovingNode, Protocol):
+class LeadingNode(MovingNode, ListingNode, Protocol):
     """The part of `QueueNode` that `PartitionLeader` uses."""
 
     memory: MemoryBudget
@@ -205,7 +207,8 @@ class PartitionLeader:
         self.mover = DeadLetterMover(self, node)
         self.fanout = Fanout(self, node)
         self._keeper = QueueKeeper(self, node, self.fanout.topics)
-        self._inbox = TopicInbox(machine)
+        self.inbox = TopicInbox(machine)
+        self._purger = Purger(node, self.inbox, self._commit)
         self._drop_reporter = DropReporter(metrics)
         self._revocations = Revocations()
         self.reader = BodyReader(machine, store, node.report_damage)
@@ -227,7 +230,7 @@ class PartitionLeader:
 
     def resume(self, settings: Mapping[str, bytes]) -> None:
         """Restore the topics, and resume the moves and transfers that are unfinished."""
-        for description in self.fanout.topics.restore(settings) + self._inbox.restore(settings):
+        for description in self.fanout.topics.restore(settings) + self.inbox.restore(settings):
             log.error("partition %d: cannot decode %s", self.partition, description)
         self.mover.resume(settings)
         self._keeper.resume()
@@ -267,8 +270,9 @@ class PartitionLeader:
         elif isinstance(op, ShowQueue):
             done(self._show_queue(op))
             return None
-        elif isinstance(op, Purge) and (topics := self._topics_to_purge(op)):
-            node.spawn(reply_when_done(partial(self._purge_with_pending, op, topics), done))
+        elif isinstance(op, Purge):
+            purge = partial(self._purger.run, op, partial(self._begin_other, op=op))
+            node.spawn(reply_when_done(purge, done))
             return None
         elif isinstance(op, (Subscribe, ConfigureTopic)) and self._must_wait_for_upgrade(op):
             response = NOT_UPGRADED
@@ -304,7 +308,7 @@ class PartitionLeader:
         response = None
         match op:
             case Transfer():
-                response = self._inbox.accept(
+                response = self.inbox.accept(
                     token, op, node.cluster_ms(), node.wall_ms(), self._check_can_store()
                 )
             case Revoke():
@@ -313,7 +317,7 @@ class PartitionLeader:
                 response = self.machine.configure(token, op)
             case Purge():
                 if op.delete:
-                    self._inbox.forget(op.queue)
+                    self.inbox.on_delete(op.queue)
                 self.machine.purge(token, op, node.cluster_ms())
             case ConfigureTopic():
                 topics.configure(token, op)
@@ -339,36 +343,6 @@ class PartitionLeader:
         if response.status != 200:
             return response
         return await self._commit(partial(self._begin_other, op=op))
-
-    def _topics_to_purge(self, op: Purge) -> list[str]:
-        """Return the topics in which copies may be waiting for room in a queue that is purged."""
-        is_limited = (
-            self.machine.queues.settings(op.queue).max_length is not None
-            or self.node.blocking_disk(self.partition) is not None
-        )
-        topics = self._inbox.topics_of(op.queue) if is_limited and not op.delete else []
-        return [topic for topic in topics if not topic.startswith(TOPIC_LOG_PREFIX)]
-
-    async def _purge_with_pending(self, op: Purge, topics: list[str]) -> Response | None:
-        """Skip the copies that are pending for a queue, and then purge the queue itself."""
-        skips = [self._skip_pending(op.queue, topic) for topic in topics]
-        for response in await asyncio.gather(*skips):
-            if response is None or response.status not in (200, 404):
-                return response
-        return await self._commit(partial(self._begin_other, op=op))
-
-    async def _skip_pending(self, queue: str, topic: str) -> Response | None:
-        response = await self.node.execute(ShowTopic(topic, with_end=True))
-        description = msgspec.json.decode(response.body)
-        if "end" not in description:  # The request failed, or went to an earlier release.
-            return response
-        pending = {item["queue"]: item["pending"] for item in description["subscriptions"]}
-        lineage, lsn = description["end"]
-        return await self._commit(
-            lambda token: self._inbox.skip(
-                token, queue, topic, (lineage, lsn), pending.get(queue, 0)
-            )
-        )
 
     async def _commit(self, start: Callable[[int], Response | None]) -> Response | None:
         """Call `start` with a new token, and wait for the commit unless it returns a response."""

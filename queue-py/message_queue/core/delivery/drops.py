@@ -13,7 +13,7 @@ class DropReason(Enum):
     EXPIRED = "their TTL or the queue's retention period ended"
     PURGED = "the queue was purged or deleted"
     COPY_EXPIRED = "their TTL or the queue's retention period ended before the queue had room"
-    COPY_PURGED = "the queue was purged"
+    COPY_PURGED = "their queue was purged or deleted"
     UNSUBSCRIBED = "the subscription or the topic was removed"
     QUEUE_DELETED = "the queue was deleted: create the queue again, or unsubscribe it"
 

@@ -26,6 +26,8 @@ from message_queue.core.replication import SetDraft
 
 POSITION_PREFIX: Final = "position/"
 """The key prefix of a queue's position in a topic, followed by queue, `SEPARATOR` and topic."""
+RESTORE_SOURCE: Final = "\0restore"
+"""The name under which a queue stores its position in a restore. No topic can have this name."""
 Position = tuple[int, int]
 """The lineage of a topic's partition, and the LSN up to which a queue has the topic's messages."""
 position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
@@ -112,11 +114,27 @@ class TopicInbox:
                 messages.append(message)
         return messages, len(op.messages)
 
-    def topics_of(self, queue: str) -> list[str]:
+    def position(self, queue: str, topic: str) -> Position | None:
+        """Return a queue's committed position in a topic, if it has one."""
+        return self._positions.get(_key(queue, topic))
+
+    def positions(self) -> dict[tuple[str, str], Position]:
+        """Return the committed positions by (queue, topic), without those of restores."""
+        items = ((_split_key(key), position) for key, position in self._positions.items())
+        return {names: position for names, position in items if names[1] != RESTORE_SOURCE}
+
+    def orphans(self, deleted_queue: str | None) -> dict[tuple[str, str], Position]:
+        """Return the `positions` of the queues that do not exist, and of `deleted_queue`."""
+        return {
+            (queue, topic): position
+            for (queue, topic), position in self.positions().items()
+            if queue == deleted_queue or not self._machine.queues.exists(queue)
+        }
+
+    def topics_of(self, queue: str) -> set[str]:
         """Return the topics that have transferred messages to a queue, or tried to."""
-        prefix = _key(queue, "")
         keys = self._positions.keys() | self._uncommitted.keys() | self._rejected
-        return sorted([key.removeprefix(prefix) for key in keys if key.startswith(prefix)])
+        return {topic for name, topic in map(_split_key, keys) if name == queue} - {RESTORE_SOURCE}
 
     def skip(
         self, token: int, queue: str, topic: str, position: Position, pending: int
@@ -149,14 +167,23 @@ class TopicInbox:
         draft = SetDraft(key, _msgpack.encode((position[0], lsn_to_wire(position[1]))))
         self._machine.change_setting(token, response, draft, on_commit=commit, on_reject=finish)
 
-    def forget(self, queue: str) -> None:
-        """Delete the positions of a queue that is being deleted."""
-        for topic in self.topics_of(queue):
-            key = _key(queue, topic)
-            self._rejected.discard(key)
-            if key in self._positions:
-                forget = partial(self._positions.pop, key, None)
-                self._machine.change_setting(0, Response(200), SetDraft(key, b""), on_commit=forget)
+    def forget(self, queue: str, topic: str, position: Position) -> None:
+        """Delete a position, unless a transfer has changed it since the caller read it."""
+        key = _key(queue, topic)
+        if self._positions.get(key) == position and key not in self._uncommitted:
+            forget = partial(self._positions.pop, key, None)
+            self._machine.change_setting(0, Response(200), SetDraft(key, b""), on_commit=forget)
+
+    def on_delete(self, queue: str) -> None:
+        """Forget a deleted queue's rejected transfers and its position in a restore."""
+        self._rejected = {key for key in self._rejected if _split_key(key)[0] != queue}
+        if (position := self.position(queue, RESTORE_SOURCE)) is not None:
+            self.forget(queue, RESTORE_SOURCE, position)
+
+
+def _split_key(key: str) -> tuple[str, str]:
+    queue, _, topic = key.removeprefix(POSITION_PREFIX).partition(SEPARATOR)
+    return queue, topic
 
 
 def _key(queue: str, topic: str) -> str:

@@ -17,7 +17,8 @@ subscriber's copy.
 
 While one subscriber lags, the log keeps messages that the others already have. The topic then
 stores its *progress*, the positions of all subscribers, so that the next leader does not start
-over. The queue's own position is not enough, because deleting the queue deletes it too.
+over. The queue's own position is not enough, because a deleted queue stores none for the copies that
+it rejects.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from message_queue.core.delivery.copies import SEPARATOR, LoggedMessage
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import KEPT_KEY, TOPIC_LOG_PREFIX
+from message_queue.core.ids import lsn_from_wire
 from message_queue.core.operations import (
     MAX_BATCH,
     ConfigureTopic,
@@ -306,18 +308,20 @@ class PartitionTopics:
         topic = self.by_name.get(op.topic)
         if topic is None:
             return no_such_topic(op.topic)
-        description = self.describe(topic)
+        lineage, lsn = op.after
+        after = lsn_from_wire(lsn) if lineage == self._machine.lineage else 0
+        description = self.describe(topic, after)
         if op.with_end:
             description["end"] = self._machine.lineage, self._machine.committed_lsn
         return Response(200, _json.encode(description))
 
-    def pending(self, topic: Topic, subscriber: Subscriber) -> int:
+    def pending(self, topic: Topic, subscriber: Subscriber, after: int = 0) -> int:
         """Return the length of the log after a subscriber's position, whatever its filter skips."""
         log_name = TOPIC_LOG_PREFIX + topic.name
-        return self._machine.queues.backlog_count_after(log_name, subscriber.position)
+        return self._machine.queues.backlog_count_after(log_name, max(subscriber.position, after))
 
-    def describe(self, topic: Topic) -> dict[str, object]:
-        """Return a topic in the format of `GET /topics/{topic}`."""
+    def describe(self, topic: Topic, after: int = 0) -> dict[str, object]:
+        """Return a topic in the format of `GET /topics/{topic}`. See `ShowTopic.after`."""
         subscriptions = [
             {
                 "queue": queue,
@@ -327,7 +331,7 @@ class PartitionTopics:
                     for name, text in subscriber.options.attributes.items()
                     if name != KEPT_KEY
                 },
-                "pending": self.pending(topic, subscriber),
+                "pending": self.pending(topic, subscriber, after),
             }
             for queue, subscriber in sorted(topic.subscribers.items())
         ]
