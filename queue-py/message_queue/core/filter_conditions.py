@@ -44,7 +44,10 @@ class Condition(Struct, frozen=True):
 def parse_conditions(value: object) -> Condition:
     """Parse one condition or a list, of which any must hold. Raise `ValueError` if invalid."""
     items = _as_list(value)
-    conditions = [_parse_operator(item) for item in items if isinstance(item, dict)]
+    operators = [item for item in items if isinstance(item, dict)]
+    conditions = [_parse_operator(item) for item in operators if item.keys() != {"cidr"}]
+    if networks := [item["cidr"] for item in operators if item.keys() == {"cidr"}]:
+        conditions.append(_parse_networks(networks))
     if constants := [item for item in items if not isinstance(item, dict)]:
         conditions.append(_parse_constants(constants))
     return _any_of(conditions)
@@ -78,8 +81,6 @@ def _parse_operator(condition: dict[str, object]) -> Condition:
         return _parse_range(operand)
     if name == "anything-but":
         return _parse_exclusion(operand)
-    if name == "cidr":
-        return _parse_network(operand)
     if name == "exists":
         if not isinstance(operand, bool):
             raise ValueError("exists: Expected true or false")
@@ -157,9 +158,12 @@ def _parse_wildcard(pattern: str) -> Condition:
     return Condition(test, len(parts), scans, needs_version_3=True)
 
 
-def _parse_network(operand: object) -> Condition:
+def _parse_networks(operands: Sequence[object]) -> Condition:
+    """Parse all `cidr` conditions of a list. They share the costly parsing of the address."""
     try:
-        network = ip_network(operand if isinstance(operand, str) else "", strict=False)
+        networks = [
+            ip_network(item if isinstance(item, str) else "", strict=False) for item in operands
+        ]
     except ValueError:
         raise ValueError('cidr: Expected an IP network, such as "10.0.0.0/24"') from None
 
@@ -167,11 +171,12 @@ def _parse_network(operand: object) -> Condition:
         if not isinstance(value, str) or len(value) > _MAX_ADDRESS_CHARS:
             return False
         try:
-            return ip_address(value) in network
+            address = ip_address(value)
         except ValueError:
             return False
+        return any(address in network for network in networks)
 
-    return Condition(test, steps=80, needs_version_3=True)
+    return Condition(test, steps=78 + 2 * len(networks), needs_version_3=True)
 
 
 def _parse_range(operand: object) -> Condition:

@@ -13,8 +13,10 @@ nested, so its conditions always need the list:
 
     {"$body": {"matches": {"customer": {"country": ["ID", "SG"]}}}}
 
+The key `customer.country` addresses the same field, and also a field with that exact name.
+
 Earlier releases reject `matches` as an unknown operator. They therefore cannot mistake a body
-filter for one on headers, and no filter that they stored has changed its meaning.
+filter for one on headers.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ The decoder's own limit depends on the Python version and on the depth of the ca
 MAX_FILTER_BYTES: Final = 32 << 10
 """The limit on a filter's JSON text. Every election transfers all filters of the partition."""
 MAX_STEPS: Final = 300_000
-"""The budget of one publish. Matching blocks the event loop, which must renew leader leases."""
-_CHARS_PER_STEP: Final = 16
+"""The size of a `Budget`. Matching blocks the event loop, which must renew leader leases."""
+CHARS_PER_STEP: Final = 16
 _VISIT_STEPS: Final = 4
 """The cost of looking up a field, without that of its conditions."""
 _BODY_KEY: Final = "$body"
@@ -56,11 +58,11 @@ _decoder: Final = msgspec.json.Decoder(float_hook=float)  # The hook turns 1e999
 
 
 class BudgetExceededError(Exception):
-    """Matching the messages of one publish would take more than `MAX_STEPS`."""
+    """Matching would take more than `MAX_STEPS`."""
 
 
 class Budget:
-    """The steps that are left for matching one publish.
+    """The steps that are left for matching one publish, or for one deferred match.
 
     Only the work that grows with the size of a message counts: matching bodies, the elements of
     lists, and searches in strings. The limits on conditions and subscriptions bound the rest.
@@ -68,6 +70,11 @@ class Budget:
 
     def __init__(self) -> None:
         self._steps = MAX_STEPS
+
+    @property
+    def spent(self) -> int:
+        """The steps that have been used, which are at most `MAX_STEPS`."""
+        return MAX_STEPS - max(0, self._steps)
 
     def spend(self, steps: int) -> None:
         """Deduct the cost of work that is about to start, or raise `BudgetExceededError`."""
@@ -129,12 +136,12 @@ class _Policy:
         budget.spend(_VISIT_STEPS)
         for name, condition in self.conditions.items():
             # As in SNS, conditions see only leaves. An object or an empty list counts as missing.
-            items = _flatten(fields.get(name, MISSING), budget)
+            items = _look_up(fields, name, budget)
             leaves = [item for item in items if not isinstance(item, dict)]
             if not _matches_any(condition, leaves or [MISSING], budget):
                 return False
         for name, nested in self.nested.items():
-            items = _flatten(fields.get(name), budget)
+            items = _look_up(fields, name, budget)
             objects = [item for item in items if isinstance(item, dict)]
             if not any(nested.matches_fields(item, budget) for item in objects or [{}]):
                 return False
@@ -230,8 +237,27 @@ def _matches_any(condition: Condition, values: list[object], budget: Budget) -> 
     budget.spend(_VISIT_STEPS + condition.steps * len(values))
     if condition.scans:
         chars = sum(len(value) for value in values if isinstance(value, str))
-        budget.spend(condition.scans * chars // _CHARS_PER_STEP)
+        budget.spend(condition.scans * chars // CHARS_PER_STEP)
     return any(map(condition.test, values))
+
+
+def _look_up(fields: Mapping[str, object], key: str, budget: Budget) -> list[object]:
+    """Return the values of a key. Each dot in it may be part of a name or separate two names."""
+    if "." not in key:
+        return _flatten(fields.get(key, []), budget)
+    values: list[object] = []
+    searches = [(fields, key)]
+    while searches:
+        parent, path = searches.pop()
+        budget.spend((1 + path.count(".")) * (2 + len(path) // CHARS_PER_STEP))
+        if path in parent:
+            values += _flatten(parent[path], budget)
+        dot = -1
+        while (dot := path.find(".", dot + 1)) >= 0:
+            if path[:dot] in parent:
+                children, rest = _flatten(parent[path[:dot]], budget), path[dot + 1 :]
+                searches += [(child, rest) for child in children if isinstance(child, dict)]
+    return values
 
 
 def _flatten(value: object, budget: Budget) -> list[object]:

@@ -36,6 +36,7 @@ from message_queue.core.operations import (
     Transfer,
 )
 from message_queue.node.dead_letters import MovingLeader, MovingNode, next_pause_s
+from message_queue.node.deferred_matching import DeferredMatcher
 from message_queue.node.transfer_slots import TransferSlots
 from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
 
@@ -64,6 +65,7 @@ class Fanout:
 
     def __init__(self, leader: MovingLeader, node: MovingNode) -> None:
         self.topics = PartitionTopics(leader.machine)
+        self.matcher = DeferredMatcher()
         self._leader = leader
         self._node = node
         self._waiting: dict[str, deque[_WaitingPublish]] = {}
@@ -136,7 +138,7 @@ class Fanout:
             positions = [
                 subscriber.position
                 for subscriber in topic.subscribers.values()
-                if not subscriber.is_stalled
+                if not (subscriber.is_stalled or subscriber.needs_matching)
             ]
             self._respond_upto(
                 topic.name, min(positions, default=self._leader.machine.committed_lsn)
@@ -173,6 +175,8 @@ class Fanout:
         """Make one transfer and return its status, or return None if there is nothing to send."""
         if not self._has_work(topic, subscriber):
             return None
+        if subscriber.needs_matching:  # This holds no slot, for which other queues would wait.
+            await self._match_next(topic, subscriber)
         async with self._slots.for_queue(subscriber.queue):
             await asyncio.sleep(0)  # Skipping filtered messages must not block the event loop.
             if not self._has_work(topic, subscriber):
@@ -183,6 +187,22 @@ class Fanout:
                     return None
                 return await self._transfer(topic, subscriber, lsns)
 
+    async def _match_next(self, topic: Topic, subscriber: Subscriber) -> None:
+        """Run a slice of a subscriber's deferred matches, for its next transfer."""
+        async with self.matcher.take_turn() as matching:
+            if not self._has_work(topic, subscriber):
+                return
+            lsns, _ = self._next_entries(topic, subscriber)
+            bodies = await self._leader.reader.backlog_bodies(lsns)
+            if bodies is None:
+                return  # The transfer reads the same entries, and reports the failure.
+            subscriber.matches = {}
+            for lsn, body in zip(lsns, bodies, strict=True):
+                logged = logged_message_decoder.decode(body)
+                subscriber.matches[lsn] = matching.matches(topic.name, subscriber, logged)
+                if matching.is_full:
+                    return
+
     def _has_work(self, topic: Topic, subscriber: Subscriber) -> bool:
         """Return whether a subscriber needs a transfer. Advance it if it has reached the end."""
         leader, log_name = self._leader, TOPIC_LOG_PREFIX + topic.name
@@ -191,6 +211,8 @@ class Fanout:
         if leader.machine.queues.backlog_spans_after(log_name, 0, subscriber.position, 1):
             return True
         subscriber.position = leader.machine.committed_lsn
+        subscriber.needs_matching = False
+        subscriber.matches.clear()
         return False
 
     def _next_entries(self, topic: Topic, subscriber: Subscriber) -> tuple[list[int], int]:
@@ -220,15 +242,19 @@ class Fanout:
             return 503
         copies: dict[int, NewMessage] = {}
         expired: list[int] = []
+        position, subscriber.needs_matching = subscriber.position, False
         for lsn, body in zip(lsns, bodies, strict=True):
             logged = logged_message_decoder.decode(body)
-            if not logged.is_for(subscriber.queue):
+            if logged.is_deferred_for(subscriber.queue) and lsn not in subscriber.matches:
+                subscriber.needs_matching = True
+                break
+            position = lsn
+            if not subscriber.matches.get(lsn, logged.is_for(subscriber.queue)):
                 continue
             if (copy := self.copy_for(subscriber, topic, lsn, logged)) is None:
                 expired.append(lsn)
             else:
                 copies[lsn] = copy
-        position = lsns[-1]
         if copies:
             response = await self._node.execute(
                 Transfer(

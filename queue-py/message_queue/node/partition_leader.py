@@ -69,7 +69,6 @@ from message_queue.core.operations import (
     unknown_outcome,
 )
 from message_queue.core.sequence_sets import Spans
-from message_queue.core.topic_filter import BudgetExceededError
 from message_queue.core.topic_versions import NOT_UPGRADED, needs_version_3, uses_version_3
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
@@ -105,13 +104,6 @@ _UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
 _DISK_FULL = error_response(507, WriteBlockReason.FULL.value, 5, definite=True)
 _DISK_FAILING = error_response(503, WriteBlockReason.FAILING.value, 1, definite=True)
 _REVOKED = error_response(409, "Consumer was replaced")
-_TOO_COSTLY = error_response(
-    400,
-    "Invalid field",
-    field="messages",
-    detail="Matching the subscriptions' filters would take too long. Publish fewer messages at "
-    "once, or shorten the lists and strings that the filters examine",
-)
 _json = msgspec.json.Encoder()
 
 
@@ -359,11 +351,7 @@ class PartitionLeader:
         if (rejection := self.fanout.topics.check_publish(op)) is not None:
             done(rejection)
             return
-        try:
-            entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
-        except BudgetExceededError:
-            done(_TOO_COSTLY)
-            return
+        entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
         if entries is None:
             done(no_such_topic(op.topic))
             return

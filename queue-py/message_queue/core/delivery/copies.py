@@ -46,9 +46,20 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
     """The message in SNS's JSON envelope. It exists if and only if SNS published the message."""
     provisional_id: str = ""
     """See `Publication.provisional_id`."""
+    deferred: str = ""
+    """Those of `targets` whose filters have not been matched yet, in the same format.
+
+    Earlier releases ignore this field, and deliver the message to all of `targets`.
+    """
+    attributes: bytes | None = None
+    """See `Publication.attributes`. They are stored only if a match is deferred."""
+
+    def is_deferred_for(self, queue: str) -> bool:
+        """Return whether the queue's filter must be matched before the queue receives a copy."""
+        return f"{SEPARATOR}{queue}{SEPARATOR}" in self.deferred
 
     def is_for(self, queue: str) -> bool:
-        """Return whether the queue's subscription matched the message."""
+        """Return whether the queue's subscription matched the message, or may still match it."""
         return f"{SEPARATOR}{queue}{SEPARATOR}" in self.targets
 
     def copy_for(

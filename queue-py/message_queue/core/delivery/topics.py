@@ -52,7 +52,13 @@ from message_queue.core.operations import (
     error_response,
 )
 from message_queue.core.replication import SetDraft
-from message_queue.core.topic_filter import Budget, Candidate, Filter, parse_filter
+from message_queue.core.topic_filter import (
+    Budget,
+    BudgetExceededError,
+    Candidate,
+    Filter,
+    parse_filter,
+)
 
 TOPIC_PREFIX: Final = "topic/"
 """The key prefix of a topic's attributes. Its subscriptions add `SEPARATOR` and the queue."""
@@ -97,6 +103,10 @@ class Subscriber(Struct, eq=False):
     """Whether a task is transferring messages. At most one does, which preserves their order."""
     is_stalled: bool = False
     """Whether the last transfer failed, for example because the queue is full."""
+    needs_matching: bool = False
+    """Whether the last transfer stopped at a deferred match that is not in `matches`."""
+    matches: dict[int, bool] = {}
+    """The results of the latest slice of deferred matches, by LSN."""
 
     @property
     def is_kept(self) -> bool:
@@ -279,25 +289,23 @@ class PartitionTopics:
         return error_response(400, "Invalid field", field="messages", detail=detail)
 
     def log_entries(self, op: Publish, now_ms: int) -> list[LogEntry] | None:
-        """Return the entry for each message that has a subscriber, or None if there is no topic.
-
-        Raises:
-            BudgetExceededError: Matching the filters would take too long.
-        """
+        """Return the entry for each message that has a subscriber, or None if there is no topic."""
         topic = self.by_name.get(op.topic)
         if topic is None:
             return None
         entries: list[LogEntry] = []
         budget = Budget()
         for publication in op.messages:
-            if queues := _matching_queues(topic, publication, budget):
-                targets = SEPARATOR.join(["", *queues, ""])
+            queues, deferred = _match(topic, publication, budget)
+            if queues:
                 logged = LoggedMessage(
-                    targets,
+                    _join(queues),
                     now_ms,
                     publication.message,
                     publication.envelope,
                     publication.provisional_id,
+                    _join(deferred),
+                    publication.attributes if deferred else None,
                 )
                 entry = NewMessage(_msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
                 entries.append(LogEntry(entry, len(queues), publication.provisional_id))
@@ -351,14 +359,23 @@ def _status_response(status: str, **fields: str) -> Response:
     return Response(200, _json.encode({"status": status, **fields}))
 
 
-def _matching_queues(topic: Topic, publication: Publication, budget: Budget) -> Sequence[str]:
+def _join(queues: Sequence[str]) -> str:
+    return SEPARATOR.join(["", *queues, ""]) if queues else ""
+
+
+def _match(topic: Topic, publication: Publication, budget: Budget) -> tuple[list[str], list[str]]:
+    """Return the queues that may receive a message, and those of them whose match is deferred."""
     subscribers = topic.subscribers.values()
     if all(subscriber.filter is None for subscriber in subscribers):
-        return list(topic.subscribers)
+        return list(topic.subscribers), []
     message = publication.message
     candidate = Candidate(publication.attributes or message.headers, message.body)
-    return [
-        subscriber.queue
-        for subscriber in subscribers
-        if subscriber.filter is None or subscriber.filter.matches(candidate, budget)
-    ]
+    matched: list[str] = []
+    deferred: list[str] = []
+    for subscriber in subscribers:
+        try:
+            if subscriber.filter is None or subscriber.filter.matches(candidate, budget):
+                matched.append(subscriber.queue)
+        except BudgetExceededError:
+            deferred.append(subscriber.queue)
+    return matched + deferred, deferred
