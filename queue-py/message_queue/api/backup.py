@@ -5,6 +5,10 @@ Neither route keeps state on a node, so each request can go to any node and can 
 A backup reads the partitions one after another while clients keep working. A message can move from
 an unread partition to one that was already read, as a dead letter or from a topic. The backup
 therefore makes several *passes*, each of which reads what was stored since the previous one.
+
+The client omits a pending copy that has reached its queue by the last pass (`cli/backup_pages.py`).
+Such a copy can become a dead letter before that pass reads it. An extra pass therefore follows,
+which reads only dead letters.
 """
 
 from __future__ import annotations
@@ -27,7 +31,13 @@ from message_queue.api.schemas import (
 from message_queue.api.service import Service
 from message_queue.api.topics import check_filter
 from message_queue.clock import wall_ms
-from message_queue.core.backup_records import BackupRecord, MessageRecord, QueueRecord, TopicRecord
+from message_queue.core.backup_records import (
+    BackupPage,
+    BackupRecord,
+    MessageRecord,
+    QueueRecord,
+    TopicRecord,
+)
 from message_queue.core.delivery.inbox import RESTORE_SOURCE
 from message_queue.core.ids import WireLsn, lsn_from_wire
 from message_queue.core.operations import (
@@ -39,6 +49,7 @@ from message_queue.core.operations import (
     NewMessage,
     Response,
     Subscribe,
+    TopicPosition,
     Transfer,
 )
 from message_queue.core.placement.ring import PARTITIONS
@@ -63,19 +74,6 @@ class BackupQuery(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     after: Annotated[str, Meta(max_length=2048)] = ""
-
-
-class BackupPage(Struct, frozen=True, omit_defaults=True):
-    """One page of a backup.
-
-    Attributes:
-        records: The queues, topics and messages on this page. Example:
-            [{"type": "message", "queue": "jobs", "body": "1"}]
-        next: The `after` value for the next page. The last page has none. Example: "kwEA3ABA"
-    """
-
-    records: list[BackupRecord]
-    next: str = ""
 
 
 class RestoreBody(Struct, frozen=True, forbid_unknown_fields=True):
@@ -112,6 +110,20 @@ class _Cursor(Struct, array_like=True):
     """The LSN at which the current pass over the current partition ends, or 0 at its start."""
     positions: Annotated[list[WireLsn], Meta(min_length=PARTITIONS, max_length=PARTITIONS)]
     after_queue: str = ""
+    only_dead_letters: bool = False
+    """Whether this is the extra pass.
+
+    It repeats the steps of the last pass, because earlier releases reject a higher `step`.
+    """
+
+    def advance(self, page: ExportPage) -> None:
+        """Move past a page of the current partition."""
+        self.positions[self.step % PARTITIONS] = page.position
+        self.upto, self.after_queue = page.upto, page.after_queue
+        if lsn_from_wire(page.position) >= lsn_from_wire(page.upto):
+            self.step, self.upto = self.step + 1, 0
+        if self.step == PASSES * PARTITIONS and not self.only_dead_letters:
+            self.step, self.only_dead_letters = self.step - PARTITIONS, True
 
 
 class _Provenance(Struct, forbid_unknown_fields=True):
@@ -146,22 +158,29 @@ class BackupHandlers:
         cursor = _decode_cursor(read_query(request.target, BackupQuery).after)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + PAGE_TIME_S
-        records: list[bytes] = []
+        records: list[msgspec.Raw] = []
+        copies: dict[int, TopicPosition] = {}
+        received: list[TopicPosition] = []
         size = 0
         while cursor.step < PASSES * PARTITIONS and size < PAGE_BYTES and loop.time() < deadline_s:
             partition = cursor.step % PARTITIONS
-            export = Export(partition, cursor.positions[partition], cursor.upto, cursor.after_queue)
+            export = Export(
+                partition,
+                cursor.positions[partition],
+                cursor.upto,
+                cursor.after_queue,
+                cursor.only_dead_letters,
+            )
             page = _page_decoder.decode(_require_success(await self._service.execute(export)).body)
-            records += page.records
+            copies |= {len(records) + index: item for index, item in page.copies.items()}
+            received += page.received
+            records += map(msgspec.Raw, page.records)
             size += sum(map(len, page.records))
-            cursor.positions[partition], cursor.upto = page.position, page.upto
-            cursor.after_queue = page.after_queue
-            if lsn_from_wire(page.position) >= lsn_from_wire(page.upto):
-                cursor.step, cursor.upto = cursor.step + 1, 0
-        next_field = b""
+            cursor.advance(page)
+        body: dict[str, object] = {"records": records, "copies": copies, "received": received}
         if cursor.step < PASSES * PARTITIONS:
-            next_field = b',"next":"%b"' % urlsafe_b64encode(msgspec.msgpack.encode(cursor))
-        request.respond(b'{"records":[%b]%b}' % (b",".join(records), next_field))
+            body["next"] = urlsafe_b64encode(msgspec.msgpack.encode(cursor)).decode()
+        request.respond(msgspec.json.encode(body))
 
     async def restore(self, request: Request) -> None:
         """Handle `POST /admin/restore`."""

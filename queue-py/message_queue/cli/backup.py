@@ -9,12 +9,14 @@ import secrets
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from typing import Any, BinaryIO, Final
 
 import click
 import msgspec
 
 from message_queue.cli.backup_file import BackupWriter, Contents, InvalidBackupError, read_records
+from message_queue.cli.backup_pages import PageMerger
 from message_queue.cli.backup_streams import (
     STANDARD_STREAM,
     is_pipe,
@@ -23,13 +25,15 @@ from message_queue.cli.backup_streams import (
     open_source,
 )
 from message_queue.cli.program import connection_options, main
-from message_queue.core.backup_records import BackupRecord, MessageRecord
+from message_queue.core.backup_records import BackupPage, BackupRecord, MessageRecord
 from message_queue.core.operations import MAX_BATCH
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
 
 MAX_REQUEST_BYTES: Final = 1 << 20
+MAX_HELD_BYTES: Final = 32 << 20
+"""Beyond this size, a backup holds its pending copies in a temporary file instead of in memory."""
 MAX_DECLARATIONS: Final = 100
 """The limit on queues and topics in one request. A node stores them one after another."""
 OUTAGE_TIMEOUT_S: Final = 30.0
@@ -91,15 +95,19 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
         cluster = _Cluster(url, token)
         total = sum((await cluster.message_counts()).values())
         query: dict[str, str] = {}
-        with progress.bar("Saving") as update:
+        with progress.bar("Saving") as update, SpooledTemporaryFile(MAX_HELD_BYTES) as spool:
+            merger = PageMerger(spool)
             while True:
-                page = await cluster.request("GET", "/admin/backup", query=query)
-                for record in msgspec.convert(page["records"], list[BackupRecord]):
+                body = await cluster.request("GET", "/admin/backup", query=query)
+                page = msgspec.convert(body, BackupPage, str_keys=True)
+                for record in merger.add(page):
                     writer.write(record)
                 update(writer.contents.messages, total)
-                if "next" not in page:
-                    return
-                query = {"after": page["next"]}
+                if not page.next:
+                    break
+                query = {"after": page.next}
+            for record in merger.finish():
+                writer.write(record)
 
     name = "standard output" if is_standard_output(file) else file
     try:

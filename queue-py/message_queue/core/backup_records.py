@@ -18,6 +18,7 @@ from message_queue.core.operations import (
     Name,
     NewMessage,
     Subscription,
+    TopicPosition,
 )
 from message_queue.core.sequence_sets import Count
 
@@ -121,3 +122,22 @@ class MessageRecord(_Record, frozen=True, tag="message"):
 
 
 BackupRecord = QueueRecord | TopicRecord | MessageRecord
+
+
+class BackupPage(Struct, frozen=True, omit_defaults=True):
+    """One page of a backup.
+
+    Attributes:
+        records: The queues, topics and messages on this page. Example:
+            [{"type": "message", "queue": "jobs", "body": "1"}]
+        next: The `after` value for the next page. The last page has none. Example: "kwEA3ABA"
+        copies: The position of each `pending` message, by its index in `records`. Example: {}
+        received: The positions up to which queues have received their copies. Omit a `pending`
+            message if any page reports its position or a later one for the same `queue` and `log`.
+            Example: []
+    """
+
+    records: list[BackupRecord]
+    next: str = ""
+    copies: dict[int, TopicPosition] = {}
+    received: list[TopicPosition] = []

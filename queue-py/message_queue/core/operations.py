@@ -379,6 +379,27 @@ class Export(Struct, frozen=True, array_like=True, tag=23):
 
     That message has the LSN `after` + 1.
     """
+    only_dead_letters: bool = False
+
+
+class TopicPosition(Struct, frozen=True):
+    """A position in the sequence of copies that a topic sends to a queue.
+
+    Attributes:
+        queue: The name of the queue. Example: "jobs"
+        log: The identity of the topic's log. Example: "4711/events"
+        position: A text that sorts in the order of the log. Example:
+            "00000000000000000000010000000007"
+    """
+
+    queue: str
+    log: str
+    position: str
+
+    @classmethod
+    def of(cls, queue: str, topic: str, lineage: int, lsn: int) -> TopicPosition:
+        """Describe an LSN, which can be too large for a number in JSON or MessagePack."""
+        return cls(queue, f"{lineage}/{topic}", f"{lsn:032x}")
 
 
 class ExportPage(Struct, frozen=True, array_like=True):
@@ -388,6 +409,10 @@ class ExportPage(Struct, frozen=True, array_like=True):
     position: WireLsn
     upto: WireLsn
     after_queue: str = ""
+    copies: dict[int, TopicPosition] = {}
+    """The position of each pending copy, by its index in `records`."""
+    received: list[TopicPosition] = []
+    """On the first page of a pass, the positions of the partition's queues as of `upto`."""
 
 
 TopicOperation = Publish | ConfigureTopic | DeleteTopic | Subscribe | Unsubscribe | ShowTopic

@@ -7,12 +7,13 @@ which every replica shares, so the next page can come from another leader.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.copies import logged_message_decoder
+from message_queue.core.delivery.inbox import TopicInbox
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
 from message_queue.core.ids import lsn_from_wire, lsn_to_wire, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
@@ -21,9 +22,11 @@ from message_queue.core.operations import (
     ExportPage,
     NewMessage,
     Response,
+    TopicPosition,
     definite_failure,
 )
 from message_queue.node.dead_letters import MovingLeader
+from message_queue.node.deferred_matching import MatchingSlice
 from message_queue.node.fanout import Fanout
 from message_queue.storage.store import Store
 
@@ -46,15 +49,30 @@ class ExportingLeader(MovingLeader, Protocol):
 
     store: Store
     fanout: Fanout
+    inbox: TopicInbox
 
     @property
     def node(self) -> Clocks:
         """The node that the leader runs on."""
 
 
+class _Item(NamedTuple):
+    """A message or a pending copy. A page can end after any item."""
+
+    lsn: int
+    record: MessageRecord | None
+    """None if the message has expired, or if a deferred match has rejected the copy."""
+    source: TopicPosition | None = None
+    """The position of a pending copy, or None for a message in a queue."""
+
+
 async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     """Return the next page of a partition, or None if the leadership ended meanwhile."""
     upto = lsn_from_wire(op.upto) or leader.machine.committed_lsn
+    starts_pass = not (op.upto or op.only_dead_letters)
+    # Read the positions before any await, so that they cover exactly the copies up to `upto`.
+    positions = leader.inbox.positions() if starts_pass else {}
+    received = [TopicPosition.of(*names, *position) for names, position in positions.items()]
     lsns = _next_lsns(leader, lsn_from_wire(op.after), upto)
     puts = await leader.reader.read(lsns)
     if leader.ended:
@@ -62,29 +80,50 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     held = leader.store.states[leader.partition].held
     if any(lsn not in puts and held.has(*unpack_lsn(lsn)) for lsn in lsns):
         return definite_failure("Message unreadable here")
-    records = [] if op.upto else list(map(_json.encode, _declarations(leader)))
+    records = list(map(_json.encode, _declarations(leader))) if starts_pass else []
     position, after_queue = lsns[-1] if lsns else upto, ""
     size = 0
-    for lsn, record in _page_records(leader, op, lsns, puts):
-        records.append(_json.encode(record))
-        size += len(records[-1])
-        if size > PAGE_BYTES:  # Headers and a topic's copies are known only after the read.
-            position, after_queue = (lsn - 1, record.queue) if record.pending else (lsn, "")
+    copies: dict[int, TopicPosition] = {}
+    matching = leader.fanout.matcher.new_slice()
+    for lsn, record, source in _page_items(leader, op, puts, matching):
+        if record is not None:
+            if source is not None:
+                copies[len(records)] = source
+            records.append(_json.encode(record))
+            size += len(records[-1])
+        # Headers and a topic's copies are known only after the read.
+        if size > PAGE_BYTES or matching.is_full:
+            position, after_queue = (lsn - 1, source.queue) if source else (lsn, "")
             break
-    page = ExportPage(records, lsn_to_wire(position), lsn_to_wire(upto), after_queue)
+    page = ExportPage(
+        records, lsn_to_wire(position), lsn_to_wire(upto), after_queue, copies, received
+    )
     return Response(200, msgspec.msgpack.encode(page))
 
 
-def _page_records(
-    leader: ExportingLeader, op: Export, lsns: list[int], puts: Mapping[int, tuple[bytes, bytes]]
-) -> Iterator[tuple[int, MessageRecord]]:
-    """Yield each record with its LSN, except for the copies that the previous page contained."""
+def _page_items(
+    leader: ExportingLeader,
+    op: Export,
+    puts: Mapping[int, tuple[bytes, bytes]],
+    matching: MatchingSlice,
+) -> Iterator[_Item]:
+    """Yield the items in `puts`, except for the copies that the previous page contained."""
     unfinished_lsn = lsn_from_wire(op.after) + 1
-    for lsn in lsns:
-        if lsn in puts:  # The other messages were acked during the read.
+    for lsn, (raw_meta, body) in sorted(puts.items()):
+        meta = decode_meta(raw_meta)
+        if not isinstance(meta, MessageMeta) or (
+            op.only_dead_letters and not _is_dead_letter(meta)
+        ):
+            continue
+        if meta.queue.startswith(TOPIC_LOG_PREFIX):
             after_queue = op.after_queue if lsn == unfinished_lsn else ""
-            for record in _message_records(leader, lsn, *puts[lsn], after_queue):
-                yield lsn, record
+            yield from _pending_copies(leader, lsn, meta, body, after_queue, matching)
+        else:
+            yield _Item(lsn, _message_record(leader, lsn, meta, body))
+
+
+def _is_dead_letter(meta: MessageMeta) -> bool:
+    return "source" in msgspec.json.decode(b"{%b}" % (meta.provenance or b""))
 
 
 def _next_lsns(leader: ExportingLeader, after: int, upto: int) -> list[int]:
@@ -111,31 +150,38 @@ def _declarations(leader: ExportingLeader) -> Iterator[QueueRecord | TopicRecord
         yield TopicRecord(topic.name, topic.attributes, subscriptions)
 
 
-def _message_records(
-    leader: ExportingLeader, lsn: int, raw_meta: bytes, body: bytes, after_queue: str
-) -> Iterator[MessageRecord]:
-    """Yield the record of a message, or one for each subscriber that lacks a topic's message."""
-    meta = decode_meta(raw_meta)
-    if not isinstance(meta, MessageMeta):
+def _pending_copies(
+    leader: ExportingLeader,
+    lsn: int,
+    meta: MessageMeta,
+    body: bytes,
+    after_queue: str,
+    matching: MatchingSlice,
+) -> Iterator[_Item]:
+    """Yield an item for each subscriber that lacks an entry of a topic's log."""
+    topic = leader.fanout.topics.by_name.get(meta.queue.removeprefix(TOPIC_LOG_PREFIX))
+    if topic is None:
         return
-    now_ms, wall_ms = leader.node.cluster_ms(), leader.node.wall_ms()
-    if meta.queue.startswith(TOPIC_LOG_PREFIX):
-        topic = leader.fanout.topics.by_name.get(meta.queue.removeprefix(TOPIC_LOG_PREFIX))
-        if topic is None:
-            return
-        logged = logged_message_decoder.decode(body)
-        for queue, subscriber in sorted(topic.subscribers.items()):
-            if (
-                queue > after_queue
-                and subscriber.position < lsn
-                and logged.is_for(queue)
-                and (copy := leader.fanout.copy_for(subscriber, topic, lsn, logged))
-            ):
+    logged = logged_message_decoder.decode(body)
+    for queue, subscriber in sorted(topic.subscribers.items()):
+        if queue > after_queue and subscriber.position < lsn and logged.is_for(queue):
+            record = None
+            copy = leader.fanout.copy_for(subscriber, topic, lsn, logged)
+            if copy is not None and matching.matches(topic.name, subscriber, logged):
                 copy = msgspec.structs.replace(copy, wall_ms=meta.wall_ms)
-                yield MessageRecord.of(queue, copy, wall_ms, pending=True)
-        return
+                record = MessageRecord.of(queue, copy, leader.node.wall_ms(), pending=True)
+            yield _Item(
+                lsn, record, TopicPosition.of(queue, topic.name, leader.machine.lineage, lsn)
+            )
+
+
+def _message_record(
+    leader: ExportingLeader, lsn: int, meta: MessageMeta, body: bytes
+) -> MessageRecord | None:
+    """Return the record of a message in a queue, or None if the message has expired."""
+    now_ms, wall_ms = leader.node.cluster_ms(), leader.node.wall_ms()
     if 0 < meta.expires_ms <= now_ms:
-        return
+        return None
     entry = leader.machine.queues.entries.get(lsn)
     is_delayed = entry is not None and entry.state is State.DELAYED  # Also after a nack.
     ready_ms = entry.due_ms if entry is not None and is_delayed else meta.ready_at_ms
@@ -149,4 +195,4 @@ def _message_records(
         provenance=meta.provenance,
         wall_ms=meta.wall_ms,
     )
-    yield MessageRecord.of(meta.queue, message, wall_ms)
+    return MessageRecord.of(meta.queue, message, wall_ms)
