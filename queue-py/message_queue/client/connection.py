@@ -23,10 +23,12 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol, cast
 
 from websockets.frames import CloseCode
 
+from message_queue.client._backpressure import SharedBackoff
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.flushing import FlushScheduler
@@ -57,6 +59,8 @@ MAX_IN_FLIGHT = 2048
 _TEMPORARY_STATUSES = (429, 503, 507)
 # What a node can do for a partition, from worst to best.
 _NO_OWNER, _FORWARDS, _OWNS = range(3)
+_Target = tuple[int, str, str | None]
+"""The partition and the operation of a request, and its queue or topic if it names one."""
 
 
 class RoutedSubscription(Protocol):
@@ -122,6 +126,8 @@ class StreamConnection:
         self._routes: dict[int, _Route] = {}
         self._blocked: dict[_Route, None] = {}
         """An ordered set of the routes that wait for responses on their link."""
+        self._backoffs: dict[_Target, SharedBackoff] = {}
+        """The calls that were rejected for lack of room, with 429 or 507."""
         self._cid = 0
         self._next_deadline_s = math.inf
         self._ticker: asyncio.TimerHandle | None = None
@@ -149,6 +155,8 @@ class StreamConnection:
         if self._ticker is not None:
             self._ticker.cancel()
         self._expire_requests(math.inf)
+        while self._backoffs:
+            self._backoffs.popitem()[1].close()
         for link in self._links:
             link.close()
         await self._dialer.close()
@@ -210,14 +218,21 @@ class StreamConnection:
             in_doubt |= request.sends > 1
             if reply.status not in _TEMPORARY_STATUSES:
                 reply.again = in_doubt
+                if self._backoffs and (backoff := self._backoffs.get(_target(partition, item))):
+                    backoff.on_accepted()
                 return reply
             in_doubt |= not reply.definite
             last_reply = reply
             remaining_s = deadline_s - self._loop.time()
-            if remaining_s <= 0 or (in_doubt and not repeatable):
+            if self.closed or remaining_s <= 0 or (in_doubt and not repeatable):
                 break
-            if reply.status == 503:
-                self._avoid(route, route.link)
+            if reply.status != 503:
+                backoff = self._backoff(_target(partition, item))
+                if await backoff.wait(reply.retry_after_s, deadline_s):
+                    continue
+                break
+            # Another node may serve the request at once, so `retry_after_s` does not apply.
+            self._avoid(route, route.link)
             jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter
             await asyncio.sleep(min(pause_s * jitter, remaining_s))
             if self._loop.time() >= deadline_s:
@@ -226,6 +241,11 @@ class StreamConnection:
         if last_reply is not None and not in_doubt:
             return last_reply
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
+
+    def _backoff(self, target: _Target) -> SharedBackoff:
+        if target not in self._backoffs:
+            self._backoffs[target] = SharedBackoff(partial(self._backoffs.pop, target))
+        return self._backoffs[target]
 
     def send_item(self, item: bytes) -> None:
         """Send an item to any node without waiting or retrying. Do nothing if there is no link."""
@@ -499,6 +519,10 @@ class StreamConnection:
         if self._outage_s < OUTAGE_WARNING_S <= self._outage_s + elapsed_s:
             log.warning("waiting for a node to respond: %s", self._dialer.describe_failures())
         self._outage_s += elapsed_s
+
+
+def _target(partition: int, item: dict[str, Any]) -> _Target:
+    return partition, item["op"], item.get("queue") or item.get("topic")
 
 
 def _ability(link: Link, partition: int) -> int:

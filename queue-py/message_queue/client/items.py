@@ -42,6 +42,8 @@ class Reply(msgspec.Struct, gc=False):
     """The queue's lease duration, present if the subscription did not specify one."""
     node: str | None = None
     owners: list[str | None] | None = None
+    retry_after_s: float = 1
+    """How long the node expects a temporary error to last."""
 
     @property
     def definite(self) -> bool:
@@ -120,7 +122,7 @@ def split_reply(reply: Reply, group: Sequence[PendingRequest]) -> list[Reply] | 
     if the queue has room for only a few.
     """
     if reply.status >= 500:
-        return [Reply(reply.status, reply.body, cid=request.cid) for request in group]
+        return [msgspec.structs.replace(reply, cid=request.cid) for request in group]
     if reply.status >= 400:
         return None
     replies = [
