@@ -31,7 +31,7 @@ class LineError(ValueError):
 def read_lines(read: Callable[[int], bytes]) -> Iterator[list[Line]]:
     """Yield the lines that each read completes, without waiting for more input.
 
-    The input may be in any Unicode encoding, and its lines may end with LF or CRLF.
+    The input may be in any Unicode encoding, and its lines may end with LF, CRLF or CR.
 
     Args:
         read: Returns the bytes that are available, up to a limit, or `b""` at the end.
@@ -46,6 +46,7 @@ def read_lines(read: Callable[[int], bytes]) -> Iterator[list[Line]]:
     decoder = codecs.getincrementaldecoder(name)()
     is_last, data = not data, data[mark_bytes:]
     partial_line, count = "", 0
+    follows_cr = False  # A CR ends its line at once, and the LF of a CRLF may be in the next read.
     while True:
         problem = None
         try:
@@ -53,10 +54,13 @@ def read_lines(read: Callable[[int], bytes]) -> Iterator[list[Line]]:
         except UnicodeDecodeError as error:
             text = error.object[: error.start].decode(name)
             problem = f"not valid {name.upper()}. Convert the input to UTF-8"
+        if text:
+            text, follows_cr = text.removeprefix("\n") if follows_cr else text, text.endswith("\r")
+        text = text.replace("\r\n", "\n").replace("\r", "\n")
         *complete, partial_line = (partial_line + text).split("\n")
         if is_last and partial_line and problem is None:
             complete.append(partial_line)
-        yield [Line(count + n, line.removesuffix("\r")) for n, line in enumerate(complete, 1)]
+        yield [Line(count + n, line) for n, line in enumerate(complete, 1)]
         count += len(complete)
         if len(partial_line) > MAX_LINE_CHARS:
             problem = "too long for a message"
