@@ -145,7 +145,7 @@ def _wrap_consume(
             pid = os.getpid()
             with closing(subscribe(self, *args, **kwargs)) as messages:
                 for message in messages:
-                    message._owner = self
+                    message._owner, message._loop_span = self, tracing.current_span()
                     yield message
                     if pid != os.getpid():
                         break
@@ -165,12 +165,14 @@ class Message(Wrapped[client.Message]):
     an exception, the message is nacked and the exception propagates. Alternatively, call one of
     `ack`, `nack` and `give_back`, once.
 
-    OpenTelemetry spans that start inside the block continue the producer's trace.
+    OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
+    span between receiving the message and entering the block, that span stays current instead.
     """
 
     def __init__(self, inner: client.Message) -> None:
         self._inner = inner
         self._is_received = False
+        self._loop_span: object = None
         self._detach_trace: tracing.Detach | None = None
         self._owner: QueueClient | None = None  # Keeps the client from being garbage collected.
 
@@ -189,7 +191,7 @@ class Message(Wrapped[client.Message]):
     def __enter__(self) -> Self:
         delivery_of(self._inner).worker = current_thread()
         if self._detach_trace is None:
-            self._detach_trace = tracing.attach(self.headers)
+            self._detach_trace = tracing.attach(self.headers, self._loop_span)
         return self
 
     def __exit__(

@@ -27,7 +27,8 @@ class Message(AsyncOnly):
     block raises an exception, the message is nacked and the exception propagates. Alternatively,
     call one of `ack`, `nack` and `give_back`, once.
 
-    OpenTelemetry spans that start inside the block continue the producer's trace.
+    OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
+    span between receiving the message and entering the block, that span stays current instead.
 
     If the block is canceled, or interrupted by Ctrl-C or `sys.exit`, the message returns to the
     queue without counting as a failed attempt.
@@ -35,6 +36,7 @@ class Message(AsyncOnly):
 
     def __init__(self, delivery: Delivery) -> None:
         self._delivery = delivery
+        self._loop_span = tracing.current_span()
         self._detach_trace: tracing.Detach | None = None
 
     def __eq__(self, other: object) -> bool:
@@ -198,7 +200,7 @@ class Message(AsyncOnly):
     async def __aenter__(self) -> Self:
         self._delivery.worker = asyncio.current_task()
         if self._detach_trace is None:
-            self._detach_trace = tracing.attach(self.headers)
+            self._detach_trace = tracing.attach(self.headers, self._loop_span)
         return self
 
     async def __aexit__(

@@ -54,8 +54,18 @@ def inject(headers: object) -> object:
     return headers
 
 
-def attach(headers: Mapping[str, Any]) -> Detach | None:
-    """Make a message's trace context the current one. Return None if nothing has changed."""
+def current_span() -> object:
+    """Return the current span, or None if the application does not use OpenTelemetry."""
+    return _load_api().current_span() if _API_MODULE in sys.modules else None
+
+
+def attach(headers: Mapping[str, Any], loop_span: object) -> Detach | None:
+    """Make a message's trace context the current one. Return None if the context is unchanged.
+
+    `loop_span` is the span that was current when `consume` yielded the message. Any other active
+    span is the application's own for processing the message. As OpenTelemetry's messaging
+    conventions advise, that span stays current and receives a link to the producer.
+    """
     if not headers or _API_MODULE not in sys.modules:
         return None
     trace_headers = {
@@ -67,7 +77,11 @@ def attach(headers: Mapping[str, Any]) -> Detach | None:
     context = api.propagator.extract(trace_headers, api.current_context())
     # The IDs are equal if the headers have no valid context, or if the application has already
     # continued the trace with a span of its own, which must remain the parent.
-    trace_id = api.current_span(context).get_span_context().trace_id
-    if trace_id == api.current_span().get_span_context().trace_id:
+    producer, span = api.current_span(context).get_span_context(), api.current_span()
+    if producer.trace_id == span.get_span_context().trace_id:
+        return None
+    if span is not loop_span and span.get_span_context().is_valid:
+        if span.is_recording() and hasattr(span, "add_link"):  # OpenTelemetry 1.23 added it.
+            span.add_link(producer)
         return None
     return partial(api.detach, api.attach(context))

@@ -99,3 +99,23 @@ with QueueClient({urls!r}) as client:
         assert "opentelemetry" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[2], check=True)
+
+
+async def test_span_that_was_started_for_a_message_stays_current_and_is_linked(urls):
+    def check(span):
+        assert trace.get_current_span() is span
+        assert [link.context.span_id for link in span.links] == [int("b2" * 8, 16)]
+
+    def consume_blocking():
+        with blocking.QueueClient(urls) as client, closing(client.consume("linked")) as messages:
+            message = next(messages)
+            with tracer.start_as_current_span("process") as span, message:
+                check(span)
+
+    async with QueueClient(urls) as client, aclosing(client.consume("linked")) as messages:
+        await client.produce_many("linked", [1, 2], headers={"traceparent": TRACEPARENT})
+        message = await anext(messages)
+        with tracer.start_as_current_span("process") as span:
+            async with message:
+                check(span)
+    await asyncio.to_thread(consume_blocking)
