@@ -257,6 +257,22 @@ def find_conflict(attributes: Mapping[str, str], existing: Mapping[str, str]) ->
     return None
 
 
+def differs(stored: Mapping[str, str], changes: Mapping[str, str | None]) -> bool:
+    """Return whether merging `changes`, in which None removes a name, would change `stored`."""
+    return any(stored.get(name) != value for name, value in changes.items())
+
+
+def changes_queue(requested: Mapping[str, str], stats: Mapping[str, Any], region: str) -> bool:
+    """Return whether setting attributes would change a queue, including its unreported ones."""
+    unreported = {
+        storage_key(name): value or None
+        for name, value in requested.items()
+        if name in UNREPORTED_ATTRIBUTES
+    }
+    conflict = find_conflict(requested, from_stats(stats, region))
+    return conflict is not None or differs(stats["settings"].get("sqs") or {}, unreported)
+
+
 def prepare_tags(resource: str, tags: Mapping[str, str]) -> dict[str, str]:
     """Validate tags, and return them with the keys under which they are stored."""
     if len(tags) > MAX_TAGS:

@@ -16,7 +16,7 @@ from message_queue.sqs.move_tasks import MoveTaskActions
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.queues import QueueActions
 from message_queue.sqs.receiving import ReceiveActions
-from message_queue.sqs.request import Action, PendingAction, SqsRequest
+from message_queue.sqs.request import CHECKED_ON_CHANGE, Action, PendingAction, SqsRequest
 from message_queue.sqs.sending import SendActions
 from message_queue.sqs.sns import actions as sns_actions
 from message_queue.sqs.sns.protocol import API_VERSION, SnsRequest
@@ -189,10 +189,12 @@ def _build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Act
         "GetQueueAttributes": Action(schemas.GetQueueAttributes, queues.get_attributes, "read"),
         "ListQueueTags": Action(schemas.QueueParams, queues.list_tags, "read"),
         "ListMessageMoveTasks": Action(schemas.ListMessageMoveTasks, move_tasks.list_tasks, "read"),
-        "CreateQueue": Action(schemas.CreateQueue, queues.create, "write"),
-        "SetQueueAttributes": Action(schemas.SetQueueAttributes, queues.set_attributes, "admin"),
-        "TagQueue": Action(schemas.TagQueue, queues.tag, "admin"),
-        "UntagQueue": Action(schemas.UntagQueue, queues.untag, "admin"),
+        "CreateQueue": Action(schemas.CreateQueue, queues.create, CHECKED_ON_CHANGE),
+        "SetQueueAttributes": Action(
+            schemas.SetQueueAttributes, queues.set_attributes, CHECKED_ON_CHANGE
+        ),
+        "TagQueue": Action(schemas.TagQueue, queues.tag, CHECKED_ON_CHANGE),
+        "UntagQueue": Action(schemas.UntagQueue, queues.untag, CHECKED_ON_CHANGE),
         "PurgeQueue": Action(schemas.QueueParams, queues.purge, "admin"),
         "DeleteQueue": Action(schemas.QueueParams, queues.delete, "admin"),
         "StartMessageMoveTask": Action(schemas.StartMessageMoveTask, move_tasks.start, "admin"),

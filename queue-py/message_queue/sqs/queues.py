@@ -73,7 +73,12 @@ class QueueActions:
             # queue permanent even if it was created by its first message.
             is_stored = attributes.CREATED_KEY in (stats["settings"].get("sqs") or {})
             changes = {} if is_stored else {"sqs": changes["sqs"]}
-        if changes:
+        is_change = (
+            stats is None
+            or bool(tags)
+            or attributes.changes_queue(requested, stats, request.region)
+        )
+        if changes and request.may_store("write", is_change=is_change):
             await self._apply_changes(request, name, requested, changes)
         request.respond({"QueueUrl": request.queue_url(name)})
 
@@ -109,14 +114,15 @@ class QueueActions:
     async def set_attributes(self, request: SqsRequest, params: SetQueueAttributes) -> None:
         """Handle `SetQueueAttributes`."""
         queue = request.queue_name(params.QueueUrl)
-        await self._cache.stats(queue)
+        stats = await self._cache.stats(queue)
         requested = attributes.normalize(params.Attributes)
         attributes.validate(queue, requested)
         if "FifoQueue" in requested and not queue.endswith(".fifo"):
             raise attributes.unknown_attribute("FifoQueue")
-        await self._apply_changes(
-            request, queue, requested, attributes.to_settings_changes(requested, int(time()))
-        )
+        is_change = attributes.changes_queue(requested, stats, request.region)
+        if request.may_store("admin", is_change=is_change):
+            changes = attributes.to_settings_changes(requested, int(time()))
+            await self._apply_changes(request, queue, requested, changes)
         request.respond({})
 
     async def _apply_changes(
@@ -170,20 +176,27 @@ class QueueActions:
         existing = attributes.tags_in(stats["settings"].get("sqs") or {})
         # Check the limits for the combined tags.
         attributes.prepare_tags(f"queue {queue}", {**existing, **params.Tags})
-        await self._apply_changes(
-            request, queue, {}, {"sqs": attributes.prepare_tags(f"queue {queue}", params.Tags)}
+        await self._change_tags(
+            request, stats, attributes.prepare_tags(f"queue {queue}", params.Tags)
         )
         request.respond({})
 
     async def untag(self, request: SqsRequest, params: UntagQueue) -> None:
         """Handle `UntagQueue`."""
         queue = request.queue_name(params.QueueUrl)
-        await self._cache.stats(queue)
+        stats = await self._cache.stats(queue)
         if not params.TagKeys:
             raise invalid_parameter("Tag keys must be between 1 and 128 characters in length.")
         removals = dict.fromkeys((attributes.TAG_PREFIX + key for key in params.TagKeys), None)
-        await self._apply_changes(request, queue, {}, {"sqs": removals})
+        await self._change_tags(request, stats, removals)
         request.respond({})
+
+    async def _change_tags(
+        self, request: SqsRequest, stats: Mapping[str, Any], changes: Mapping[str, str | None]
+    ) -> None:
+        is_change = attributes.differs(stats["settings"].get("sqs") or {}, changes)
+        if request.may_store("admin", is_change=is_change):
+            await self._apply_changes(request, stats["queue"], {}, {"sqs": changes})
 
     # --- Purging and deleting ---------------------------------------------------------------------
 

@@ -99,6 +99,19 @@ class SqsRequest:
         """Whether the caller may change the settings of existing queues and topics."""
         return self.token is None or self.token.allows("admin")
 
+    def may_store(self, permission: Permission, *, is_change: bool) -> bool:
+        """Return whether the caller has a permission. Raise `SqsError` if a change lacks it.
+
+        Without the permission, even unchanged values must not be stored, because that could undo
+        a concurrent change.
+        """
+        if self.token is None or self.token.allows(permission):
+            return True
+        if is_change:
+            message = f"Access denied: this change requires the {permission} permission."
+            raise SqsError("AccessDenied", message, 403)
+        return False
+
     def covers(self, name: str) -> bool:
         """Return whether the caller may use the queue or topic `name`."""
         return self.token is None or self.token.covers(name)
@@ -134,3 +147,11 @@ class Action(msgspec.Struct, frozen=True):
     params_type: type[msgspec.Struct]
     handler: Handler
     permission: Permission
+
+
+CHECKED_ON_CHANGE: Final[Permission] = "send or receive"
+"""The permission of an action whose handler calls `SqsRequest.may_store` for the actual one.
+
+Frameworks repeat their declarations at every start, so any producer or consumer may send a request
+that changes nothing.
+"""

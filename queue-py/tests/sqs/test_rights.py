@@ -113,7 +113,7 @@ def test_sqs_and_sns_actions_need_their_right(cluster: Cluster, right: str) -> N
         (RECEIVERS, sqs.receive_message, {"QueueUrl": "emails"}),
         (RECEIVERS, sns.subscribe, subscription),
         (RIGHTS, sqs.get_queue_url, {"QueueName": "emails"}),
-        ({"write"}, sqs.create_queue, {"QueueName": "new"}),
+        ({"write"}, sqs.create_queue, {"QueueName": f"new-{right}"}),
     ):
         if right in permitted:
             action(**parameters)
@@ -150,3 +150,36 @@ def test_creating_sets_attributes_for_an_admin_or_after_a_first_message(cluster:
         )
         settings = call(cluster, "read", "GET", f"/queues/{queue}")[1]["settings"]
         assert (settings["visibility_ms"], settings["max_deliveries"]) == (7000, limit)
+
+
+@pytest.mark.parametrize("right", ["send", "receive", "write"])
+def test_request_that_changes_nothing_needs_no_further_right(cluster: Cluster, right: str) -> None:
+    name = f"repeated-{right}"
+    topic = TOPIC_ARN.replace("events", name)
+    clients = {(service, key): aws(cluster, service, key) for service in ("sqs", "sns") for key in (right, "admin")}
+    for service, action, parameters in (
+        ("sqs", "create_queue", {"QueueName": name, "tags": {"a": "1"}}),
+        ("sqs", "tag_queue", {"QueueUrl": name, "Tags": {"a": "2"}}),
+        ("sqs", "untag_queue", {"QueueUrl": name, "TagKeys": ["a"]}),
+        ("sqs", "set_queue_attributes", {"QueueUrl": name, "Attributes": {"DelaySeconds": "1"}}),
+        ("sqs", "set_queue_attributes", {"QueueUrl": name, "Attributes": {"KmsMasterKeyId": "k"}}),
+        ("sns", "create_topic", {"Name": name}),
+        ("sns", "tag_resource", {"ResourceArn": topic, "Tags": [{"Key": "a", "Value": "1"}]}),
+        ("sns", "untag_resource", {"ResourceArn": topic, "TagKeys": ["a"]}),
+        ("sns", "set_topic_attributes", {"TopicArn": topic, "AttributeName": "DisplayName", "AttributeValue": "a"}),
+    ):
+        if not (right == "write" and action.startswith("create")):
+            with pytest.raises(ClientError) as raised:
+                getattr(clients[service, right], action)(**parameters)
+            assert raised.value.response["ResponseMetadata"]["HTTPStatusCode"] == 403, action
+        for key in ("admin", right):
+            getattr(clients[service, key], action)(**parameters)
+
+
+def test_subscribing_creates_a_topic_that_a_sender_can_declare_but_not_change(cluster: Cluster) -> None:
+    assert call(cluster, "receive", "PUT", "/topics/early/subscriptions/q")[0] == 200
+    sns = aws(cluster, "sns", "send")
+    sns.create_topic(Name="early")
+    with pytest.raises(sns.exceptions.AuthorizationErrorException):
+        sns.create_topic(Name="early", Attributes={"DisplayName": "a"})
+    assert call(cluster, "read", "GET", "/topics/early")[1]["attributes"] == {}

@@ -11,7 +11,7 @@ import msgspec
 from message_queue.api.service import Service
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.queue_cache import QueueCache
-from message_queue.sqs.request import Action
+from message_queue.sqs.request import CHECKED_ON_CHANGE, Action
 from message_queue.sqs.sns import schemas
 from message_queue.sqs.sns.publishing import PublishActions
 from message_queue.sqs.sns.subscriptions import SubscriptionActions
@@ -69,14 +69,16 @@ def build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Acti
     return refused | {
         "Publish": Action(schemas.PublishParams, publishing.publish, "send"),
         "PublishBatch": Action(schemas.PublishBatch, publishing.publish_batch, "send"),
-        "CreateTopic": Action(schemas.CreateTopic, topics.create, "write"),
+        "CreateTopic": Action(schemas.CreateTopic, topics.create, CHECKED_ON_CHANGE),
         "DeleteTopic": Action(schemas.TopicParams, topics.delete, "admin"),
         "ListTopics": Action(schemas.ListParams, topics.list_topics, "read"),
         "GetTopicAttributes": Action(schemas.TopicParams, topics.get_attributes, "read"),
-        "SetTopicAttributes": Action(schemas.SetTopicAttributes, topics.set_attribute, "admin"),
+        "SetTopicAttributes": Action(
+            schemas.SetTopicAttributes, topics.set_attribute, CHECKED_ON_CHANGE
+        ),
         "ListTagsForResource": Action(schemas.TagParams, topics.list_tags, "read"),
-        "TagResource": Action(schemas.TagParams, topics.tag, "admin"),
-        "UntagResource": Action(schemas.TagParams, topics.untag, "admin"),
+        "TagResource": Action(schemas.TagParams, topics.tag, CHECKED_ON_CHANGE),
+        "UntagResource": Action(schemas.TagParams, topics.untag, CHECKED_ON_CHANGE),
         "Subscribe": Action(schemas.SubscribeParams, subscriptions.subscribe, "receive"),
         "Unsubscribe": Action(schemas.SubscriptionParams, subscriptions.unsubscribe, "receive"),
         "ListSubscriptions": Action(schemas.ListParams, subscriptions.list_all, "read"),

@@ -17,7 +17,7 @@ from message_queue.core.operations import (
     TopicOperation,
 )
 from message_queue.sqs import protections
-from message_queue.sqs.attributes import MAX_TAGS, TAG_PREFIX, prepare_tags, tags_in
+from message_queue.sqs.attributes import MAX_TAGS, TAG_PREFIX, differs, prepare_tags, tags_in
 from message_queue.sqs.errors import SqsError, to_sqs_error
 from message_queue.sqs.paging import split_page
 from message_queue.sqs.sns import attributes
@@ -72,14 +72,16 @@ class TopicActions:
         except SqsError as error:
             if error.shape != "NotFound":
                 raise
-            stored = {}
+            stored, is_change = {}, True
         else:
+            is_change = differs(stored, {**changes, **tags})
             # Only `admin` may make an existing topic reject messages, as in `SetTopicAttributes`.
             if not (stored or request.is_admin) and changes.get("MaximumMessageSize"):
                 raise invalid("Attributes", "Topic already exists with different attributes")
         if not stored:  # The topic is new, or was created through the native API.
-            await self._configure(topic, {**attributes.CREATED_BY_SNS, **changes, **tags})
-        elif any(stored.get(name) != value for name, value in changes.items()):
+            if request.may_store("write", is_change=is_change):
+                await self._configure(topic, {**attributes.CREATED_BY_SNS, **changes, **tags})
+        elif differs(stored, changes):
             raise invalid("Attributes", "Topic already exists with different attributes")
         request.respond({"TopicArn": request.topic_arn(topic)})
 
@@ -106,8 +108,9 @@ class TopicActions:
         """Handle `SetTopicAttributes`."""
         topic = request.topic_name(params.TopicArn)
         changes = attributes.to_topic_changes(topic, {params.AttributeName: params.AttributeValue})
-        await execute(self._service, ShowTopic(topic))
-        await self._configure(topic, changes)
+        stored = (await execute(self._service, ShowTopic(topic)))["attributes"]
+        if request.may_store("admin", is_change=differs(stored, changes)):
+            await self._configure(topic, changes)
         request.respond({})
 
     async def _configure(self, topic: str, changes: dict[str, str | None]) -> None:
@@ -125,14 +128,18 @@ class TopicActions:
         """Handle `TagResource`."""
         topic, tags = await self._load_tags(request, params)
         _prepare_tags(topic, [*tags, *params.Tags])  # Check the limits for the combined tags.
-        await execute(self._service, ConfigureTopic(topic, {**_prepare_tags(topic, params.Tags)}))
+        if request.may_store("admin", is_change=any(tag not in tags for tag in params.Tags)):
+            await execute(
+                self._service, ConfigureTopic(topic, {**_prepare_tags(topic, params.Tags)})
+            )
         request.respond({})
 
     async def untag(self, request: SnsRequest, params: TagParams) -> None:
         """Handle `UntagResource`."""
-        topic, _ = await self._load_tags(request, params)
+        topic, tags = await self._load_tags(request, params)
         removals = dict.fromkeys(TAG_PREFIX + key for key in params.TagKeys)
-        await execute(self._service, ConfigureTopic(topic, removals))
+        if request.may_store("admin", is_change=any(tag.Key in params.TagKeys for tag in tags)):
+            await execute(self._service, ConfigureTopic(topic, removals))
         request.respond({})
 
     async def _load_tags(self, request: SnsRequest, params: TagParams) -> tuple[str, list[Tag]]:
