@@ -22,7 +22,10 @@ such period.
 
 
 class SharedBackoff:
-    """The calls that wait for one queue or topic. `on_idle` runs when a pause ends without any."""
+    """The calls that wait for one queue or topic.
+
+    `on_idle` runs when the longest pause ends and no call is waiting. The object is then unusable.
+    """
 
     def __init__(self, on_idle: Callable[[], object]) -> None:
         self._on_idle = on_idle
@@ -66,7 +69,7 @@ class SharedBackoff:
         return self._loop.call_later(self._pause_s * jitter, self._probe)
 
     def _probe(self) -> None:
-        if not self._waiters:
+        if not self._waiters and self._pause_s >= self._max_pause_s:
             self._on_idle()
             return
         self._release(1)

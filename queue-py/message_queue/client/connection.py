@@ -224,11 +224,10 @@ class StreamConnection:
             in_doubt |= not reply.definite
             last_reply = reply
             remaining_s = deadline_s - self._loop.time()
-            if self.closed or remaining_s <= 0 or (in_doubt and not repeatable):
+            if remaining_s <= 0 or (in_doubt and not repeatable):
                 break
             if reply.status != 503:
-                backoff = self._backoff(_target(partition, item))
-                if await backoff.wait(reply.retry_after_s, deadline_s):
+                if await self._wait_for_room(_target(partition, item), reply, deadline_s):
                     continue
                 break
             # Another node may serve the request at once, so `retry_after_s` does not apply.
@@ -242,10 +241,13 @@ class StreamConnection:
             return last_reply
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
 
-    def _backoff(self, target: _Target) -> SharedBackoff:
+    async def _wait_for_room(self, target: _Target, rejection: Reply, deadline_s: float) -> bool:
+        """Wait for a request's turn to be retried. Return False if the request must end instead."""
+        if self.closed:
+            return False
         if target not in self._backoffs:
             self._backoffs[target] = SharedBackoff(partial(self._backoffs.pop, target))
-        return self._backoffs[target]
+        return await self._backoffs[target].wait(rejection.retry_after_s, deadline_s)
 
     def send_item(self, item: bytes) -> None:
         """Send an item to any node without waiting or retrying. Do nothing if there is no link."""

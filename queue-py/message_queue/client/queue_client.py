@@ -204,6 +204,8 @@ class QueueClient(AsyncOnly):
     ) -> MessageId:
         """Add a message to a queue, and wait until a majority of its replicas has stored it.
 
+        If the call is canceled, the message may still be stored.
+
         Args:
             queue: Name of the queue. It is created if it does not exist.
             body: Any value that can be serialized as JSON. A `Decimal` is sent as a number.

@@ -58,7 +58,7 @@ class MatchingSlice:
         except BudgetExceededError:
             message = (
                 f"topic {topic}: the filter of {subscriber.queue} is too costly for a message, "
-                "which the queue receives unfiltered. Use fewer conditions on long lists and strings"
+                "which the queue receives unfiltered. Simplify the filter"
             )
             if text := self._rate_limiter.filter(message, asyncio.get_running_loop().time()):
                 log.warning("%s", text)

@@ -273,3 +273,18 @@ async def test_data_directory_with_body_filters_opens(tmp_path: Path) -> None:
         for queue, message in zip(("by-header", "by-body"), messages, strict=True):
             [copy] = await consume(client, queue, "&wait_ms=10000")
             assert copy["body"] == message["body"]
+
+
+async def test_data_directory_with_deferred_matches_opens(tmp_path: Path) -> None:
+    """The fixture is one node after SIGKILL, whose topic holds the messages 0 to 3.
+
+    The full queue `odd` has a filter whose matches are deferred. The queue `deleted` was deleted.
+    """
+    with tarfile.open(FIXTURES / "format_deferred_matches.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        for number in (-1, 1, 3):
+            [message] = await consume(client, "odd", "&wait_ms=10000")
+            assert message["body"]["n"] == number
+            await call(client, "POST", "/ack", {"message_id": message["id"]})
+        assert await consume(client, "deleted") == []

@@ -28,6 +28,7 @@ from message_queue.core.messages import (
 from message_queue.core.operations import (
     Configure,
     Consume,
+    ListTopics,
     Nack,
     NewMessage,
     Operation,
@@ -95,7 +96,7 @@ class SoloNode:
             on_blocked=lambda _: None,
         )
 
-    async def leader(self, queue: str) -> PartitionLeader:
+    async def lead(self, queue: str) -> PartitionLeader:
         """Return the leader of a queue's partition, building it the way `QueueNode` does."""
         partition = partition_of(queue)
         if partition in self.leaders:
@@ -134,6 +135,12 @@ class SoloNode:
 
     # --- The LeadingNode interface ----------------------------------------------------------------
 
+    def leader(self, partition: int) -> int | None:
+        return 0
+
+    def is_cut_off(self) -> bool:
+        return False
+
     def cluster_ms(self) -> int:
         return self.now_ms
 
@@ -163,8 +170,10 @@ class SoloNode:
         rejection = self.reject(operation)
         if rejection is not None:
             return rejection
+        if isinstance(operation, ListTopics):
+            return Response(200, b"[]")
         assert isinstance(operation, Produce | Redrive | Configure | Purge | Consume)
-        response = await perform(await self.leader(operation.queue), operation)
+        response = await perform(await self.lead(operation.queue), operation)
         return response if response is not None else error_response(503, "moved")
 
     def flush_soon(self, leader: PartitionLeader) -> None:
@@ -251,7 +260,7 @@ async def consume(node: SoloNode, queue: str, limit: int) -> list[dict[str, Any]
 async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     """Turn messages into dead letters by allowing one delivery and nacking it."""
     await node.execute(Configure(queue, b'{"max_deliveries":1}'))
-    leader = await node.leader(queue)
+    leader = await node.lead(queue)
     for message in await consume(node, queue, count):
         parsed_id = parse_id(message["id"])
         assert parsed_id is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import datetime, timedelta
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +23,13 @@ from message_queue.core.operations import (
     ShowQueue,
     ShowTopic,
     Subscribe,
+    Subscription,
     Transfer,
     Unsubscribe,
+    definite_failure,
 )
 from message_queue.core.placement.ring import partition_of
+from message_queue.core.topic_filter import body_filter
 from message_queue.node.service import NodeService
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
@@ -183,3 +187,94 @@ def test_every_other_drop_of_a_copy_is_counted_and_logged(
         assert (logged_drops(caplog, "a"), logged_drops(caplog, "b")) == (3, 3)
 
     run_script(tmp_path, script)
+
+
+@pytest.mark.parametrize(("purges_first", "must_exist"), [(False, False), (True, True)])
+def test_deletion_discards_pending_copies(
+    tmp_path: Path, purges_first: bool, must_exist: bool
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await cluster.configure("slow", max_length=2)
+        await cluster.call(Subscribe("ticks", "slow", Subscription(must_exist=must_exist)))
+        await cluster.call(publish(*range(50)))
+        await cluster.sleep(2)
+        if purges_first:
+            await cluster.call(Purge("slow"))
+        await cluster.call(Purge("slow", delete=True))
+        assert total(cluster, "copies_dropped") == 48
+        if must_exist:
+            await cluster.configure("slow")
+        cluster.power_cut()
+        await cluster.start_all()
+        await cluster.sleep(1.5)
+        assert (await cluster.request(ShowQueue("slow"))).status == (200 if must_exist else 404)
+        await cluster.call(publish("after"))
+        assert bodies(await cluster.consume("slow")) == ["after"]
+
+    run_script(tmp_path, script)
+
+
+def test_deletion_finds_a_topic_that_has_never_reached_the_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe(cluster, "slow")
+        inbox = cluster.roles("slow")[0].node.leaders[partition_of("slow")].inbox
+        with monkeypatch.context() as patch:
+            patch.setattr(inbox, "accept", lambda *_: definite_failure("No quorum"))
+            await cluster.call(publish(1, 2))
+            await cluster.call(Purge("slow", delete=True))
+        assert await cluster.consume("slow", wait_ms=2000) == []
+        # Any purge in the partition removes the position, but only after the subscription ends.
+        neighbor = next(
+            name for name in map(str, count()) if partition_of(name) == partition_of("slow")
+        )
+        await cluster.call(Purge(neighbor))
+        assert inbox.positions()
+        await cluster.call(Unsubscribe("ticks", "slow"))
+        await cluster.call(Purge(neighbor))
+        assert not inbox.positions()
+
+    run_script(tmp_path, script, nodes=1)
+
+
+def test_costly_filter_affects_only_its_own_subscription(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    filters = {
+        "costly": body_filter({"tags": [{"prefix": "x"}] * 150}),
+        "by-body": body_filter({"n": [1, 3]}),
+        "by-attribute": {"kind": "k2"},
+        "all": None,
+    }
+    publications = [
+        Publication(
+            NewMessage(json.dumps({"n": n, "tags": tags}).encode()), None, b'{"kind":["k%d"]}' % n
+        )
+        for n, tags in enumerate([["a"] * 5000, ["a"] * 600, ["x"] * 600, ["a"]])
+    ]
+    expected = {"costly": [0, 2], "by-body": [1, 3], "by-attribute": [2], "all": [0, 1, 2, 3]}
+
+    async def script(cluster: ScriptedCluster) -> None:
+        for queue, document in filters.items():
+            await cluster.configure(queue, max_length=1)
+            await cluster.produce(queue, "filler")
+            await cluster.call(Subscribe("ticks", queue, Subscription(document)))
+        await cluster.call(Publish("ticks", tuple(publications)))
+        cluster.power_cut()
+        await cluster.start_all()
+        page, saved = ExportPage([], 0, 0), {queue: [] for queue in filters}
+        while not page.upto or page.position != page.upto:
+            export = Export(partition_of("ticks"), page.position, page.upto, page.after_queue)
+            page = msgspec.msgpack.decode((await cluster.request(export)).body, type=ExportPage)
+            for record in (json.loads(page.records[index]) for index in page.copies):
+                saved[record["queue"]].append(json.loads(record["body"])["n"])
+        assert saved == expected
+        for queue in filters:
+            await cluster.configure(queue, max_length=None)
+        await cluster.sleep(2)
+        for queue, numbers in expected.items():
+            assert [body["n"] for body in bodies(await cluster.consume(queue))[1:]] == numbers
+        assert any(record.name.endswith("deferred_matching") for record in caplog.records)
+
+    run_script(tmp_path, script, nodes=1)

@@ -156,7 +156,11 @@ def test_creating_sets_attributes_for_an_admin_or_after_a_first_message(cluster:
 def test_request_that_changes_nothing_needs_no_further_right(cluster: Cluster, right: str) -> None:
     name = f"repeated-{right}"
     topic = TOPIC_ARN.replace("events", name)
-    clients = {(service, key): aws(cluster, service, key) for service in ("sqs", "sns") for key in (right, "admin")}
+    clients = {
+        (service, key): aws(cluster, service, key)
+        for service in ("sqs", "sns")
+        for key in (right, "admin")
+    }
     for service, action, parameters in (
         ("sqs", "create_queue", {"QueueName": name, "tags": {"a": "1"}}),
         ("sqs", "tag_queue", {"QueueUrl": name, "Tags": {"a": "2"}}),
@@ -166,7 +170,11 @@ def test_request_that_changes_nothing_needs_no_further_right(cluster: Cluster, r
         ("sns", "create_topic", {"Name": name}),
         ("sns", "tag_resource", {"ResourceArn": topic, "Tags": [{"Key": "a", "Value": "1"}]}),
         ("sns", "untag_resource", {"ResourceArn": topic, "TagKeys": ["a"]}),
-        ("sns", "set_topic_attributes", {"TopicArn": topic, "AttributeName": "DisplayName", "AttributeValue": "a"}),
+        (
+            "sns",
+            "set_topic_attributes",
+            {"TopicArn": topic, "AttributeName": "DisplayName", "AttributeValue": "a"},
+        ),
     ):
         if not (right == "write" and action.startswith("create")):
             with pytest.raises(ClientError) as raised:
@@ -176,7 +184,9 @@ def test_request_that_changes_nothing_needs_no_further_right(cluster: Cluster, r
             getattr(clients[service, key], action)(**parameters)
 
 
-def test_subscribing_creates_a_topic_that_a_sender_can_declare_but_not_change(cluster: Cluster) -> None:
+def test_subscribing_creates_a_topic_that_a_sender_can_declare_but_not_change(
+    cluster: Cluster,
+) -> None:
     assert call(cluster, "receive", "PUT", "/topics/early/subscriptions/q")[0] == 200
     sns = aws(cluster, "sns", "send")
     sns.create_topic(Name="early")

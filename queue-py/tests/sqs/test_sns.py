@@ -225,8 +225,9 @@ def test_filter_policy_and_its_scope_can_be_set_in_either_order(sns: Any, sqs: A
     for text in texts:
         sns.publish(TopicArn=topic, Message=text)
     assert receive(sqs, "scoped", 1)[0]["Body"] == texts[-1]
-    with pytest.raises(sns.exceptions.InvalidParameterException, match="too long"):
-        sns.publish(TopicArn=topic, Message=json.dumps({"client": {"ip": [0] * 10_000}}))
+    costly = json.dumps({"client": {"ip": [0] * 10_000}})
+    sns.publish(TopicArn=topic, Message=costly)
+    assert receive(sqs, "scoped", 1)[0]["Body"] == costly
     with pytest.raises(sns.exceptions.InvalidParameterException, match="MessageAttributes"):
         change(FilterPolicyScope="MessageAttributes")
     assert change(FilterPolicy="{}") == (None, None)

@@ -17,13 +17,14 @@ def lines_of(chunks: Iterator[bytes]) -> Iterator[Line]:
 @pytest.mark.parametrize("size", [1, 3, 100])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_lines_are_the_same_in_any_encoding_and_chunking(encoding: str, size: int) -> None:
-    data = "a😀\r\n\nb\u2028c\nlast".encode(encoding)
+    data = "a😀\r\n\nb\u2028c\rlast".encode(encoding)
     chunks = (data[start : start + size] for start in range(0, len(data), size))
     assert list(lines_of(chunks)) == [(1, "a😀"), (2, ""), (3, "b\u2028c"), (4, "last")]
 
 
-def test_line_is_yielded_before_more_input_is_read() -> None:
-    chunks = iter([b"1\n", b"2\n"])
+@pytest.mark.parametrize("first", [b"1\n", b"1\r"])
+def test_line_is_yielded_before_more_input_is_read(first: bytes) -> None:
+    chunks = iter([first, b"2\n"])
     assert next(lines_of(chunks)).text == "1"
     assert list(chunks) == [b"2\n"]
 

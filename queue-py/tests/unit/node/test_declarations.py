@@ -41,6 +41,8 @@ def test_every_named_queue_is_declared(tmp_path: Path, encoding: str) -> None:
     ("text", "pattern"),
     [
         ("", "empty"),
+        ('{"queues": {"a": {"dead_letter": " failed "}}}', "' failed '"),
+        ('{"topics": {"t": {"subscriptions": {"q ": {}}}}}', "'q '"),
         ('{\n"queues": {,}}', "line 2"),
         ('{"queue": {}}', "unknown field `queue`"),
         ('{"queues": {"a": {}, "a": {}}}', "duplicate key 'a'"),
@@ -62,3 +64,8 @@ def test_every_named_queue_is_declared(tmp_path: Path, encoding: str) -> None:
 def test_invalid_file_is_rejected_with_the_entry(tmp_path: Path, text: str, pattern: str) -> None:
     with pytest.raises(ConfigError, match=pattern):
         load(tmp_path, text)
+
+
+def test_declared_name_may_have_surrounding_spaces(tmp_path: Path) -> None:
+    declarations = load(tmp_path, '{"queues": {"a": {"dead_letter": " b"}, " b": {}}}')
+    assert declarations.queues["a"] == {"dead_letter": " b"}

@@ -28,11 +28,13 @@ from message_queue.core.operations import (
     Purge,
     Redrive,
     Response,
+    ResponseCallback,
     Settle,
     error_response,
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.memory_budget import MemoryBudget
+from message_queue.node.partition_leader import PartitionLeader
 from queue_support.solo_partition import (
     SoloNode,
     consume,
@@ -53,9 +55,9 @@ async def node(tmp_path: Path) -> AsyncIterator[SoloNode]:
 async def test_disk_only_messages_are_delivered_in_order_with_headers(
     node: SoloNode,
 ) -> None:
-    (await node.leader("q")).machine.keep_bodies = node.memory.keep_bodies = False
+    (await node.lead("q")).machine.keep_bodies = node.memory.keep_bodies = False
     ids = await produce_numbered(node, "q", 700)
-    queues = (await node.leader("q")).machine.queues
+    queues = (await node.lead("q")).machine.queues
     assert queues.length("q") == 700
     assert queues.memory_bytes == QUEUE_BYTES
     node.memory.keep_bodies = True
@@ -69,7 +71,7 @@ async def test_disk_only_messages_are_delivered_in_order_with_headers(
 async def test_consume_now_serves_only_messages_in_memory(
     node: SoloNode,
 ) -> None:
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     assert leader.consume_now(Consume("q", 5, True)) is None, "the queue is empty"
     ids = await produce_numbered(node, "q", 7)
     delivered = leader.consume_now(Consume("q", 5, True))
@@ -86,7 +88,7 @@ async def test_consume_now_serves_only_messages_in_memory(
     redelivered.undo()
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids = await produce_numbered(node, "p", 3)
-    other_leader = await node.leader("p")
+    other_leader = await node.lead("p")
     other_leader.machine.keep_bodies = False
     ids += await produce_numbered(node, "p", 3)
     for _ in range(3):
@@ -99,7 +101,7 @@ async def test_consume_now_serves_only_messages_in_memory(
 async def test_cancel_after_delivery_releases_message(
     node: SoloNode,
 ) -> None:
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     responses: list[Response | None] = []
     cancel = leader.begin(Consume("q", 1, False, 10_000), responses.append)
     assert cancel is not None
@@ -115,7 +117,7 @@ async def test_cancel_after_delivery_releases_message(
 
 
 async def test_purge_of_disk_only_messages_survives_failover(node: SoloNode) -> None:
-    await node.leader("q")
+    await node.lead("q")
     node.leaders[partition_of("q")].machine.keep_bodies = node.memory.keep_bodies = False
     await produce_numbered(node, "q", 300)
     await produce_numbered(node, "q", 5, group_id="g")
@@ -123,8 +125,15 @@ async def test_purge_of_disk_only_messages_survives_failover(node: SoloNode) -> 
     assert msgspec.json.decode(response.body)["messages"] == 305
     assert queue_length(node, "q") == 0
     node.crash()
-    assert (await node.leader("q")).machine.queues.length("q") == 0
+    assert (await node.lead("q")).machine.queues.length("q") == 0
     assert node.store.stats()["stored_records"] == 0
+
+
+async def start_purge(leader: PartitionLeader, done: ResponseCallback) -> None:
+    """Begin a purge, and return when it has listed the topics and taken its first slice."""
+    leader.begin(Purge("q"), done)
+    while not leader.machine.is_purging:  # noqa: ASYNC110 - the clock may be frozen
+        await asyncio.sleep(0)
 
 
 async def test_consumer_receives_message_produced_during_purge(
@@ -133,7 +142,7 @@ async def test_consumer_receives_message_produced_during_purge(
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
     monkeypatch.setattr("message_queue.node.partition_leader.PURGE_WAIT_MS", 60_000)
     await produce_numbered(node, "q", 50, group_id="g")
-    (await node.leader("q")).begin(Purge("q"), lambda _: None)
+    await start_purge(await node.lead("q"), lambda _: None)
     late_ids = await produce_numbered(node, "q", 1)
     assert [message["id"] for message in await consume(node, "q", 1)] == late_ids
 
@@ -144,24 +153,24 @@ async def test_purge_timeout_restarts_with_each_slice(
     """A large purge runs in slices of `SLICE_SIZE` messages. Each commit restarts the timeout."""
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
     await produce_numbered(node, "q", 10, group_id="g")
-    leader, loop = await node.leader("q"), asyncio.get_running_loop()
+    leader, loop = await node.lead("q"), asyncio.get_running_loop()
     responses: list[Response | None] = []
     with monkeypatch.context() as patch:
         patch.setattr(node, "flush_soon", lambda _: None)
         patch.setattr(loop, "time", lambda: 0.0)
-        leader.begin(Purge("q"), responses.append)
+        await start_purge(leader, responses.append)
         # The ten messages used the sequence numbers 1 to 10, so the first slice gets 11.
         leader.machine.on_proposed(leader.machine.take_batch(1 << 20)[1], 11, node.now_ms)
         patch.setattr(loop, "time", lambda: 1.0)
         leader.committed(11, node.now_ms)
-        leader.tick(2.0, node.now_ms)
-        assert responses == []
+        assert leader.tick(2.0, node.now_ms) == pytest.approx(0.6)  # The purge's remaining time.
         leader.tick(3.0, node.now_ms)
+    await until(lambda: bool(responses))
     assert [response and response.status for response in responses] == [503]
 
 
 async def test_ack_of_message_being_purged_waits_for_purge(node: SoloNode) -> None:
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     parsed_id = parse_id((await produce_numbered(node, "q", 3))[1])
     assert parsed_id is not None
@@ -215,7 +224,7 @@ async def test_interrupted_dead_letter_move_resumes_without_duplicates(
     await exhaust(node, "s", 40)
     await stored.wait()
     # The next owner resumes the move without waiting for another failed delivery.
-    leader = await node.leader("s")
+    leader = await node.lead("s")
     await until(lambda: leader.machine.queues.length("s") == 0)
     dead_letters = await consume(node, "s.dead", 1000)
     assert [message["body"] for message in dead_letters] == list(range(40))
@@ -266,10 +275,10 @@ async def test_interrupted_redrive_is_finished_by_next_owner(
 
     node.execute = crash_on_second_batch  # type: ignore[method-assign]
     await node.execute(Redrive("s.dead", "s"))
-    leader = await node.leader("s.dead")
+    leader = await node.lead("s.dead")
     assert leader.mover.redriving == {"s.dead"}
     await until(lambda: not leader.mover.redriving)
-    await node.leader("s")
+    await node.lead("s")
     assert sorted(message["body"] for message in await consume(node, "s", 1000)) == list(range(350))
     assert leader.machine.queues.length("s.dead") == 0
 
@@ -279,7 +288,7 @@ async def test_dead_letter_move_retries_failed_progress_write(
 ) -> None:
     """A note is a durable record that lets the next leader resume a dead-letter move."""
     await produce_numbered(node, "s", 2)
-    leader = await node.leader("s")
+    leader = await node.lead("s")
     real_store_note, calls = leader.store_note, 0
 
     async def fail_once(key: str, value: bytes) -> bool:
@@ -316,7 +325,7 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
             await asyncio.sleep(0.01)
     assert [message["body"] for message in messages] == [0, 1, 2]
     node.crash()
-    await node.leader("s")
+    await node.lead("s")
     assert queue_length(node, "s") == 3
     assert len(await consume(node, "s", 9)) == 3, "the note has been cleared"
 
@@ -342,7 +351,7 @@ async def test_full_node_rejects_produces_but_accepts_acks(
     )
     messages = await consume(node, "q", 9)
     assert len(messages) == 4
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     for message in messages:
         parsed_id = parse_id(message["id"])
         assert parsed_id is not None
@@ -352,7 +361,7 @@ async def test_full_node_rejects_produces_but_accepts_acks(
 
 
 async def test_retention_expires_disk_only_messages(node: SoloNode) -> None:
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     await node.execute(Configure("q", b'{"retention_ms":5000}'))
     await produce_numbered(node, "q", 600)

@@ -26,7 +26,7 @@ async def node(tmp_path: Path) -> AsyncIterator[SoloNode]:
 async def test_bodies_are_read_ahead_when_memory_is_available(
     node: SoloNode,
 ) -> None:
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids = await produce_numbered(node, "q", 900)
     messages = await consume(node, "q", 50)
@@ -49,7 +49,7 @@ async def test_bodies_are_read_ahead_when_memory_is_available(
 async def test_consume_now_leases_nothing_if_some_bodies_are_on_disk(
     node: SoloNode,
 ) -> None:
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     ids = await produce_numbered(node, "q", 20)
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids += await produce_numbered(node, "q", 20)
@@ -62,7 +62,7 @@ async def test_consume_now_leases_nothing_if_some_bodies_are_on_disk(
 async def test_read_ahead_respects_byte_limit_with_skewed_sizes(
     node: SoloNode,
 ) -> None:
-    leader = await node.leader("q")
+    leader = await node.lead("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     large_message = NewMessage(b'"' + b"x" * 999_998 + b'"')
     for _ in range(3):

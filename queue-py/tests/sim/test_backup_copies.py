@@ -1,0 +1,82 @@
+"""Simulations of a backup during which a topic's pending copies reach their queue."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from itertools import count
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from message_queue.cli.backup_pages import PageMerger
+from message_queue.core.backup_records import BackupPage, MessageRecord
+from message_queue.core.placement.ring import partition_of
+from message_queue.node.body_reader import BodyReader
+from queue_support.sim.client_world import World, simulate
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+FIRST, MIDDLE, LAST = (
+    next(name for n in count() if partition_of(name := f"q{n}") == partition)
+    for partition in (0, 30, 63)
+)
+
+
+async def fill(world: World, topic: str) -> None:
+    """Put the first of 20 messages of one group into the queue `MIDDLE`."""
+    settings = {"max_length": 1, "max_deliveries": 1, "dead_letter": FIRST}
+    await world.request("PUT", f"/queues/{MIDDLE}", settings)
+    await world.request("PUT", f"/topics/{topic}/subscriptions/{MIDDLE}")
+    messages = [{"body": n, "group_id": "g"} for n in range(20)]
+    await world.request("POST", "/publish", {"topic": topic, "messages": messages})
+
+
+async def back_up(world: World) -> list[MessageRecord]:
+    merger, records, after = PageMerger(BytesIO()), [], ""
+    while True:
+        body = await world.request("GET", f"/admin/backup?after={after}")
+        page = msgspec.convert(body, BackupPage, str_keys=True)
+        records += [record for record in merger.add(page) if isinstance(record, MessageRecord)]
+        if not (after := page.next):
+            return [*records, *merger.finish()]
+
+
+@pytest.mark.parametrize("topic", [FIRST, MIDDLE, LAST])
+def test_copies_that_arrive_during_every_pass_are_saved_once_and_in_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topic: str
+) -> None:
+    async def scenario(world: World) -> None:
+        limits, read = count(3, 2), BodyReader.read
+
+        async def admit_and_read(reader: BodyReader, lsns: list[int]) -> object:
+            if reader.machine.partition == partition_of(MIDDLE):
+                await world.request("PUT", f"/queues/{MIDDLE}", {"max_length": next(limits)})
+                await world.sleep(1.2)
+            return await read(reader, lsns)
+
+        await fill(world, topic)
+        monkeypatch.setattr(BodyReader, "read", admit_and_read)
+        records = await back_up(world)
+        assert [int(record.body) for record in records] == list(range(20))
+        assert 0 < sum(record.pending for record in records) < 19
+
+    simulate(1, tmp_path, scenario)
+
+
+def test_copy_that_becomes_a_dead_letter_during_the_last_pass_is_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(world: World) -> None:
+        read = BodyReader.read
+
+        async def fail_and_read(reader: BodyReader, lsns: list[int]) -> object:
+            if reader.machine.partition == partition_of(MIDDLE):
+                await world.request("GET", f"/consume?queue={MIDDLE}&visibility_ms=1")
+                await world.sleep(1.5)
+            return await read(reader, lsns)
+
+        await fill(world, LAST)
+        monkeypatch.setattr(BodyReader, "read", fail_and_read)
+        assert [int(record.body) for record in await back_up(world)] == list(range(20))
+
+    simulate(1, tmp_path, scenario)
