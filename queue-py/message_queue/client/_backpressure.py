@@ -13,7 +13,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-FIRST_PAUSE_S: Final = 0.02
+FIRST_PAUSE_S: Final = 0.002
 """The pause doubles from this value up to the node's `retry_after_s`.
 
 Starting at `retry_after_s` would limit a queue with fast consumers to `max_length` messages in each

@@ -17,8 +17,8 @@ subscriber's copy.
 
 While one subscriber lags, the log keeps messages that the others already have. The topic then
 stores its *progress*, the positions of all subscribers, so that the next leader does not start
-over. The queue's own position is not enough, because a deleted queue stores none for the copies that
-it rejects.
+over. The queue's own position is not enough, because a deleted queue stores none for the copies
+that it rejects.
 """
 
 from __future__ import annotations
