@@ -46,7 +46,7 @@ def read_lines(read: Callable[[int], bytes]) -> Iterator[list[Line]]:
     decoder = codecs.getincrementaldecoder(name)()
     is_last, data = not data, data[mark_bytes:]
     partial_line, count = "", 0
-    follows_cr = False  # A CR ends its line at once, and the LF of a CRLF may be in the next read.
+    follows_cr = False  # The LF of a CRLF may be in the next read.
     while True:
         problem = None
         try:

@@ -230,7 +230,7 @@ class StreamConnection:
                 if await self._wait_for_room(_target(partition, item), reply, deadline_s):
                     continue
                 break
-            # Another node may serve the request at once, so `retry_after_s` does not apply.
+            # Another node may serve the request immediately, so `retry_after_s` does not apply.
             self._avoid(route, route.link)
             jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter
             await asyncio.sleep(min(pause_s * jitter, remaining_s))

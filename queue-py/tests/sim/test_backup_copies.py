@@ -77,6 +77,14 @@ def test_copy_that_becomes_a_dead_letter_during_the_last_pass_is_saved(
 
         await fill(world, LAST)
         monkeypatch.setattr(BodyReader, "read", fail_and_read)
-        assert [int(record.body) for record in await back_up(world)] == list(range(20))
+        records = await back_up(world)
+        dead, queued = (
+            [int(record.body) for record in records if record.queue == queue]
+            for queue in (FIRST, MIDDLE)
+        )
+        assert dead == list(range(len(dead)))
+        assert queued == list(range(queued[0], 20))
+        # Nothing is missing. Guarantee 13 allows a new dead letter to appear in both queues.
+        assert 0 < queued[0] <= len(dead)
 
     simulate(1, tmp_path, scenario)
