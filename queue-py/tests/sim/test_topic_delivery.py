@@ -162,6 +162,22 @@ def test_next_leader_knows_the_progress_of_subscribers_ahead_of_a_full_one(tmp_p
     run_script(tmp_path, script)
 
 
+def test_next_leader_does_not_resend_copies_that_a_deleted_queue_rejected(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await cluster.configure("slow", max_length=1)
+        for queue in ("slow", "deleted"):
+            await cluster.call(Subscribe("orders", queue, Subscription(must_exist=True)))
+        await cluster.call(Purge("deleted", delete=True))
+        await cluster.call(publish(*range(5)))
+        await cluster.sleep(0.5)
+        await cluster.configure("deleted")
+        cluster.power_cut()
+        await cluster.start_all()
+        assert await cluster.consume("deleted", wait_ms=2000) == []
+
+    run_script(tmp_path, script, nodes=1)
+
+
 def test_log_of_a_topic_is_not_a_queue(tmp_path: Path) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         topic = next(
