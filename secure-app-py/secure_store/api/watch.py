@@ -33,6 +33,7 @@ MAX_QUEUED_RECORDS = 1024
 # a value in the connection's buffer can no longer be withheld.
 MAX_BATCH_EVENTS = 256
 MAX_BATCH_BYTES = 256 << 10
+MAX_EVENTS_PER_ITERATION = 8192  # All watchers share this limit on one iteration of the event loop.
 _EVENT_ID = re.compile(r"([0-9]{1,18})-([0-9a-f]{16})(?:-([0-9a-f]{16}))?")
 
 
@@ -52,6 +53,9 @@ class WatchSource(Protocol):
 
     def scope(self) -> str:
         """Return the current scope of the watch."""
+
+    def count_watchers(self) -> int:
+        """Return the number of open watches, including this one."""
 
     def position(self) -> Position | None:
         """Return the position of the last decided record, or None if it is not known."""
@@ -167,7 +171,8 @@ class Watcher(Subscriber):
             return b""
         batch = bytearray(self._encode_gap() if self._has_gap else b"")
         disclosed: list[PutValue] = []
-        for _ in range(MAX_BATCH_EVENTS):
+        share = MAX_EVENTS_PER_ITERATION // self._source.count_watchers()
+        for _ in range(min(share, MAX_BATCH_EVENTS)):
             if len(batch) >= MAX_BATCH_BYTES or not self._can_send_change():
                 break
             changes, position = self._records[0]

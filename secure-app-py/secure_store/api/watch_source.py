@@ -59,6 +59,9 @@ class _RequestSource:
             self._scope_rules = rules
         return self._scope
 
+    def count_watchers(self) -> int:
+        return len(self._service.watches.subscribers)
+
     def position(self) -> Position | None:
         return self._service.reader.position()
 
