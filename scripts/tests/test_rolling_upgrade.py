@@ -23,13 +23,13 @@ from testkit.cluster import Cluster, Reply, until
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 # For each service, the oldest commit whose nodes can be mixed with current ones, and the last
-# two releases.
+# three releases.
 RELEASES = [
     ("lock", "8ff807f"),
     ("queue", "3fbfeb0"),
     ("cache", "8ff807f"),
     ("secure", "5eb4ce0"),
-    *product(MAIN_FILES, (LAST_RELEASE, "2dff7b7d")),
+    *product(MAIN_FILES, (LAST_RELEASE, "2dff7b7d", "dd8e70ca")),
 ]
 
 
