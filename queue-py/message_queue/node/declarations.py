@@ -118,19 +118,10 @@ class Declarations:
         """Declare every queue that is named, because SQS clients can use only existing queues."""
         for changes in list(self.queues.values()):
             if (target := changes.get("dead_letter")) is not None:
-                self._add_named_queue(target, {"sqs": {}} if "sqs" in changes else {})
+                self.queues.setdefault(target, {"sqs": {}} if "sqs" in changes else {})
         for subscriptions in self.topics.values():
             for queue in subscriptions:
-                self._add_named_queue(queue, {})
-
-    def _add_named_queue(self, name: str, changes: dict[str, Any]) -> None:
-        # Such a name is valid, but as a typo it would send messages to a queue without consumers.
-        if name != name.strip() and name not in self.queues:
-            raise ValueError(
-                f"the queue name {name!r} starts or ends with white space: remove the white space, "
-                'or declare that exact name under "queues"'
-            )
-        self.queues.setdefault(name, changes)
+                self.queues.setdefault(queue, {})
 
     def queues_in_stages(self) -> list[list[str]]:
         """Group the queues so that each one comes in a later stage than its dead-letter queue.
@@ -180,7 +171,12 @@ class DeclaringService(NodeService):
         queues, topics = self._declarations.queues, self._declarations.topics
         for name in (*queues, *topics):
             if name != name.strip():
-                log.warning("--queues_file: the name %r starts or ends with white space", name)
+                log.warning(
+                    "--queues_file: %r and %r are different names. "
+                    "Remove the white space if it is not intended",
+                    name,
+                    name.strip(),
+                )
         for name, changes in queues.items():
             warn_if_requested(f"queue {name}", changes.get("sqs", {}))
         for stage in self._declarations.queues_in_stages():

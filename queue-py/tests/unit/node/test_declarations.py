@@ -41,8 +41,6 @@ def test_every_named_queue_is_declared(tmp_path: Path, encoding: str) -> None:
     ("text", "pattern"),
     [
         ("", "empty"),
-        ('{"queues": {"a": {"dead_letter": " failed "}}}', "' failed '"),
-        ('{"topics": {"t": {"subscriptions": {"q ": {}}}}}', "'q '"),
         ('{\n"queues": {,}}', "line 2"),
         ('{"queue": {}}', "unknown field `queue`"),
         ('{"queues": {"a": {}, "a": {}}}', "duplicate key 'a'"),
@@ -66,6 +64,9 @@ def test_invalid_file_is_rejected_with_the_entry(tmp_path: Path, text: str, patt
         load(tmp_path, text)
 
 
-def test_declared_name_may_have_surrounding_spaces(tmp_path: Path) -> None:
-    declarations = load(tmp_path, '{"queues": {"a": {"dead_letter": " b"}, " b": {}}}')
-    assert declarations.queues["a"] == {"dead_letter": " b"}
+def test_named_queue_keeps_its_surrounding_spaces(tmp_path: Path) -> None:
+    document = {
+        "queues": {"a": {"dead_letter": " failed "}},
+        "topics": {"t": {"subscriptions": {"q ": {}}}},
+    }
+    assert load(tmp_path, json.dumps(document)).queues.keys() == {"a", " failed ", "q "}
