@@ -39,6 +39,10 @@ class Condition(Struct, frozen=True):
     """How often the test may read a whole string, however long it is."""
     needs_version_3: bool = False
     """Whether nodes with an older peer protocol cannot parse the condition."""
+    parts: tuple[Condition, ...] = ()
+    """The conditions that `test` combines, if any. A costly match runs them one at a time."""
+    is_exclusion: bool = False
+    """Whether an existing value must satisfy none of the `parts`, instead of at least one."""
 
 
 def parse_conditions(value: object) -> Condition:
@@ -68,6 +72,7 @@ def _any_of(conditions: Sequence[Condition]) -> Condition:
         1 + sum(condition.steps for condition in conditions),
         sum(condition.scans for condition in conditions),
         any(condition.needs_version_3 for condition in conditions),
+        tuple(conditions),
     )
 
 
@@ -222,6 +227,8 @@ def _parse_exclusion(operand: object) -> Condition:
         1 + excluded.steps,
         excluded.scans,
         excluded.needs_version_3,
+        (excluded,),
+        is_exclusion=True,
     )
 
 

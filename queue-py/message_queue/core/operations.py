@@ -332,6 +332,8 @@ class ShowTopic(Struct, frozen=True, array_like=True, tag=20):
     """Whether to add the field `end`, the position of a subscriber that has every message."""
     after: tuple[Count, WireLsn] = (0, 0)
     """A (lineage, LSN) position up to which no message counts as `pending`."""
+    queues: tuple[str, ...] | None = None
+    """If set, the subscriptions of all other queues may be omitted."""
 
 
 class ListTopics(Struct, frozen=True, array_like=True, tag=21):
@@ -340,7 +342,7 @@ class ListTopics(Struct, frozen=True, array_like=True, tag=21):
     partition: PartitionId | None = None
     """As in `ListQueues`."""
     queues: tuple[str, ...] | None = None
-    """If set, topics to which none of these queues subscribes may be omitted."""
+    """As in `ShowTopic`. Topics to which none of these queues subscribes may be omitted too."""
 
 
 class Transfer(Struct, frozen=True, array_like=True, tag=22):

@@ -21,10 +21,10 @@ filter for one on headers.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -50,11 +50,16 @@ MAX_STEPS: Final = 300_000
 CHARS_PER_STEP: Final = 16
 _VISIT_STEPS: Final = 4
 """The cost of looking up a field, without that of its conditions."""
+_CHUNK_STEPS: Final = 10_000
+"""Tests that cost more than this are split, so that a match can pause between them."""
 _BODY_KEY: Final = "$body"
 _BODY_OPERATOR: Final = "matches"
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _DEPTH_CHANGES: Final = dict(zip(b"[]{}", (1, -1, 1, -1), strict=True))
 _decoder: Final = msgspec.json.Decoder(float_hook=float)  # The hook turns 1e999 into infinity.
+_T = TypeVar("_T")
+Steps = Generator[int, None, _T]
+"""A computation that yields the cost of each piece of work first, so its caller can pause it."""
 
 
 class BudgetExceededError(Exception):
@@ -89,6 +94,7 @@ class Candidate:
     def __init__(self, headers: bytes | None, body: bytes) -> None:
         self._headers = headers
         self._body = body
+        self.size_bytes = len(headers or b"") + len(body)
 
     @cached_property
     def headers(self) -> Mapping[str, object]:
@@ -116,38 +122,43 @@ class _Policy:
         self.condition_count = 0
         """The number of conditions, including those in `nested` and `alternatives`."""
 
-    def matches_headers(self, headers: Mapping[str, object], budget: Budget) -> bool:
+    def matches_headers(self, headers: Mapping[str, object]) -> Steps[bool]:
         for name, condition in self.conditions.items():
             value = headers.get(name, MISSING)
             if isinstance(value, list):
-                is_match = _matches_any(condition, value, budget)
+                is_match = yield from _matches_any(condition, value)
             elif condition.needs_version_3:
-                is_match = _matches_any(condition, [value], budget)
+                is_match = yield from _matches_any(condition, [value])
             else:
                 is_match = condition.test(value)
             if not is_match:
                 return False
-        return not self.alternatives or any(
-            policy.matches_headers(headers, budget) for policy in self.alternatives
-        )
+        for policy in self.alternatives:
+            if (yield from policy.matches_headers(headers)):
+                return True
+        return not self.alternatives
 
-    def matches_fields(self, fields: Mapping[str, object], budget: Budget) -> bool:
+    def matches_fields(self, fields: Mapping[str, object]) -> Steps[bool]:
         """Match an object of the body. In a list of objects, one element must satisfy all rules."""
-        budget.spend(_VISIT_STEPS)
+        yield _VISIT_STEPS
         for name, condition in self.conditions.items():
             # As in SNS, conditions see only leaves. An object or an empty list counts as missing.
-            items = _look_up(fields, name, budget)
+            items = yield from _look_up(fields, name)
             leaves = [item for item in items if not isinstance(item, dict)]
-            if not _matches_any(condition, leaves or [MISSING], budget):
+            if not (yield from _matches_any(condition, leaves or [MISSING])):
                 return False
         for name, nested in self.nested.items():
-            items = _look_up(fields, name, budget)
+            items = yield from _look_up(fields, name)
             objects = [item for item in items if isinstance(item, dict)]
-            if not any(nested.matches_fields(item, budget) for item in objects or [{}]):
+            for item in objects or [{}]:
+                if (yield from nested.matches_fields(item)):
+                    break
+            else:
                 return False
-        return not self.alternatives or any(
-            policy.matches_fields(fields, budget) for policy in self.alternatives
-        )
+        for policy in self.alternatives:
+            if (yield from policy.matches_fields(fields)):
+                return True
+        return not self.alternatives
 
     def needs_version_3(self) -> bool:
         return any(condition.needs_version_3 for condition in self.conditions.values()) or any(
@@ -169,11 +180,23 @@ class Filter:
 
     def matches(self, message: Candidate, budget: Budget) -> bool:
         """Return whether a message passes the filter, or raise `BudgetExceededError`."""
+        match = self.start(message)
+        try:
+            while True:
+                budget.spend(next(match))
+        except StopIteration as end:
+            return bool(end.value)
+
+    def start(self, message: Candidate) -> Steps[bool]:
+        """Return a match that the caller can run in several parts."""
+        if self._is_for_body:
+            return self._matches_body(message)
+        return self._policy.matches_headers(message.headers)
+
+    def _matches_body(self, message: Candidate) -> Steps[bool]:
         if not self._policy.condition_count:
             return True
-        if not self._is_for_body:
-            return self._policy.matches_headers(message.headers, budget)
-        return message.body is not None and self._policy.matches_fields(message.body, budget)
+        return message.body is not None and (yield from self._policy.matches_fields(message.body))
 
 
 def body_filter(policy: dict[str, Any]) -> dict[str, Any]:
@@ -233,40 +256,54 @@ def _parse(document: object, is_for_body: bool, depth: int, or_depth: int) -> _P
     return policy
 
 
-def _matches_any(condition: Condition, values: list[object], budget: Budget) -> bool:
-    budget.spend(_VISIT_STEPS + condition.steps * len(values))
+def _matches_any(condition: Condition, values: list[object]) -> Steps[bool]:
+    """Return whether any value satisfies a condition. Split costly work by value, then by part."""
+    steps = _VISIT_STEPS + condition.steps * len(values)
     if condition.scans:
         chars = sum(len(value) for value in values if isinstance(value, str))
-        budget.spend(condition.scans * chars // CHARS_PER_STEP)
+        steps += condition.scans * chars // CHARS_PER_STEP
+    if steps > _CHUNK_STEPS and len(values) > 1:
+        count = max(1, len(values) * _CHUNK_STEPS // steps)
+        for start in range(0, len(values), count):
+            if (yield from _matches_any(condition, values[start : start + count])):
+                return True
+        return False
+    if steps > _CHUNK_STEPS and condition.parts and values != [MISSING]:
+        for part in condition.parts:
+            if (yield from _matches_any(part, values)):
+                return not condition.is_exclusion
+        return condition.is_exclusion
+    yield steps
     return any(map(condition.test, values))
 
 
-def _look_up(fields: Mapping[str, object], key: str, budget: Budget) -> list[object]:
+def _look_up(fields: Mapping[str, object], key: str) -> Steps[list[object]]:
     """Return the values of a key. Each dot in it may be part of a name or separate two names."""
     if "." not in key:
-        return _flatten(fields.get(key, []), budget)
+        return (yield from _flatten(fields.get(key, [])))
     values: list[object] = []
     searches = [(fields, key)]
     while searches:
         parent, path = searches.pop()
-        budget.spend((1 + path.count(".")) * (2 + len(path) // CHARS_PER_STEP))
+        yield (1 + path.count(".")) * (2 + len(path) // CHARS_PER_STEP)
         if path in parent:
-            values += _flatten(parent[path], budget)
+            values += yield from _flatten(parent[path])
         dot = -1
         while (dot := path.find(".", dot + 1)) >= 0:
             if path[:dot] in parent:
-                children, rest = _flatten(parent[path[:dot]], budget), path[dot + 1 :]
+                children = yield from _flatten(parent[path[:dot]])
+                rest = path[dot + 1 :]
                 searches += [(child, rest) for child in children if isinstance(child, dict)]
     return values
 
 
-def _flatten(value: object, budget: Budget) -> list[object]:
+def _flatten(value: object) -> Steps[list[object]]:
     """Return the elements of a list and of the lists in it, or else the value alone."""
     items: list[object] = []
     lists: list[list[object]] = [[value]]
     while lists:
         elements = lists.pop()
-        budget.spend(1 + len(elements))
+        yield 1 + len(elements)
         for element in elements:
             if isinstance(element, list):
                 lists.append(element)

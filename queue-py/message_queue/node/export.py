@@ -1,12 +1,15 @@
 """Reading of a partition's queues, topics and messages for a backup, one page at a time.
 
-An export changes nothing and keeps no state at the leader. Pages follow the order of the LSNs,
+An export changes nothing and depends on no state at the leader. Pages follow the order of the LSNs,
 which every replica shares, so the next page can come from another leader.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -31,6 +34,8 @@ from message_queue.node.fanout import Fanout
 from message_queue.storage.store import Store
 
 PAGE_BYTES: Final = 1 << 20
+MATCH_WAIT_S: Final = 0.25
+"""How long a page waits for a long match. The next page repeats that copy."""
 _json = msgspec.json.Encoder()
 
 
@@ -64,6 +69,8 @@ class _Item(NamedTuple):
     """None if the message has expired, or if a deferred match has rejected the copy."""
     source: TopicPosition | None = None
     """The position of a pending copy, or None for a message in a queue."""
+    wait_for_match: Callable[[], Awaitable[None]] | None = None
+    """Set if the copy needs a long match. The page must then end before this item."""
 
 
 async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
@@ -81,11 +88,17 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     if any(lsn not in puts and held.has(*unpack_lsn(lsn)) for lsn in lsns):
         return definite_failure("Message unreadable here")
     records = list(map(_json.encode, _declarations(leader))) if starts_pass else []
-    position, after_queue = lsns[-1] if lsns else upto, ""
+    position, after_queue = lsn_from_wire(op.after), op.after_queue
     size = 0
     copies: dict[int, TopicPosition] = {}
-    matching = leader.fanout.matcher.new_slice()
-    for lsn, record, source in _page_items(leader, op, puts, matching):
+    matching = MatchingSlice()
+    for lsn, record, source, wait_for_match in _page_items(leader, op, puts, matching):
+        if wait_for_match is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(MATCH_WAIT_S):
+                    await wait_for_match()
+            break
+        position, after_queue = (lsn - 1, source.queue) if source else (lsn, "")
         if record is not None:
             if source is not None:
                 copies[len(records)] = source
@@ -93,8 +106,9 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
             size += len(records[-1])
         # Headers and a topic's copies are known only after the read.
         if size > PAGE_BYTES or matching.is_full:
-            position, after_queue = (lsn - 1, source.queue) if source else (lsn, "")
             break
+    else:
+        position, after_queue = lsns[-1] if lsns else upto, ""
     page = ExportPage(
         records, lsn_to_wire(position), lsn_to_wire(upto), after_queue, copies, received
     )
@@ -167,7 +181,12 @@ def _pending_copies(
         if queue > after_queue and subscriber.position < lsn and logged.is_for(queue):
             record = None
             copy = leader.fanout.copy_for(subscriber, topic, lsn, logged)
-            if copy is not None and matching.matches(topic.name, subscriber, logged):
+            is_match = copy is not None and matching.matches(subscriber, lsn, logged)
+            if is_match is None:
+                wait = partial(leader.fanout.long_matcher.wait, topic, subscriber, lsn)
+                yield _Item(lsn, None, wait_for_match=wait)
+                return
+            if copy is not None and is_match:
                 copy = msgspec.structs.replace(copy, wall_ms=meta.wall_ms)
                 record = MessageRecord.of(queue, copy, leader.node.wall_ms(), pending=True)
             yield _Item(

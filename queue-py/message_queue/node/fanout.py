@@ -35,8 +35,8 @@ from message_queue.core.operations import (
     ResponseCallback,
     Transfer,
 )
-from message_queue.node.dead_letters import MovingLeader, MovingNode, next_pause_s
-from message_queue.node.deferred_matching import DeferredMatcher
+from message_queue.node.dead_letters import MovingLeader, next_pause_s
+from message_queue.node.deferred_matching import LongMatcher, MatchingNode
 from message_queue.node.transfer_slots import TransferSlots
 from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
 
@@ -63,9 +63,9 @@ class _WaitingPublish(NamedTuple):
 class Fanout:
     """The transfers from all topics of one `PartitionLeader`."""
 
-    def __init__(self, leader: MovingLeader, node: MovingNode) -> None:
+    def __init__(self, leader: MovingLeader, node: MatchingNode) -> None:
         self.topics = PartitionTopics(leader.machine)
-        self.matcher = DeferredMatcher()
+        self.long_matcher = LongMatcher(leader, node)
         self._leader = leader
         self._node = node
         self._waiting: dict[str, deque[_WaitingPublish]] = {}
@@ -176,7 +176,9 @@ class Fanout:
         if not self._has_work(topic, subscriber):
             return None
         if subscriber.needs_matching:  # This holds no slot, for which other queues would wait.
-            await self._match_next(topic, subscriber)
+            long_lsn = await self._match_next(topic, subscriber)
+            if long_lsn is not None:
+                await self.long_matcher.wait(topic, subscriber, long_lsn)
         async with self._slots.for_queue(subscriber.queue):
             await asyncio.sleep(0)  # Skipping filtered messages must not block the event loop.
             if not self._has_work(topic, subscriber):
@@ -187,21 +189,26 @@ class Fanout:
                     return None
                 return await self._transfer(topic, subscriber, lsns)
 
-    async def _match_next(self, topic: Topic, subscriber: Subscriber) -> None:
-        """Run a slice of a subscriber's deferred matches, for its next transfer."""
-        async with self.matcher.take_turn() as matching:
+    async def _match_next(self, topic: Topic, subscriber: Subscriber) -> int | None:
+        """Run a slice of deferred matches. Return the first entry's LSN if its match is long."""
+        async with self._node.match_scheduler.take_turn() as matching:
             if not self._has_work(topic, subscriber):
-                return
+                return None
             lsns, _ = self._next_entries(topic, subscriber)
             bodies = await self._leader.reader.backlog_bodies(lsns)
             if bodies is None:
-                return  # The transfer reads the same entries, and reports the failure.
-            subscriber.matches = {}
+                return None  # The transfer reads the same entries, and reports the failure.
+            subscriber.matches = {
+                lsn: result for lsn, result in subscriber.matches.items() if lsn >= lsns[0]
+            }
             for lsn, body in zip(lsns, bodies, strict=True):
-                logged = logged_message_decoder.decode(body)
-                subscriber.matches[lsn] = matching.matches(topic.name, subscriber, logged)
+                result = matching.matches(subscriber, lsn, logged_message_decoder.decode(body))
+                if result is None:  # Earlier entries are transferred before a long match starts.
+                    return lsn if lsn == lsns[0] else None
+                subscriber.matches[lsn] = result
                 if matching.is_full:
-                    return
+                    break
+        return None
 
     def _has_work(self, topic: Topic, subscriber: Subscriber) -> bool:
         """Return whether a subscriber needs a transfer. Advance it if it has reached the end."""

@@ -78,7 +78,7 @@ def _describe(leader: ListingLeader, op: ListQueues | ListTopics) -> Iterable[ob
         return map(leader.queue_stats, leader.queue_names())
     topics = leader.fanout.topics
     return (
-        topics.describe(topic)
+        topics.describe(topic, queues=op.queues)
         for topic in list(topics.by_name.values())
         if op.queues is None or not topic.subscribers.keys().isdisjoint(op.queues)
     )

@@ -64,6 +64,7 @@ from message_queue.metrics import Metrics
 from message_queue.node.batching import Proposer
 from message_queue.node.body_reader import read_page
 from message_queue.node.bootstrap import RingAssignment
+from message_queue.node.deferred_matching import MatchScheduler
 from message_queue.node.disk_monitor import DiskMonitor
 from message_queue.node.events import EventReporter
 from message_queue.node.explain import ReplicationExplainer, with_classroom_timings
@@ -189,6 +190,7 @@ class QueueNode:
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._forward_handler = ForwardHandler(self.send, self.begin, self.router.relay)
+        self.match_scheduler = MatchScheduler()
         self.memory = MemoryBudget(config.memory_bytes)
         self._memory_usage_stale = True
         """Whether records were stored since the memory usage was last measured."""

@@ -72,7 +72,8 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.core.topic_versions import NOT_UPGRADED, needs_version_3, uses_version_3
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
-from message_queue.node.dead_letters import DeadLetterMover, MovingNode
+from message_queue.node.dead_letters import DeadLetterMover
+from message_queue.node.deferred_matching import MatchingNode
 from message_queue.node.drop_reporter import DropReporter
 from message_queue.node.export import export_page
 from message_queue.node.fanout import Fanout
@@ -147,7 +148,7 @@ class PendingConsume(msgspec.Struct, eq=False):
     """
 
 
-class LeadingNode(MovingNode, ListingNode, Protocol):
+class LeadingNode(MatchingNode, ListingNode, Protocol):
     """The part of `QueueNode` that `PartitionLeader` uses."""
 
     memory: MemoryBudget

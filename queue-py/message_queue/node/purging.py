@@ -64,7 +64,8 @@ class Purger:
 
     async def _skip_pending(self, queue: str, topic: str) -> Response | None:
         lineage, lsn = self._inbox.position(queue, topic) or (0, 0)
-        response = await self._node.execute(ShowTopic(topic, True, (lineage, lsn_to_wire(lsn))))
+        show = ShowTopic(topic, with_end=True, after=(lineage, lsn_to_wire(lsn)), queues=(queue,))
+        response = await self._node.execute(show)
         description = msgspec.json.decode(response.body)
         if "end" not in description:  # The request failed, or went to an earlier release.
             return response

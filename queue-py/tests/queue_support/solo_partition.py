@@ -49,6 +49,7 @@ from message_queue.core.replication import (
 )
 from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
+from message_queue.node.deferred_matching import MatchScheduler
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader
 from message_queue.storage.log import Fsync
@@ -61,6 +62,7 @@ class SoloNode:
     def __init__(self) -> None:
         self.store: Store
         self.leaders: dict[int, PartitionLeader] = {}
+        self.match_scheduler = MatchScheduler()
         self.memory = MemoryBudget(1 << 27)
         self.disk = DiskState.HEALTHY
         self.now_ms = 1_000

@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -238,6 +239,21 @@ def test_deletion_finds_a_topic_that_has_never_reached_the_owner(
     run_script(tmp_path, script, nodes=1)
 
 
+def test_deletion_does_not_examine_the_other_subscriptions(tmp_path: Path) -> None:
+    """Otherwise, deleting all subscribers of a large topic concurrently would stall its owner."""
+
+    async def script(cluster: ScriptedCluster) -> None:
+        for queue in ("slow", "other"):
+            await subscribe(cluster, queue, max_length=1)
+        await cluster.call(publish(1, 2))
+        topics = cluster.roles("ticks")[0].node.leaders[partition_of("ticks")].fanout.topics
+        with mock.patch.object(topics, "pending", wraps=topics.pending) as count_pending:
+            await cluster.call(Purge("slow", delete=True))
+        assert {call.args[1].queue for call in count_pending.call_args_list} == {"slow"}
+
+    run_script(tmp_path, script, nodes=1)
+
+
 def test_costly_filter_affects_only_its_own_subscription(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -251,9 +267,9 @@ def test_costly_filter_affects_only_its_own_subscription(
         Publication(
             NewMessage(json.dumps({"n": n, "tags": tags}).encode()), None, b'{"kind":["k%d"]}' % n
         )
-        for n, tags in enumerate([["a"] * 5000, ["a"] * 600, ["x"] * 600, ["a"]])
+        for n, tags in enumerate([["a"] * 5000, ["a"] * 600, ["a"] * 9000 + ["x"], ["x"]])
     ]
-    expected = {"costly": [0, 2], "by-body": [1, 3], "by-attribute": [2], "all": [0, 1, 2, 3]}
+    expected = {"costly": [2, 3], "by-body": [1, 3], "by-attribute": [2], "all": [0, 1, 2, 3]}
 
     async def script(cluster: ScriptedCluster) -> None:
         for queue, document in filters.items():
@@ -276,5 +292,30 @@ def test_costly_filter_affects_only_its_own_subscription(
         for queue, numbers in expected.items():
             assert [body["n"] for body in bodies(await cluster.consume(queue))[1:]] == numbers
         assert any(record.name.endswith("deferred_matching") for record in caplog.records)
+
+    run_script(tmp_path, script, nodes=1)
+
+
+@pytest.mark.parametrize("unsubscribes", [False, True])
+def test_long_match_delays_no_other_queue_and_ends_with_its_filter(
+    tmp_path: Path, unsubscribes: bool
+) -> None:
+    costly = Subscription(body_filter({"tags": [{"prefix": "x"}] * 150}))
+    cheap = Subscription(body_filter({"n": [1]}))
+
+    async def script(cluster: ScriptedCluster) -> None:
+        await cluster.call(Subscribe("ticks", "costly", costly))
+        await cluster.call(Subscribe("ticks", "other", cheap))
+        await cluster.call(publish({"n": 1, "tags": [0] * 200_000}))  # This match takes 10 s.
+        assert len(await cluster.consume("other", wait_ms=500)) == 1
+        assert await cluster.consume("costly", wait_ms=200) == []
+        leader = cluster.roles("ticks")[0].node.leaders[partition_of("ticks")]
+        subscriber = leader.fanout.topics.subscriber("ticks", "costly")
+        assert subscriber.long_matches
+        await cluster.call(
+            Unsubscribe("ticks", "costly") if unsubscribes else Subscribe("ticks", "costly", cheap)
+        )
+        assert len(await cluster.consume("costly", wait_ms=500)) == (0 if unsubscribes else 1)
+        assert not subscriber.long_matches
 
     run_script(tmp_path, script, nodes=1)

@@ -225,9 +225,10 @@ def test_filter_policy_and_its_scope_can_be_set_in_either_order(sns: Any, sqs: A
     for text in texts:
         sns.publish(TopicArn=topic, Message=text)
     assert receive(sqs, "scoped", 1)[0]["Body"] == texts[-1]
-    costly = json.dumps({"client": {"ip": [0] * 10_000}})
-    sns.publish(TopicArn=topic, Message=costly)
-    assert receive(sqs, "scoped", 1)[0]["Body"] == costly
+    costly = [json.dumps({"client": {"ip": [0] * 10_000 + [ip]}}) for ip in ("::1", "10.0.0.1")]
+    for text in costly:
+        sns.publish(TopicArn=topic, Message=text)
+    assert receive(sqs, "scoped", 1)[0]["Body"] == costly[-1]
     with pytest.raises(sns.exceptions.InvalidParameterException, match="MessageAttributes"):
         change(FilterPolicyScope="MessageAttributes")
     assert change(FilterPolicy="{}") == (None, None)

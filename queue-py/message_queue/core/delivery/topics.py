@@ -106,7 +106,9 @@ class Subscriber(Struct, eq=False):
     needs_matching: bool = False
     """Whether the last transfer stopped at a deferred match that is not in `matches`."""
     matches: dict[int, bool] = {}
-    """The results of the latest slice of deferred matches, by LSN."""
+    """The known results of deferred matches, by LSN. Those up to `position` are obsolete."""
+    long_matches: set[int] = set()
+    """The LSNs for which a long match is running. See `node/deferred_matching.py`."""
 
     @property
     def is_kept(self) -> bool:
@@ -318,7 +320,7 @@ class PartitionTopics:
             return no_such_topic(op.topic)
         lineage, lsn = op.after
         after = lsn_from_wire(lsn) if lineage == self._machine.lineage else 0
-        description = self.describe(topic, after)
+        description = self.describe(topic, after, op.queues)
         if op.with_end:
             description["end"] = self._machine.lineage, self._machine.committed_lsn
         return Response(200, _json.encode(description))
@@ -328,8 +330,13 @@ class PartitionTopics:
         log_name = TOPIC_LOG_PREFIX + topic.name
         return self._machine.queues.backlog_count_after(log_name, max(subscriber.position, after))
 
-    def describe(self, topic: Topic, after: int = 0) -> dict[str, object]:
-        """Return a topic in the format of `GET /topics/{topic}`. See `ShowTopic.after`."""
+    def describe(
+        self, topic: Topic, after: int = 0, queues: Sequence[str] | None = None
+    ) -> dict[str, object]:
+        """Return a topic in the format of `GET /topics/{topic}`. See `ShowTopic`."""
+        subscribers = topic.subscribers
+        if queues is not None:
+            subscribers = {queue: subscribers[queue] for queue in queues if queue in subscribers}
         subscriptions = [
             {
                 "queue": queue,
@@ -341,7 +348,7 @@ class PartitionTopics:
                 },
                 "pending": self.pending(topic, subscriber, after),
             }
-            for queue, subscriber in sorted(topic.subscribers.items())
+            for queue, subscriber in sorted(subscribers.items())
         ]
         return {"topic": topic.name, "attributes": topic.attributes, "subscriptions": subscriptions}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -136,6 +137,27 @@ def test_header_may_have_the_name_that_marks_a_body_filter() -> None:
 def test_matching_stops_at_the_budget(document: object, fields: object) -> None:
     with pytest.raises(BudgetExceededError):
         matches(document, fields, fields)
+
+
+@pytest.mark.parametrize(
+    ("conditions", "value", "expected"),
+    [
+        ([{"prefix": "b"}] * 100, ["a"] * 4000, False),
+        ([{"prefix": "b"}] * 100, ["a"] * 4000 + ["b"], True),
+        ([{"wildcard": "*b*"}] * 100, ["a" * 60_000], False),
+        ([{"wildcard": "*b*"}] * 100 + [{"suffix": "a"}], ["a" * 60_000], True),
+        ({"anything-but": {"wildcard": ["*b*"] * 100}}, ["a" * 60_000], True),
+        ({"anything-but": {"wildcard": ["*b*"] * 100 + ["*a"]}}, ["a" * 60_000], False),
+    ],
+)
+def test_costly_match_can_pause_often(conditions: object, value: object, expected: bool) -> None:
+    def run() -> Iterator[int]:
+        message = Candidate(json.dumps({"h": value}).encode(), b"0")
+        result = yield from parse_filter({"h": conditions}).start(message)
+        assert result is expected
+
+    costs = list(run())
+    assert 10 * max(costs) < MAX_STEPS < sum(costs)
 
 
 def test_number_of_constants_does_not_count_toward_the_budget() -> None:
