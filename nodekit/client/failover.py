@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -134,7 +134,7 @@ class Failover:
         self._backoff_s = MIN_BACKOFF_S
         self._min_pause_s = 0.0
         self._resend_s = MIN_RESEND_INTERVAL_S
-        self._max_resend_s = MAX_RESEND_INTERVAL_S
+        self._max_resend_s = defaultdict[Node, float](lambda: MAX_RESEND_INTERVAL_S)
         self._prompt_resends_left = PROMPT_PROXY_RESENDS
         self._repeated: Exchange | None = None  # The latest wait that was sent again.
         self._was_interrupted = False  # Whether a node may have restarted the wait.
@@ -231,7 +231,8 @@ class Failover:
                 self._last_response = response
                 self._min_pause_s = max(self._min_pause_s, verdict.delay_s)
                 self._record_failure(node, verdict.reason, definite=verdict.definite)
-                self._shorten_resend_interval(attempt)
+                if response.status != 503:  # That status reports an outage, not an idle timeout.
+                    self._shorten_resend_interval(attempt)
         return False
 
     def _review_token(self, attempt: Exchange, response: Response) -> Retry | None:
@@ -329,11 +330,15 @@ class Failover:
                 raise self._unavailable()
 
     def _shorten_resend_interval(self, attempt: Exchange) -> None:
-        """Make sure that the next connection is open before a proxy closes an idle one again."""
-        age_s = self._transport.now() - attempt.started_s
+        """Make sure that the next connection is open before a proxy closes an idle one again.
+
+        The limit applies only to the attempt's own URL. An attempt is closed after two intervals,
+        so with a short interval, a leader that has a slow disk could never respond in time.
+        """
+        node, age_s = attempt.node, self._transport.now() - attempt.started_s
         if self._request.wait_s and age_s >= MIN_RESEND_INTERVAL_S:
-            self._max_resend_s = min(self._max_resend_s, age_s / 2)
-            self._resend_s = min(self._resend_s, self._max_resend_s)
+            self._max_resend_s[node] = min(self._max_resend_s[node], age_s / 2)
+            self._resend_s = min(self._resend_s, self._max_resend_s[node])
 
     # Attempts in flight
 
@@ -375,7 +380,8 @@ class Failover:
             self._limits.ends_wait
             and self._was_interrupted
             and any(
-                self._is_waiting(attempt) and now_s - attempt.started_s < GIVE_UP_SILENCE_S
+                self._is_accepted(attempt)  # `_check_wait` ends it after `WAIT_OVERRUN_S`.
+                or (self._is_waiting(attempt) and now_s - attempt.started_s < GIVE_UP_SILENCE_S)
                 for attempt in self._attempts
             )
         )
@@ -489,7 +495,7 @@ class Failover:
             if self._resends_promptly(target.node):
                 self._prompt_resends_left -= 1
             else:
-                self._resend_s = min(2 * self._resend_s, self._max_resend_s)
+                self._resend_s = min(2 * self._resend_s, self._max_resend_s[target.node])
         headers = FORWARD_HEADER if target.forward else b""
         self._attempts.append(self._transport.start(target.node, self._request, headers))
 

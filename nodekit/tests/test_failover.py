@@ -45,6 +45,7 @@ class Cluster:
         self.released = asyncio.Event()
         self.sends_keepalives = True
         self.frozen_requests = 0  # How many of the next requests get no response.
+        self.delays_s: dict[int, float] = {}  # How long each node takes to respond.
 
     async def start(self):
         self.processes = [self.loop.process(f"node{index}") for index in range(3)]
@@ -80,6 +81,8 @@ class Cluster:
         if self.frozen_requests:
             self.frozen_requests -= 1
             await self.loop.create_future()
+        if index in self.delays_s:
+            await asyncio.sleep(self.delays_s[index])
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
         if self.tokens is not None and token not in self.tokens:
             return web.json_response({"error": "Unauthorized"}, status=401, headers=headers)
@@ -240,6 +243,25 @@ async def test_long_wait_leaves_silent_node_within_three_seconds(cluster, messag
     assert (1, "/wait") in cluster.received
     cluster.released.set()
     assert (await waiting).url == cluster.urls[1]
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_interrupted_wait_gives_a_slow_node_time_to_respond(is_killed):
+    @simulated
+    async def run(cluster):
+        cluster.released.set()
+        if is_killed:
+            cluster.delays_s = {0: 5, 1: 5}
+            cluster.loop.call_later(1.2, cluster.processes[0].kill)
+        else:
+            cluster.delays_s, cluster.statuses = {0: 1.2}, {0: (503, {"error": "Leadership lost"})}
+            cluster.loop.call_later(0.5, cluster.delays_s.update, {0: 5, 1: 5})
+            cluster.loop.call_later(1.3, cluster.statuses.clear)
+        response, duration_s = await cluster.timed(cluster.group(0, 1).send(WAIT, LIMITS))
+        assert response.status == 200
+        assert duration_s < 15
+
+    run()
 
 
 @simulated
