@@ -410,8 +410,9 @@ class Election:
     def tick(self) -> None:
         """Resend unanswered requests, and give up if the current phase has timed out."""
         now_ms, timeout_ms = self._step.now_ms, self._step.config.timeout_ms
+        latency, elapsed_ms = self._step.latency, now_ms - self._phase_started_ms
         if self.phase is Phase.PRE_VOTE:
-            if now_ms - self._phase_started_ms >= timeout_ms:
+            if elapsed_ms >= timeout_ms + latency.round_trip_ms:
                 self.phase = Phase.LOST
             elif self._eager and now_ms - self._last_request_ms >= EAGER_RETRY_MS:
                 self._last_request_ms = now_ms
@@ -420,7 +421,7 @@ class Election:
                 }
                 self._send_pre_votes()
         elif self.phase is Phase.VOTE:
-            if now_ms - self._phase_started_ms >= VOTE_TIMEOUTS * timeout_ms:
+            if elapsed_ms >= VOTE_TIMEOUTS * timeout_ms + latency.durable_reply_ms:
                 self.phase = Phase.LOST
             elif now_ms - self._last_request_ms >= timeout_ms:
                 self._request_votes()

@@ -285,10 +285,14 @@ class Heartbeats:
         step.clock.observe(message.cluster_ms)
         peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
         self._send_ring_if_newer(sender, message.ring)
-        sent_ms, claimed = peer.pending_heartbeats.pop(message.beat, (0, ()))
+        pending = peer.pending_heartbeats.pop(message.beat, None)
         if message.peer_incarnation != step.config.incarnation:
             return
         peer.last_reply_ms = step.now_ms
+        if pending is None:
+            return
+        sent_ms, claimed = pending
+        step.latency.on_round_trip(sender, step.now_ms - sent_ms)
         refused = {partition: current_epoch for partition, _, current_epoch in message.refused}
         for partition, epoch in claimed:
             leadership = self._replicas[partition].leadership

@@ -335,7 +335,9 @@ class Replica:
         if message.to == step.me:
             self.become_successor(message.target)
         else:
-            self.election_due_ms = step.now_ms + SUCCESSOR_HEAD_START_MS * step.config.slowdown
+            # The successor's pre-vote and its request for votes must both arrive first.
+            head_start_ms = SUCCESSOR_HEAD_START_MS * step.config.slowdown
+            self.election_due_ms = step.now_ms + head_start_ms + 2 * step.latency.round_trip_ms
 
     def on_release(self, message: Release) -> None:
         """Drop the local copy of a partition that other nodes now replicate."""
@@ -620,6 +622,8 @@ class Replica:
             return
         leadership.transfer_to = to
         leadership.transfer_until_ms = step.now_ms + TRANSFER_TIMEOUT_MS * step.config.slowdown
+        if not step.shutting_down:  # A node must stop within a fixed time.
+            leadership.transfer_until_ms += step.latency.durable_reply_ms
         leadership.target = target
         leadership.paused = not step.config.confirms_pause
         step.effects.pausing.append(self.partition)

@@ -288,6 +288,7 @@ class Replicator:
     def on_peer_disconnected(self, peer: int, now_ms: int) -> Effects:
         """Schedule elections for the partitions of a peer whose connection broke."""
         effects = self._begin(now_ms)
+        self._step.latency.forget_peer(peer)
         self._on_peer_lost(peer)
         return self._end(effects)
 
@@ -340,6 +341,7 @@ class Replicator:
             )
         if batch > self._step.durable_batch:
             self._step.durable_batch = batch
+            self._step.latency.on_durable(batch, self._step.now_ms)
         return self._end(effects)
 
     def on_bodies_read(

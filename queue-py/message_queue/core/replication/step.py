@@ -47,6 +47,7 @@ from message_queue.core.placement.membership import (
     placement,
 )
 from message_queue.core.replication.clock import ClusterClock
+from message_queue.core.replication.latency import Latency
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.sequence_sets import Spans
 from message_queue.vendor.nodekit.invariants import InvariantViolation
@@ -516,6 +517,7 @@ class Step:
         self.peers = peers
         """The other nodes of the ring, including one that is leaving, by position."""
         self.clock = clock
+        self.latency = Latency(max_round_trip_ms=config.lease_ms)
         self.started_ms = now_ms
         """The monotonic time at which the core was created."""
         self.now_ms = now_ms
@@ -548,6 +550,7 @@ class Step:
         if not effects.batch:
             self.batch += 1
             effects.batch = self.batch
+            self.latency.on_batch_started(self.batch, self.now_ms)
         effects.persist.append(record)
         if state is not None:
             old_epoch, old_sealed = state.current_epoch, state.sealed
