@@ -114,8 +114,17 @@ class DiskCondition(msgspec.Struct, frozen=True):
 
     @property
     def patience_ms(self) -> int:
-        """The extra time to wait for the peer, whose disk may be just as slow."""
+        """The extra time to wait for a peer that a sync may have frozen."""
         return 2 * self.sync_delay_ms
+
+    @property
+    def commit_grace_ms(self) -> int:
+        """The extra time to wait for a commit of the peer, whose disk may be just as slow.
+
+        The peer's writer may first have to sync an earlier commit, its marker, a checkpoint and
+        the periodic marker.
+        """
+        return 5 * self.sync_delay_ms
 
 
 # Persist operations

@@ -291,7 +291,8 @@ def _on_link_down(state: PairState, effects: Effects, link: int, now_ms: int) ->
 def _on_tick(state: PairState, effects: Effects, now_ms: int) -> None:
     session = state.session
     if session is not None:
-        if now_ms - session.received_ms >= LINK_TIMEOUT_MS:
+        # During the greeting, the peer sends nothing until its state is durable.
+        if now_ms - session.received_ms >= LINK_TIMEOUT_MS + state.disk.commit_grace_ms:
             end_session(state, effects, "nothing was heard on this link")
             if state.desired.role is Role.PRIMARY:
                 handover.on_link_lost(state, effects)

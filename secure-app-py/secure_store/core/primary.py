@@ -88,7 +88,7 @@ def tick(state: PairState, effects: Effects, now_ms: int) -> None:
     session = state.session
     progress_ms = session.progress_ms if session is not None else 0
     # The replica cannot acknowledge a record before this node's own sync has completed.
-    patience_ms = state.disk.patience_ms if session is not None else 0
+    patience_ms = state.disk.commit_grace_ms if session is not None else 0
     if max(state.pending[0].arrived_ms, progress_ms) + state.replica_wait_ms + patience_ms > now_ms:
         return
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):

@@ -71,7 +71,8 @@ def _can_take_over(state: PairState, now_ms: int) -> bool:
         state.desired.confirmed_in_step
         and state.promoting is None
         and disk.has_spare_space
-        and not (disk.fault or disk.sync_delay_ms)
+        and not disk.fault
+        and disk.sync_delay_ms < MAX_PROBE_MS
         # Without the witness's consent, the handover would only stop the primary for a while.
         and not (state.desired.witness_id and failover.unready_reason(state, now_ms))
     )

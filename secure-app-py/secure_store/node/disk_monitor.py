@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable
 from math import inf
 
@@ -30,10 +31,13 @@ from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 log = logging.getLogger(__name__)
 
 TICK_MS = round(TICK_INTERVAL_S * 1000)
-SLOW_SYNC_MS = 500  # A shorter sync does not affect any timeout.
+SLOW_SYNC_MS = 150  # A shorter sync does not affect any timeout.
+PROBED_SYNC_MS = 500  # After a sync this long, the node keeps measuring its disk while idle.
 STALL_MS = 1_000  # A commit that takes this long is a fault.
 AUDIT_FAULT_MS = 300  # How long the audit log must stay unavailable to count as a fault.
 RECOVERY_MS = 3_000  # A slow disk counts as healthy again after this long without a slow sync.
+PEAK_TICKS = 10_000 // TICK_MS  # For how long one sync determines the delay of a slow disk.
+OUTLIER_FACTOR = 4  # A replica stays away only if its disk is this much slower than the primary's.
 MARKER_SYNC_INTERVAL_MS = 1_000
 RESCUE_DELAY_MS = 1_000  # How long a primary that has lost its files waits for a takeover.
 SCAN_INTERVAL_S = 60.0  # The pause before each pass of the scan.
@@ -76,10 +80,11 @@ class DiskMonitor:
         # current operation has been running.
         self._finished_count = 0
         self._stall_ms = 0
-        # The longest sync since the disk became slow, or 0 while it is healthy, and the time of the
-        # latest slow sync.
+        # The longest recent sync, or 0 while the disk is healthy, and the time of the latest slow
+        # sync.
         self._sync_delay_ms = 0
         self._slow_at_ms = -inf
+        self._delays_ms = deque[int](maxlen=PEAK_TICKS)  # One for each tick since it became slow.
         self._audit_failure_ms = 0  # For how long the audit log has been unavailable.
         self._next_marker_sync_ms = 0
 
@@ -97,7 +102,10 @@ class DiskMonitor:
         if now_ms >= self._next_marker_sync_ms:
             self._next_marker_sync_ms = now_ms + MARKER_SYNC_INTERVAL_MS
             # A node without a link commits nothing, so only this shows that its disk has recovered.
-            writer.sync_marker(even_if_unchanged=self._sync_delay_ms > 0)
+            links = self._engine.links
+            needs_probe = self._sync_delay_ms >= PROBED_SYNC_MS or links.needs_sync_delay
+            links.needs_sync_delay = False
+            writer.sync_marker(even_if_unchanged=needs_probe)
         if state.session is None or state.session.phase is not Phase.INSTALLING:
             writer.discard_staged_rows()
         has_spare_space = self._writes.has_spare_space()
@@ -131,9 +139,14 @@ class DiskMonitor:
         previous_delay_ms = self._sync_delay_ms
         delay_ms = max(self._stall_ms, timer.take_longest_inline_ms())
         if delay_ms >= SLOW_SYNC_MS:
-            self._sync_delay_ms, self._slow_at_ms = max(self._sync_delay_ms, delay_ms), now_ms
-        elif now_ms - self._slow_at_ms >= RECOVERY_MS:
-            self._sync_delay_ms = 0
+            self._slow_at_ms = now_ms
+            self._engine.writer.prefer_thread()
+        if now_ms - self._slow_at_ms < RECOVERY_MS:
+            self._delays_ms.append(delay_ms)
+        else:
+            self._delays_ms.clear()
+        self._sync_delay_ms = max(self._delays_ms, default=0)
+        self._engine.links.announce_sync_delay(self._sync_delay_ms)
         if previous_delay_ms < STALL_MS <= self._sync_delay_ms:
             log.warning("the disk of %s is slow or hung: a sync takes over 1 s", self._path.parent)
         elif self._sync_delay_ms < STALL_MS <= previous_delay_ms:
@@ -156,12 +169,14 @@ class DiskMonitor:
     def rejects_links(self) -> bool:
         """Return whether this is a replica whose disk is too slow to accept a new link.
 
-        Each link makes the primary's writes wait for the replica again, for up to a second.
+        Each link makes the primary's writes wait for the replica again, for up to a second. If the
+        primary's disk is about as slow, staying away would only prevent a failover.
         """
         desired = self._engine.state.desired
         # In `strict` mode, a slow replica is better than none.
         is_optional = desired.role is Role.REPLICA and desired.mode is Mode.AVAILABLE
-        return self.is_slow and is_optional
+        is_outlier = self._sync_delay_ms > OUTLIER_FACTOR * self._engine.links.peer_sync_delay_ms
+        return self.is_slow and is_optional and is_outlier
 
     # Damage
 

@@ -46,6 +46,10 @@ WATCHDOG_INTERVAL_S = 0.1
 MAX_UNWRITTEN_ENTRIES = 50_000
 MAX_BACKLOG_BYTES = 16 << 20
 MAX_STALLED_CHECKS = 10  # The disk counts as hung after this many checks without progress.
+# A slow disk gets a multiple of the time that its latest syncs have taken, up to a limit.
+SLOW_SYNC_FACTOR = 4
+TIMED_SYNCS = 4
+MAX_SLOW_STALLED_CHECKS = 100
 COPY_BATCH_LINES = 10_000
 # After entries were lost, skip more sequence numbers than can be used between two saved watermarks
 # (see node/audit_outbox.py), so that no signed number is reused.
@@ -104,6 +108,7 @@ class AuditLog:
         self._fsync_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._write_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._stalled_checks = 0  # Consecutive watchdog checks without progress.
+        self._sync_checks = deque([0], TIMED_SYNCS)  # The checks that each recent sync has taken.
         self._failure: str | None = None
         self._is_stopped = False
         self._rejected_count = 0
@@ -196,8 +201,9 @@ class AuditLog:
     def unavailable_reason(self) -> str | None:
         """Return the reason why requests must be rejected now, or None.
 
-        A disk counts as hung after about 1 s without progress. That time is measured in watchdog
-        checks, so a suspended process does not blame the disk.
+        A disk counts as hung after about 1 s without progress, or later if its recent syncs were
+        slow. That time is measured in watchdog checks, so a suspended process does not blame the
+        disk.
         """
         if self._failure is not None:
             return self._failure
@@ -380,6 +386,8 @@ class AuditLog:
             (sink_worker.durable for sink_worker in self._workers), key=lambda end: end[0]
         )
         written_seq = max(sink_worker.written[0] for sink_worker in self._workers)
+        if durable[0] > self._durable_end[0]:
+            self._sync_checks.append(self._stalled_checks)
         if durable[0] > self._durable_end[0] or written_seq > self._written_seq:
             self._stalled_checks = 0
         self._durable_end = durable
@@ -428,7 +436,8 @@ class AuditLog:
             self._stalled_checks = 0
             return
         self._stalled_checks += 1
-        if self._stalled_checks >= MAX_STALLED_CHECKS:
+        slow_checks = min(SLOW_SYNC_FACTOR * max(self._sync_checks), MAX_SLOW_STALLED_CHECKS)
+        if self._stalled_checks >= max(MAX_STALLED_CHECKS, slow_checks):
             self._fail("the audit disk hangs")
         self._watchdog = self._loop.call_later(WATCHDOG_INTERVAL_S, self._check_for_hang)
 

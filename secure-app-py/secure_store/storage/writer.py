@@ -251,6 +251,10 @@ class Writer:
             self._is_replicated = is_replicated
             self._submit(partial(self.marker_file.record_replication, is_replicated=is_replicated))
 
+    def prefer_thread(self) -> None:
+        """Keep the next commits off the event loop, where a slow one would delay the heartbeats."""
+        self._thread_commits_left = THREAD_COMMITS_AFTER_SLOW
+
     def sync_marker(self, *, even_if_unchanged: bool) -> None:
         """Make the commit marker durable in the background."""
         if even_if_unchanged:

@@ -81,7 +81,7 @@ class _Closing(msgspec.Struct, frozen=True, tag="closing"):
     reason: str = msgspec.field(name="why")
 
 
-class _Incarnation(msgspec.Struct, frozen=True):
+class _Incarnation(msgspec.Struct):
     """A random name for one run of a node.
 
     It lets a node detect that it has dialed itself, and keeps a third node from displacing the
@@ -89,6 +89,7 @@ class _Incarnation(msgspec.Struct, frozen=True):
     """
 
     name: str
+    sync_delay_ms: int = 0  # Of the node's `DiskCondition` at the handshake. 0.4.0 omits it.
 
 
 class _ErrorBody(msgspec.Struct):
@@ -166,6 +167,10 @@ class ReplicationLinks:
         self._certificate_errors: dict[str, str] = {}  # By host.
         self._target: str | None = None
         self._is_stopped = False
+        self.peer_sync_delay_ms = 0  # What the peer has announced in the latest handshake.
+        # Whether this node should time a sync, because a slow replica has rejected it. The disk
+        # monitor clears the flag.
+        self.needs_sync_delay = False
         self.opened_count = 0  # Also the number of the newest link.
         self.version = 0  # The lowest protocol version of the open links, or 0 without a link.
 
@@ -176,6 +181,10 @@ class ReplicationLinks:
         if url != self._target and not self._is_stopped:
             self._target = url
             self._links.connect({None: url} if url else {})
+
+    def announce_sync_delay(self, delay_ms: int) -> None:
+        """Set the duration of this node's slow syncs, or 0, for the next handshakes."""
+        self._incarnation.sync_delay_ms = delay_ms
 
     def send(self, number: int, message: WireMessage) -> None:
         """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
@@ -241,8 +250,9 @@ class ReplicationLinks:
         """Return the reason for rejecting a peer, or None to accept it."""
         if not self._tls.is_peer(certificate):
             return CONNECTION_BROKEN if certificate is None else NOT_PINNED
-        if incarnation == self._incarnation:
+        if incarnation.name == self._incarnation.name:
             return SELF_CONNECTION
+        self.peer_sync_delay_ms = incarnation.sync_delay_ms
         if self._is_full() or self._is_slow():
             reason = DISK_FULL if self._is_full() else DISK_SLOW
             self._monitor.set_reason(reason)
@@ -301,7 +311,10 @@ class ReplicationLinks:
             await asyncio.to_thread(_send_alert, url, self._tls.anonymous)
         # Poll /readyz, because each link attempt costs an audit entry.
         while reason in (DISK_FULL, DISK_SLOW):
+            self.needs_sync_delay = reason == DISK_SLOW
             await asyncio.sleep(PROBE_INTERVAL_S)
+            if reason == DISK_SLOW and self._incarnation.sync_delay_ms:
+                return  # The replica compares the two disks only in a handshake.
             reason = (await self._probe(url + "/readyz")).reason
 
     async def _probe(self, url: str) -> _ErrorBody:
