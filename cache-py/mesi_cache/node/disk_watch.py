@@ -42,12 +42,17 @@ class SyncTimer:
         self._result_ms = 0  # The duration of the latest probe, or 0 if that is outdated.
         self._finished_ms = now_ms()
 
-    def poll(self, *, is_needed: bool) -> int:
+    def poll(self, *, is_needed: bool, are_all_peers_slow: bool) -> int:
         """Start a probe if one is needed or due, and return the value of `DiskStatus.sync_ms`."""
         if self._pending_polls is not None:
             self._pending_polls += 1
             return max(self._result_ms, self._pending_polls * POLL_INTERVAL_MS)
         age_ms = now_ms() - self._finished_ms
+        # If all disks are slow, no member can withdraw. Constant probes would only delay the real
+        # work, and on a shared disk they would keep each other slow forever.
+        are_all_slow = are_all_peers_slow and self._result_ms >= SLOW_SYNC_MS
+        if are_all_slow and age_ms <= IDLE_PROBE_INTERVAL_MS:
+            return self._result_ms
         if age_ms > RESULT_TTL_MS:
             self._result_ms = 0
         if is_needed or self._result_ms >= SLOW_SYNC_MS or age_ms > IDLE_PROBE_INTERVAL_MS:
@@ -95,8 +100,11 @@ class DiskWatch:
         machine, previous_fault = self._machine, self._policy.fault
         replication, at_ms = machine.replication, now_ms()
         heartbeats = replication.detector.live_heartbeats(at_ms).values()
-        is_peer_slow = any(item.disk and item.disk.sync_ms >= SLOW_SYNC_MS for item in heartbeats)
-        self._status = self._measure(is_peer_slow or previous_fault is DiskFault.SLOW)
+        slow_count = sum(item.disk.sync_ms >= SLOW_SYNC_MS for item in heartbeats if item.disk)
+        self._status = self._measure(
+            needs_probe=slow_count > 0 or previous_fault is DiskFault.SLOW,
+            are_all_peers_slow=0 < slow_count == len(heartbeats),
+        )
         has_backups = replication.is_running and replication.view.has_backups
         peers = [item.disk for item in heartbeats if item.disk and not item.is_leaving]
         majority = len(machine.membership.members.names) // 2 + 1
@@ -111,11 +119,13 @@ class DiskWatch:
         if self._policy.fault is DiskFault.FULL:
             self._failover.discard_keys_if_replaced()
 
-    def _measure(self, needs_probe: bool) -> DiskStatus:
+    def _measure(self, *, needs_probe: bool, are_all_peers_slow: bool) -> DiskStatus:
         commit_log, agreement = self._memory.log, self._machine.replication.agreement
         work = commit_log.awaited_position or agreement.is_saving or None
         is_waiting, self._awaited_work = work is not None and work == self._awaited_work, work
-        sync_ms = self._timer.poll(is_needed=needs_probe or is_waiting)
+        sync_ms = self._timer.poll(
+            is_needed=needs_probe or is_waiting, are_all_peers_slow=are_all_peers_slow
+        )
         # A byte of headroom stands for three bytes of space. See `free_space.py`.
         spare_mb = max(0, 3 * commit_log.headroom_bytes) >> 20
         # Each change of the status causes a heartbeat, so keep only the leading bits.
