@@ -36,7 +36,8 @@ from testkit.sim.hashing import list_classes, numbered_hashes
 from testkit.sim.page_cache import PageCache
 from testkit.sim.streams import StreamLoop
 from testkit.sim.threads import Threads
-from testkit.sim.virtual_loop import POLL_INTERVAL_S, Process
+from testkit.sim.time_scale import SyncSeries
+from testkit.sim.virtual_loop import POLL_INTERVAL_S, Process, current_process
 
 START_TIME_S = 1_767_225_600.0  # 2026-01-01, the wall-clock time at which every run starts.
 MAX_CONNECTIONS = 1024
@@ -60,7 +61,7 @@ class Machine:
         process: The running process, if any.
         exit_codes: The exit code of each process that has ended by itself.
         clock_error_s: How far the wall clock is ahead. Change it to step the clock.
-        sync_s: How long a sync takes.
+        sync_s: How long a sync takes on this machine, in addition to the loop's time scale.
         is_disk_hung: Whether syncs block. See `hang_disk`.
         capacity_bytes: The size of the file system, or None for that of the real one.
         append_only_files: The files in the data directory whose unsynced end a power failure cuts
@@ -102,12 +103,14 @@ class Machine:
         self._loop = loop
         self._main = main
         self._generation = 0
+        self._loop_syncs: SyncSeries  # Those that the running process makes on its event loop.
 
     def start(self) -> None:
         """Start the node, unless it is running."""
         if self.process is None:
             self.process = self._loop.process(self.name)
             self.process.context.run(_current_machine.set, self)
+            self._loop_syncs = SyncSeries(self._loop.syncs, self.process, self.process.unblock)
             self.stop_event = asyncio.Event()
             self.process.spawn(self._run()).add_done_callback(lambda task: task.result())
 
@@ -142,6 +145,24 @@ class Machine:
         """Kill the process and replace the disk with an empty one."""
         self.kill()
         self._replace_directory()
+
+    def wait_for_time_scale(self, threads: Threads | None = None) -> None:
+        """Delay the calling thread, executor job or event loop by one sync of the time scale."""
+        loop, process = self._loop, current_process()
+        if not loop.time_scale.sync_ms or process is None or process is not self.process:
+            return
+        if threads is not None and threads.running is not None:
+            threads.pause(loop.syncs.start_sync())
+            return
+        self.blocked_s += loop.syncs.next_duration_s()
+        if (waits := loop.executor_waits) is None:
+            process.block()
+            self._loop_syncs.add()
+            return
+        series = next((wait for wait in waits if isinstance(wait, SyncSeries)), None)
+        if series is None:
+            waits.append(series := SyncSeries(loop.syncs, process))
+        series.add()
 
     def hang_disk(self) -> None:
         """Block every sync until `resume_disk`. A sync on the event loop freezes the process."""
@@ -300,6 +321,7 @@ def _sync_file(threads: Threads, descriptor: int) -> None:
     if machine is None:
         return
     paths = [machine.directory / name for name in machine.append_only_files]
+    machine.wait_for_time_scale(threads)
     _wait_for_sync(threads, machine)
     # Python's file objects bypass `os.write`, so their writes fail here, as they can on NFS.
     if stat.S_ISREG(status.st_mode) and machine.free_bytes() < 0:
@@ -371,6 +393,7 @@ def _sqlite(threads: Threads, stack: ExitStack) -> ModuleType:
             self._process = self._machine.process
             self._path = Path(file)
             self._syncs_commits = True
+            self._synced_changes = 0  # SQLite does not sync a transaction without changes.
 
         def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
             machine = self._machine
@@ -395,6 +418,9 @@ def _sqlite(threads: Threads, stack: ExitStack) -> ModuleType:
             if not self.in_transaction and (sql == "COMMIT" or self.total_changes != changes):
                 _wait_for_sync(threads, machine)
                 if self._syncs_commits:
+                    if self.total_changes != self._synced_changes:
+                        self._synced_changes = self.total_changes
+                        machine.wait_for_time_scale(threads)
                     machine.page_cache.on_database_synced(self._path)
             return cursor
 

@@ -29,11 +29,12 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context, copy_context
-from functools import cache
+from functools import cache, partial
 from random import Random
 from typing import Any, TypeVar, cast
 from unittest import mock
 
+from testkit.sim.time_scale import FAST, SyncQueue
 from testkit.sim.tls import shake_hands
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process, run_virtually
 
@@ -216,6 +217,8 @@ class Endpoint(asyncio.Transport):
         self._is_connected = False
         self._inbound: deque[bytes | None] = deque()
         """Chunks that the peer has written and that have not arrived yet. None stands for EOF."""
+        self._propagating: deque[bytes | None] = deque()
+        """Chunks that the time scale delays before `_inbound`. They fill no write buffer."""
         self._inbound_bytes = 0
         self._delivery_scheduled = False
         self._is_reading = True
@@ -333,7 +336,19 @@ class Endpoint(asyncio.Transport):
 
     def enqueue_inbound(self, data: bytes | None) -> None:
         """Queue a chunk that the peer wrote, or None for EOF."""
+        sender = self._connection.peer_of(self).process
+        if sender is not None and sender.blocked_output is not None:
+            sender.blocked_output.append(partial(self.enqueue_inbound, data))
+            return
         self._connection.last_activity_s = self._loop.time()
+        self._propagating.append(data)
+        if delay_s := self._loop.time_scale.round_trip_ms / 2000:
+            self._loop.call_later(delay_s, self._end_propagation, context=Context())
+        else:
+            self._end_propagation()
+
+    def _end_propagation(self) -> None:
+        data = self._propagating.popleft()  # The oldest, even if the time scale has changed.
         self._inbound.append(data)
         self._inbound_bytes += len(data or b"")
         self.schedule_delivery()
@@ -469,6 +484,8 @@ class StreamLoop(VirtualLoop):
     def __init__(self, rng: Random, executor_ms: tuple[float, float] = (0.05, 2.0)) -> None:
         super().__init__(rng, executor_ms)
         self.net = Network(self, rng)
+        self.time_scale = FAST
+        self.syncs = SyncQueue(self, lambda: self.time_scale)
         self._address_by_fd: dict[int, Address] = {}
         # A handshake costs as much as fifty requests, and the same contexts give the same result.
         self._shake_hands = cache(shake_hands)
@@ -477,8 +494,14 @@ class StreamLoop(VirtualLoop):
         """Close the ports and reset the connections of a killed process."""
         self.net.on_process_killed(process)
 
+    async def _wait_for_round_trip(self) -> None:
+        """Wait for a TCP or TLS handshake."""
+        if self.time_scale.round_trip_ms:
+            await asyncio.sleep(self.time_scale.round_trip_ms / 1000)
+
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
         """Remember the address for `create_connection()`. The real socket stays unconnected."""
+        await self._wait_for_round_trip()
         await self.net.reach_server(address[:2])
         self._address_by_fd[sock.fileno()] = address[:2]
 
@@ -499,6 +522,9 @@ class StreamLoop(VirtualLoop):
             sock.close()
         else:
             address = (str(host), int(port or 0))
+            await self._wait_for_round_trip()
+        if ssl:
+            await self._wait_for_round_trip()
         server = await self.net.reach_server(address)
         if (server.tls is None) != (not ssl):  # Only one of the two sides uses TLS.
             raise _tls_error()

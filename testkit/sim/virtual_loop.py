@@ -49,6 +49,8 @@ class Process:
         self.name = name
         self.alive = True
         self.paused = False
+        self.blocked_output: list[Callable[[], None]] | None = None
+        """What the process has sent since `block`, or None if it is not blocked."""
         self._loop = loop
         self._rate = rate
         self._offset_ms = offset_ms
@@ -82,6 +84,21 @@ class Process:
     def resume(self) -> None:
         """Resume the process, like SIGCONT. Its deferred callbacks run in order."""
         self.paused = False
+        self._run_deferred()
+
+    def block(self) -> None:
+        """Hold back the process's callbacks and output, as a system call on its event loop does."""
+        if self.blocked_output is None:
+            self.blocked_output = []
+
+    def unblock(self) -> None:
+        """End the effect of `block`. A paused process stays paused."""
+        output, self.blocked_output = self.blocked_output, None
+        for send in output or ():
+            send()
+        self._run_deferred()
+
+    def _run_deferred(self) -> None:
         deferred, self._deferred = self._deferred, []
         self._loop.run_deferred(deferred)
 
@@ -252,7 +269,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             process = handle._context.get(_current_process)
             if process is not None and not process.alive:
                 continue
-            if process is not None and process.paused:
+            if process is not None and (process.paused or process.blocked_output is not None):
                 process.defer(handle)
                 continue
             handle._run()

@@ -7,6 +7,7 @@ the procedures in docs/operating.md. The simulation checks that:
 * No acknowledged write is lost, except where docs/guarantees.md allows it.
 * Values expire on time, and an evicted value is never served again.
 * The cluster becomes healthy again after each step, and a revoked token is rejected.
+* The cluster fails over or restarts at a random time scale (see `testkit.sim.liveness`).
 * No node halts or logs an error.
 
 Replay a seed with `python -m cache_support.node_simulation SEED`, in the tests directory.
@@ -23,6 +24,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 
+from cache_support.liveness import CacheLiveness
 from cache_support.simulated_disks import Host
 from cache_support.simulated_load import Load
 from cache_support.simulated_servers import Servers, simulate
@@ -74,6 +76,7 @@ class NodeSimulation:
         self.loop = cluster.loop
         self.rng = cluster.loop.rng
         self.coverage = cluster.loop.coverage
+        self.seed = seed
         self.copies = 1 + seed % 2
         self.durability = ("--fsync=always", "--fsync=interval", "--write_policy=through")[seed % 3]
         self.procedures = Random(seed // 6).sample(PROCEDURES, len(PROCEDURES))[seed % 6 // 2 :: 3]
@@ -371,6 +374,8 @@ class NodeSimulation:
             else:
                 await getattr(self, step)()
             await self.load.write_until_healthy()
+        if not self.may_evict:  # An eviction would reset the counter that this step checks.
+            await CacheLiveness(cluster).run_random(self.seed, can_fail_over=self.has_backups)
         await self.load.pause()
         await self.load.read_everywhere()
         await cluster.stop(*self.members)

@@ -129,6 +129,7 @@ class Host(Machine):
     def on_sync(self, descriptor: int) -> None:
         """Record that the file is durable, unless the process is due to crash first."""
         self.sync_count += 1
+        self.wait_for_time_scale()
         if self.syncs_until_crash is not None:
             self.syncs_until_crash -= 1
             if self.syncs_until_crash < 0:
@@ -142,6 +143,7 @@ class Host(Machine):
     def on_directory_sync(self) -> None:
         """Record that all deletions are durable."""
         self.sync_count += 1
+        self.wait_for_time_scale()
         self._deleted_segments.clear()
 
     def on_segment_deletion(self, path: Path) -> None:

@@ -13,6 +13,7 @@ from mesi_cache import CacheClient, CacheUnavailable, VersionMismatch
 from testkit.checkers.linearizable import Register, VersionedRegister, check
 from testkit.checkers.models import ILLEGAL
 from testkit.history import History, Operation
+from testkit.sim.liveness import pace_client
 from testkit.sim.virtual_loop import Process
 
 APPLICATIONS = 3
@@ -104,6 +105,7 @@ class Load:
                     await self._call(cache, name, versions)
                     self._calls_in_flight -= 1
                     await asyncio.sleep(rng.choice((0, 0, 0.002, 0.05, 0.4)))
+                    await pace_client(self._loop, len(members))
 
     async def _run_failing_readers(self) -> None:
         """Read busy and rare keys through one near cache after another, and make each fail."""
@@ -128,6 +130,7 @@ class Load:
                         await self._read_near(cache, process.name, key)
             await asyncio.sleep(1)
             process.kill()
+            await pace_client(self._loop, len(self._cluster.members))
 
     async def _keep_reading(self, cache: CacheClient, process: Process, index: int) -> None:
         while True:

@@ -224,26 +224,26 @@ class Servers:
     async def until_healthy(self, running: Sequence[Host] = ()) -> None:
         """Wait until the `running` members, by default all, are ready and have their backups."""
         hosts = running or self.members
+        await self.until(lambda: self.find_backup_problem(hosts))
+        for host in hosts:
+            await self.until_ready(host)
+
+    async def find_backup_problem(self, hosts: Sequence[Host]) -> object:
+        """Return why `hosts` do not all serve the same view with backups in sync, or None."""
         copies = [flag for flag in self.flags if flag.startswith("--copies=")]
         has_backups = len(self.members) >= 3 and copies[-1:] != ["--copies=1"]
         expected = ("in_sync" if has_backups else "off", None, len(self.members), len(hosts))
-
-        async def problem() -> object:
-            views = set()
-            for host in hosts:
-                status, body = await self.request(host, "/members")
-                if status != 200:
-                    return host.name, status, body
-                serving = sum(each["serving"] and each["connected"] for each in body["members"])
-                state = body["backups"]["state"], body["change"], len(body["members"]), serving
-                views.add((body["version"], body["backups"]["view"]))
-                if state != expected or len(views) > 1:
-                    return host.name, body
-            return None
-
-        await self.until(problem)
+        views = set()
         for host in hosts:
-            await self.until_ready(host)
+            status, body = await self.request(host, "/members")
+            if status != 200:
+                return host.name, status, body
+            serving = sum(each["serving"] and each["connected"] for each in body["members"])
+            state = body["backups"]["state"], body["change"], len(body["members"]), serving
+            views.add((body["version"], body["backups"]["view"]))
+            if state != expected or len(views) > 1:
+                return host.name, body
+        return None
 
 
 class _LogMonitor(logging.Handler):

@@ -13,8 +13,10 @@ import pytest
 from cache_support.disk_faults import Dataset, readiness, view_number, writing
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.disk_probe import DiskProbe
 from mesi_cache.storage.write_log import WriteLog
 from testkit.damage import sample_matrix
+from testkit.sim.time_scale import SLOWEST
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -171,17 +173,14 @@ def test_io_error_halts_the_node_without_a_traceback(
     simulate(tmp_path, script)
 
 
-@pytest.mark.parametrize("sync_s", [0.15, 0.5])
-def test_proposers_agree_on_slow_disks(tmp_path: Path, sync_s: float) -> None:
+def test_probes_do_not_saturate_a_shared_disk(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
-        hosts, data = await cluster.start(3), Dataset(cluster)
-        await data.write()
-        for host in hosts:
-            host.sync_s = sync_s
-        hosts[0].kill()
-        await cluster.until_healthy(hosts[1:])
-        for host in hosts:
-            end_fault(host)
-        await data.check()
+        hosts = await cluster.start(3)
+        cluster.loop.time_scale = SLOWEST
+        with mock.patch.object(
+            DiskProbe, "sync", autospec=True, side_effect=DiskProbe.sync
+        ) as sync:
+            await asyncio.sleep(40)
+        assert len(hosts) <= sync.call_count <= 5 * len(hosts)
 
     simulate(tmp_path, script)

@@ -115,6 +115,7 @@ class HttpClients:
         async with asyncio.timeout(WAIT_LIMIT_S):
             while True:
                 timeout_s = rng.choice((0.15, 0.7, 4))
+                timeout_s *= 1 + 4 * cluster.loop.time_scale.step_s(len(cluster.machines))
                 machine = rng.choice(cluster.machines)
                 status, result = await cluster.request(
                     machine, path, body, timeout_s=timeout_s, forward=True

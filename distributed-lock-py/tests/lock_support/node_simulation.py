@@ -8,6 +8,7 @@ procedures in docs/operating.md. The simulation checks that:
 * No grant cuts a minimum hold time short, and no watch returns stale holders.
 * A read shows every grant and every release that was confirmed before it.
 * Observers end with the final state, and the nodes end with equal states.
+* The cluster fails over or restarts at a random time scale (see `testkit.sim.liveness`).
 * The state machine's invariants hold, no node halts or logs an error, and a revoked token is
   rejected.
 """
@@ -27,6 +28,7 @@ from lock_manager.core.locks import invariants
 from lock_manager.core.locks import machine as lock_machine
 from lock_support.disk_faults import DAMAGE_ERROR, STORE_FILES
 from lock_support.http_clients import HttpClients
+from lock_support.liveness import LockLiveness
 from lock_support.simulated_cluster import (
     HTTP_PORT,
     RAFT_PORT,
@@ -190,6 +192,9 @@ class NodeSimulation:
         for member in self.members:
             member.start()
 
+    async def slow_down(self, seed: int) -> None:
+        await LockLiveness(self.cluster, self.members).run_random(seed)
+
     async def find_leader(self) -> Machine | None:
         for machine in self.members:
             if (await self.cluster.request(machine, "/status"))[1].get("leader_id") == machine.name:
@@ -305,7 +310,7 @@ class NodeSimulation:
 
     # The run
 
-    async def run(self) -> None:
+    async def run(self, seed: int) -> None:
         cluster, rng = self.cluster, self.rng
         cluster.flags.append(f"--snapshot_entries={rng.choice((20, 100, 20_000))}")
         cluster.write_tokens({TOKEN: "write"})
@@ -323,7 +328,7 @@ class NodeSimulation:
         steps = [partial(self.inject_fault, fault) for fault in FAULTS]
         steps += [self.replace_disk, self.damage_file, self.resize, self.resize]
         steps += [self.transfer, self.revoke_token]
-        for step in rng.sample(steps, len(steps)):
+        for step in (*rng.sample(steps, len(steps)), partial(self.slow_down, seed)):
             await asyncio.sleep(rng.uniform(0, 0.5))
             await step()
             for node in cluster.nodes.values():
@@ -370,7 +375,7 @@ def run_node_simulation(seed: int, root: Path) -> NodeSimulation:
 
     async def script(cluster: SimulatedCluster) -> NodeSimulation:
         simulation = NodeSimulation(cluster, rng)
-        await simulation.run()
+        await simulation.run(seed)
         return simulation
 
     try:

@@ -8,6 +8,7 @@ has a witness. The simulation checks that:
 * Each epoch has one primary, which serves no read once a later primary has.
 * Both audit logs match the peer's anchors, and together record every acknowledged write.
 * Revoked and expired tokens stay rejected, and changed tokens and policies files take effect.
+* The pair fails over or restarts at a random time scale (see `testkit.sim.liveness`).
 * No process halts or logs an unexpected error, and `doctor` finds the stored data intact.
 
 Replay a seed with `python -m store_support.node_simulation SEED`, in the tests directory.
@@ -27,6 +28,7 @@ from unittest import mock
 
 from secure_store.node.audit_outbox import REPLACED_DETAIL
 from secure_store.storage import writer
+from store_support.liveness import StoreLiveness
 from store_support.node_workload import Workload
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulate
@@ -332,7 +334,7 @@ class NodeSimulation:
 
     # The run
 
-    async def run(self, mode: str, step_count: int | None) -> None:
+    async def run(self, seed: int, mode: str, step_count: int | None) -> None:
         pair, rng = self.pair, self.rng
         pair.a.flags["replication"] = mode
         self.coverage.hit(f"{mode} runs")
@@ -349,6 +351,10 @@ class NodeSimulation:
             pair.note(getattr(step, "__name__", "fault"))
             await step()
             await self.check_invalid_tokens()
+        if step_count is None:
+            # A forced promotion may lose writes, and in `strict` mode one node accepts none.
+            can_fail_over = self.has_witness and mode == "available"
+            await StoreLiveness(pair).run_random(seed, can_fail_over=can_fail_over)
         await self.workload.stop()
         await self.workload.check(await pair.until_ready())
         await self.restore_backup(rng.choice(pair.nodes))
@@ -369,7 +375,7 @@ def run_node_simulation(seed: int, root: Path, step_count: int | None = None) ->
 
     async def script(pair: SimulatedPair) -> NodeSimulation:
         simulation = NodeSimulation(pair, rng)
-        await simulation.run("strict" if seed % 3 == 2 else "available", step_count)
+        await simulation.run(seed, "strict" if seed % 3 == 2 else "available", step_count)
         return simulation
 
     # With these limits, a short run trims the log, sends snapshots and writes checkpoints.

@@ -14,6 +14,7 @@ from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair
 from testkit.checkers import linearizable
 from testkit.history import History, Operation
 from testkit.sim.coverage import Coverage
+from testkit.sim.liveness import pace_client
 
 KEYS = ("w", "x", "y", "z")
 CLIENT_TIMEOUTS_S = (0.3, 12.0)
@@ -89,6 +90,7 @@ class Workload:
                 await self._attempt(store, operation)
                 if operation.status == "ok" and kind != "read":
                     versions[key] = operation.result or 0
+                await pace_client(self._pair.loop, len(self._pair.hosts))
                 await self._think()
 
     async def _attempt(self, store: SecureClient, operation: Operation) -> None:

@@ -290,9 +290,9 @@ class SimulatedPair:
         """Send `POST /admin/promote`."""
         return await self.request(node, "POST", "/admin/promote", {"force": force})
 
-    async def status(self, node: Host) -> dict[str, Any]:
-        """Return the body of `GET /status`, or {} if the node does not respond in 0.5 s."""
-        reply = await self.request(node, "GET", "/status", timeout_s=0.5)
+    async def status(self, node: Host, timeout_s: float = 0.5) -> dict[str, Any]:
+        """Return the body of `GET /status`, or {} if the node does not respond in time."""
+        reply = await self.request(node, "GET", "/status", timeout_s=timeout_s)
         return reply.json if reply.status == 200 else {}
 
     # Waiting
@@ -330,19 +330,19 @@ class SimulatedPair:
 
     async def until_ready(self, limit_s: float = WAIT_LIMIT_S) -> Host:
         """Wait until the replica is in step and a witness would elect it. Return the primary."""
-
-        async def find_primary() -> Host | None:
-            statuses = {node: await self.status(node) for node in self.nodes}
-            is_ready = all(
-                status.get("in_step") and status.get("witness", {}).get("failover_ready", True)
-                for status in statuses.values()
-            )
-            links = {status.get("link"): node for node, status in statuses.items()}
-            return links.get("live") if is_ready and "following" in links else None
-
-        primary = await self.until(find_primary, limit_s)
+        primary = await self.until(self.find_ready_primary, limit_s)
         assert primary is not None
         return primary
+
+    async def find_ready_primary(self, timeout_s: float = 0.5) -> Host | None:
+        """Return the primary if the condition of `until_ready` holds, and otherwise None."""
+        statuses = {node: await self.status(node, timeout_s) for node in self.nodes}
+        is_ready = all(
+            status.get("in_step") and status.get("witness", {}).get("failover_ready", True)
+            for status in statuses.values()
+        )
+        links = {status.get("link"): node for node, status in statuses.items()}
+        return links.get("live") if is_ready and "following" in links else None
 
     # The log
 

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from message_queue.client import QueueError
 from message_queue.core.replication.replicator import CLOCK_RECORD_INTERVAL_MS
+from queue_support.sim.liveness import QueueLiveness
 from queue_support.sim.servers import INITIAL_NODES, WAIT_LIMIT_S, Server, ServerCluster
 from testkit.checkers import total_queue
 from testkit.damage import Damage, apply_damage
@@ -326,6 +327,7 @@ class ServerWorkload:
         restored_bodies, *_ = await asyncio.gather(*work)
         self.loop.net.heal()
         self._count_maintenance()
+        await self._slow_down()
         # Everything that is checked must come from the disks.
         cluster.cut_power()
         await cluster.start(*self.members)
@@ -335,6 +337,16 @@ class ServerWorkload:
             assert await cluster.consume_all(queue), f"the message in {queue} expired early"
         assert not any(1 in machine.exit_codes for machine in cluster.servers), "a node halted"
         return self.coverage
+
+    async def _slow_down(self) -> None:
+        """Fail over or restart at a random time scale, while clients add to the history."""
+        self.stopped = False
+        clients = asyncio.gather(
+            self.produce_on_stream(QUEUES), self.consume_on_stream(QUEUES[0]), self.use_http()
+        )
+        await QueueLiveness(self.cluster, self.members).run_random(self.cluster.seed)
+        self.stopped = True
+        await clients
 
     def _count_maintenance(self) -> None:
         for machine in self.members:

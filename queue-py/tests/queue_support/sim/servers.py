@@ -65,7 +65,7 @@ class Server(Machine):
         super().__init__(cluster.loop, f"node{number}", cluster.root, lambda _: cluster.serve(self))
         self.port = 8000 + number
         self.addr = f"127.0.0.1:{self.port}"
-        self.joins = number >= INITIAL_NODES
+        self.joins = number >= cluster.size
         self.node: QueueNode | None = None
         self.before_next_sync: Callable[[], None] | None = None
         self.write_delay_s = 0.0
@@ -87,6 +87,7 @@ class Server(Machine):
         self._synced_sizes[status.st_ino] = status.st_size
 
     def sync_directory(self, directory: Path) -> None:
+        self.wait_for_time_scale()
         if directory == self.directory / "log":
             self._synced_names = {path.name for path in directory.iterdir()}
 
@@ -126,21 +127,23 @@ class Server(Machine):
 
 
 class ServerCluster:
-    """Three initial servers and one that can join.
+    """The `size` initial servers, and one that can join.
 
     Attributes:
         expected_errors: Texts that errors in the log may contain. Any other error ends the run.
         errors: The expected errors that were logged.
     """
 
-    def __init__(self, loop: StreamLoop, rng: Random, root: Path) -> None:
+    def __init__(self, loop: StreamLoop, seed: int, rng: Random, root: Path, size: int) -> None:
+        self.seed = seed
+        self.size = size
         self.loop = loop
         self.rng = rng
         self.root = root
         self.coverage = Coverage()
         self.expected_errors: list[str] = []
         self.errors: list[str] = []
-        self.servers = [Server(self, number) for number in range(INITIAL_NODES + 1)]
+        self.servers = [Server(self, number) for number in range(size + 1)]
         self.session = aiohttp.ClientSession()
         root.mkdir(exist_ok=True)
         self.write_tokens()
@@ -160,7 +163,7 @@ class ServerCluster:
 
     async def serve(self, machine: Server) -> int:
         """Run a node like `server.run`, but without a real socket. Return its exit code."""
-        peers = ",".join(peer.addr for peer in self.servers[:INITIAL_NODES])
+        peers = ",".join(peer.addr for peer in self.servers[: self.size])
         others = ",".join(peer.addr for peer in self.servers if peer is not machine)
         argv = [
             f"--id={machine.name}",
@@ -240,7 +243,7 @@ class ServerCluster:
 
     async def start(self, *machines: Server) -> None:
         """Start machines, by default the initial ones, and wait for the preferred leaders."""
-        for machine in machines or self.servers[:INITIAL_NODES]:
+        for machine in machines or self.servers[: self.size]:
             machine.node = None
             machine.start()
         await self.until(self.is_balanced)
@@ -368,14 +371,22 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
         logger.removeHandler(handler)
 
 
-def simulate(seed: int, root: Path, script: Callable[[ServerCluster], Coroutine[Any, Any, T]]) -> T:
-    """Start three servers and run `script` in virtual time. Exceptions name the seed."""
+def simulate(
+    seed: int,
+    root: Path,
+    script: Callable[[ServerCluster], Coroutine[Any, Any, T]],
+    *,
+    size: int = INITIAL_NODES,
+    is_started: bool = True,
+) -> T:
+    """Start the servers and run `script` in virtual time. Exceptions name the seed."""
     rng = Random(seed)
 
     async def main(loop: StreamLoop) -> T:
-        cluster = ServerCluster(loop, rng, root)
+        cluster = ServerCluster(loop, seed, rng, root, size)
         with _environment(cluster):
-            await cluster.start()
+            if is_started:
+                await cluster.start()
             result = await script(cluster)
             await cluster.session.close()
             return result

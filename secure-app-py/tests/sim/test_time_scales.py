@@ -1,0 +1,24 @@
+"""Starts, failovers and restarts of real nodes on slow disks and networks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from store_support.liveness import StoreLiveness
+from store_support.simulated_pair import SimulatedPair, simulate
+from testkit.sim.time_scale import SLOWEST, TimeScale, corner_cases
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+CASES = corner_cases((2, 3), [(2, SLOWEST), (3, TimeScale(500, 300))])
+
+
+@pytest.mark.parametrize(("size", "scale"), CASES, ids=str)
+def test_cluster_starts_and_fails_over(tmp_path: Path, size: int, scale: TimeScale) -> None:
+    async def script(pair: SimulatedPair) -> None:
+        await StoreLiveness(pair).run_all(scale)
+
+    simulate(tmp_path, Random(0), script, has_witness=size == 3)
