@@ -180,6 +180,9 @@ class Authorizer(Protocol):
     def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
         """Return whether the principal may perform `verb` on `key`, optionally also at the head."""
 
+    def select_allowed(self, principal: Principal, verb: Verb, keys: set[str]) -> set[str]:
+        """Return the keys that pass `allows`, without looking up the roles for each key."""
+
     def allows_below(self, principal: Principal, verb: Verb, folder: str) -> bool:
         """Return whether the principal may perform `verb` on any key below a folder."""
 

@@ -1,6 +1,6 @@
 """Server-sent events for `GET /watch`: the committed changes to the keys under a prefix.
 
-A watcher queues changes, whether they are live or replayed from the log, and encodes each one just
+A watcher queues changes, whether they are live or replayed from the log, and checks each one just
 before it is sent. A value that is no longer readable by then is replaced with a `lost` event.
 
 The last event of each log record carries the record's `id`. A client that reconnects to either node
@@ -13,15 +13,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-import msgspec
-
 from secure_store.api.events import Subscriber
-from secure_store.core.changes import Change, Destroy, MarkDeleted, PutValue
-from secure_store.core.kv import KeyChange
-from secure_store.core.large_values import MANIFEST_MARK
+from secure_store.api.watch_events import KeyEvent, create_events, format_event
+from secure_store.core.changes import Change
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal
 from secure_store.core.watch_scope import UNRESTRICTED
@@ -48,8 +45,8 @@ class EventId(NamedTuple):
 class WatchSource(Protocol):
     """The node, as seen by one watch."""
 
-    def includes(self, key: str) -> bool:
-        """Return whether a key has the watched prefix and the token may read it."""
+    def select(self, events: Sequence[KeyEvent]) -> list[KeyEvent]:
+        """Return the events for the keys under the watched prefix that the token may read."""
 
     def scope(self) -> str:
         """Return the current scope of the watch."""
@@ -63,13 +60,16 @@ class WatchSource(Protocol):
     def records_after(self, event: EventId) -> list[tuple[tuple[Change, ...], Position]] | None:
         """Return the records decided after an event, or None if they cannot be replayed."""
 
-    def can_serve(self, key: str) -> bool:
-        """Return False if a read of the key would have to wait, or would get a 503."""
+    def can_serve(self) -> bool:
+        """Return False if every read would get a 503."""
 
-    def is_readable(self, change: PutValue) -> bool:
-        """Return whether a read of the change's version would return the change's value."""
+    def is_unconfirmed(self, key: str) -> bool:
+        """Return whether a read of the key would wait for a write from before a restart."""
 
-    def audit(self, changes: Sequence[PutValue]) -> None:
+    def must_withhold(self, event: KeyEvent, now_ms: int) -> bool:
+        """Return whether the event sets a value that a read would no longer return."""
+
+    def audit(self, events: Sequence[KeyEvent]) -> None:
         """Record in the audit log that these values are being sent."""
 
 
@@ -93,8 +93,8 @@ class Watcher(Subscriber):
         self._source = source
         self._scope = UNRESTRICTED  # The scope under which all queued changes were selected.
         self._resumed_seq = 0  # The client has already received the records up to this one.
-        # The unsent changes of each record, oldest first. No record's queue is empty.
-        self._records: deque[tuple[deque[KeyChange], Position]] = deque()
+        # The unsent events of each record, oldest first. No record's queue is empty.
+        self._records: deque[tuple[deque[KeyEvent], Position]] = deque()
         self._has_gap = False  # Whether the next event must be `lost`.
         self._overflow_count = 0  # The records that a full queue has dropped since the last `lost`.
 
@@ -112,22 +112,15 @@ class Watcher(Subscriber):
             self.report_gap()
         else:
             self._resumed_seq = event.seq
-            for record in records:
-                self.enqueue(*record)
+            for changes, position in records:
+                self.enqueue(create_events(changes), position)
         return self._encode_batch()
 
-    def enqueue(self, changes: Iterable[Change], position: Position) -> None:
-        """Queue the changes of one record that this watcher may see."""
+    def enqueue(self, events: Sequence[KeyEvent], position: Position) -> None:
+        """Queue the events of one record that this watcher may see."""
         if position.seq <= self._resumed_seq:
             return
-        visible = [
-            change
-            for change in changes
-            if isinstance(change, KeyChange)
-            and self._source.includes(change.key)
-            and not (isinstance(change, MarkDeleted) and change.settings is not None)
-        ]
-        if visible:
+        if visible := self._source.select(events):
             self._records.append((deque(visible), position))
         if len(self._records) > MAX_QUEUED_RECORDS:
             self._records.popleft()
@@ -153,61 +146,53 @@ class Watcher(Subscriber):
     async def take(self, timeout_s: float) -> bytes:
         """Wait for events and return a batch of them, or a keepalive comment after the timeout."""
         keepalive = b""
-        if self._has_gap or self._can_send_change():
+        if self._has_gap or (self._has_confirmed_event() and self._source.can_serve()):
             await asyncio.sleep(0)  # A long backlog must not block the event loop.
         else:
             keepalive = await super().take(timeout_s)
         return self._encode_batch() or keepalive
 
-    def _can_send_change(self) -> bool:
+    def _has_confirmed_event(self) -> bool:
         if not self._records:
             return False
-        changes, _ = self._records[0]
-        return self._source.can_serve(changes[0].key)
+        events, _ = self._records[0]
+        return not self._source.is_unconfirmed(events[0].change.key)
 
     def _encode_batch(self) -> bytes:
         """Encode and audit the next events. The caller must send them without waiting first."""
         if self.is_finished():
             return b""
         batch = bytearray(self._encode_gap() if self._has_gap else b"")
-        disclosed: list[PutValue] = []
+        if not self._source.can_serve():
+            return bytes(batch)
+        disclosed: list[KeyEvent] = []
+        now_ms = self._now_ms()
         share = MAX_EVENTS_PER_ITERATION // self._source.count_watchers()
         for _ in range(min(share, MAX_BATCH_EVENTS)):
-            if len(batch) >= MAX_BATCH_BYTES or not self._can_send_change():
+            if len(batch) >= MAX_BATCH_BYTES or not self._has_confirmed_event():
                 break
-            changes, position = self._records[0]
-            change = changes.popleft()
-            if not changes:
+            events, position = self._records[0]
+            event = events.popleft()
+            if not events:
                 self._records.popleft()
                 batch += self._format_id(position)
-            batch += self._encode_change(change, disclosed)
+            if self._source.must_withhold(event, now_ms):
+                batch += event.lost_text
+            else:
+                batch += event.text
+                if event.has_value:
+                    disclosed.append(event)
         if disclosed:
             self._source.audit(disclosed)
         return bytes(batch)
 
     def _encode_gap(self) -> bytes:
         count, self._overflow_count, self._has_gap = self._overflow_count, 0, False
-        event = _format_event(b"lost", {"count": count} if count else {})
+        event = format_event(b"lost", {"count": count} if count else {})
         # The client reads its keys again after this event, which covers every decided record.
-        position = self._source.position()
+        # Queued events may overwrite what it has read, so it must not resume beyond them.
+        position = None if self._records else self._source.position()
         return event if position is None else event + self._format_id(position) + b"\n"
-
-    def _encode_change(self, change: KeyChange, disclosed: list[PutValue]) -> bytes:
-        """Encode a change, and add it to `disclosed` if the event contains its value."""
-        data: dict[str, object] = {"key": change.key, "version": change.version}
-        match change:
-            case PutValue() if not self._source.is_readable(change):
-                kind = b"lost"  # Clients would take a `set` without a value for a null value.
-            case PutValue() if change.value.startswith(MANIFEST_MARK):
-                kind, data["value"], data["too_large"] = b"set", None, True
-            case PutValue():
-                kind, data["value"] = b"set", msgspec.Raw(change.value)
-                disclosed.append(change)
-            case MarkDeleted():
-                kind = b"delete" if change.deleted_ms else b"undelete"
-            case Destroy():
-                kind = b"destroy"
-        return _format_event(kind, data)
 
     def _format_id(self, position: Position) -> bytes:
         suffix = "" if self._scope == UNRESTRICTED else f"-{self._scope}"
@@ -219,21 +204,20 @@ def _parse_event_id(text: str) -> EventId | None:
     return None if match is None else EventId(int(match[1]), match[2], match[3] or UNRESTRICTED)
 
 
-def _format_event(kind: bytes, data: object) -> bytes:
-    return b"event: %s\ndata: %s\n\n" % (kind, msgspec.json.encode(data))
-
-
 class WatchHub(Streams[Watcher]):
     """The subscribers of `GET /watch`."""
 
     def __init__(self) -> None:
         super().__init__(MAX_WATCHERS, "Too many watchers")
+        self.revision = 0  # Increases whenever a record or a snapshot changes the readable data.
 
     def publish(self, changes: tuple[Change, ...], position: Position) -> None:
         """Queue a committed record's events for all watchers."""
+        self.revision += 1
+        events = create_events(changes) if self.subscribers else []
         for watcher in self.subscribers:
             if not watcher.ended:
-                watcher.enqueue(changes, position)
+                watcher.enqueue(events, position)
 
     def end_streams(self, *, only_if_primary_needed: bool) -> None:
         """End streams that this node can no longer serve, so that their clients move on."""
@@ -244,5 +228,6 @@ class WatchHub(Streams[Watcher]):
 
     def publish_lost(self) -> None:
         """Notify all watchers that they may have missed changes, as happens after a snapshot."""
+        self.revision += 1
         for watcher in self.subscribers:
             watcher.report_gap()

@@ -11,6 +11,8 @@ from secure_store.api.request import RequestContext
 from secure_store.api.schemas import WatchQuery, read_query, validate_prefix
 from secure_store.api.service import Availability
 from secure_store.api.watch import EventId, Watcher
+from secure_store.api.watch_events import KeyEvent
+from secure_store.core import kv
 from secure_store.core.changes import Change, PutValue
 from secure_store.core.policy import CompiledRules
 from secure_store.core.records import Position
@@ -47,9 +49,12 @@ class _RequestSource:
         self._scope = UNRESTRICTED
         self._scope_rules: list[CompiledRules] = []
 
-    def includes(self, key: str) -> bool:
-        allows = self._service.authorizer.allows
-        return key.startswith(self._prefix) and allows(self._context.principal, "read", key)
+    def select(self, events: Sequence[KeyEvent]) -> list[KeyEvent]:
+        keys = {event.change.key for event in events if event.change.key.startswith(self._prefix)}
+        if not keys:
+            return []
+        keys = self._service.authorizer.select_allowed(self._context.principal, "read", keys)
+        return [event for event in events if event.change.key in keys]
 
     def scope(self) -> str:
         policies = self._service.view.policies
@@ -68,24 +73,40 @@ class _RequestSource:
     def records_after(self, event: EventId) -> list[tuple[tuple[Change, ...], Position]] | None:
         return self._service.reader.records_after(event.seq, event.hash_digits)
 
-    def can_serve(self, key: str) -> bool:
+    def can_serve(self) -> bool:
         service = self._service
         return (
             service.routing.availability() is Availability.SERVING
             and service.audit.unavailable_reason() is None
-            and not service.reader.is_unconfirmed(key)
         )
 
-    def is_readable(self, change: PutValue) -> bool:
-        try:
-            return self._service.reader.is_readable(change.key, change.version, change.value)
-        except Exception as error:
-            if not self._service.disk.report_error(error):
-                raise
-            return False  # The client receives `lost`, and its read of the key reports the damage.
+    def is_unconfirmed(self, key: str) -> bool:
+        return self._service.reader.is_unconfirmed(key)
 
-    def audit(self, changes: Sequence[PutValue]) -> None:
+    def must_withhold(self, event: KeyEvent, now_ms: int) -> bool:
+        if not isinstance(event.change, PutValue):
+            return False
+        if event.checked_revision != (revision := self._service.watches.revision):
+            event.readable_version = self._find_readable(event.change, now_ms)
+            event.checked_revision = revision
+        return event.readable_version is None or not event.readable_version.is_readable(now_ms)
+
+    def _find_readable(self, change: PutValue, now_ms: int) -> kv.Version | None:
+        """Return the change's version if a read of that version returns the change's value."""
+        service = self._service
+        try:
+            if service.reader.is_readable(change.key, change.version, change.value):
+                return kv.find_readable(service.view.state(change.key), change.version, now_ms)
+        except Exception as error:
+            # After damage, the client receives `lost`, and its read of the key reports the error.
+            if not service.disk.report_error(error):
+                raise
+        return None
+
+    def audit(self, events: Sequence[KeyEvent]) -> None:
         context, audit_key = self._context, self._service.audit_access.audit_key
+        for event in events:
+            event.audit_key = event.audit_key or audit_key(event.change.key)
         self._service.audit.append(
             "watch/values",
             addr=context.remote,
@@ -93,8 +114,8 @@ class _RequestSource:
             request_id=context.request_id,
             status=200,
             who=context.principal.name,
-            key=" ".join(audit_key(change.key) for change in changes),
+            key=" ".join(event.audit_key for event in events),
             name=context.principal.token_name,
             roles=",".join(context.principal.roles),
-            detail="versions=" + ",".join(str(change.version) for change in changes),
+            detail="versions=" + ",".join(str(event.change.version) for event in events),
         )

@@ -53,6 +53,15 @@ class Authorizer:
             return _grants(self._view.head_policies, role_sets, verb, key)
         return allowed
 
+    def select_allowed(self, principal: Principal, verb: Verb, keys: set[str]) -> set[str]:
+        """Return the keys that pass `allows`, without looking up the roles for each key."""
+        if self._state.has_unconfirmed_tail():
+            return {key for key in keys if self.allows(principal, verb, key)}
+        policies = self._view.policies
+        for roles in self.role_sets(principal):
+            keys = {key for key in keys if policies.allows(roles, verb, key)}
+        return keys
+
     def allows_below(self, principal: Principal, verb: Verb, folder: str) -> bool:
         """Return whether the principal may perform `verb` on any key below a folder."""
         policies = map(self._view.policies.compiled, self.role_sets(principal))

@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import json
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from secure_store.api import large_values, operations
 from secure_store.api.watch import Watcher
+from secure_store.storage.view import StoreView
 from store_support.simulated_pair import SimulatedPair, simulated
 from store_support.value_comparison import FROM_START, find_markers
 
@@ -45,23 +47,46 @@ async def test_replay_replaces_unreadable_values_with_lost(pair: SimulatedPair) 
     assert lost_keys == ["destroyed", "deleted", "reused", "pruned", "expired"]
 
 
+@pytest.mark.parametrize("expires", [False, True])
 @simulated()
-async def test_slow_watcher_does_not_receive_a_destroyed_value(
-    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+async def test_slow_watcher_does_not_receive_a_value_that_was_readable_for_a_fast_one(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, expires: bool
 ) -> None:
     is_writable, take = asyncio.Event(), Watcher.take
 
     async def take_later(watcher: Watcher, timeout_s: float) -> bytes:
-        await is_writable.wait()
+        if not watcher.needs_primary:
+            await is_writable.wait()
         return await take(watcher, timeout_s)
 
     monkeypatch.setattr(Watcher, "take", take_later)
-    async with pair.client() as store, await pair.open(pair.a, "GET", "/watch") as stream:
-        await store.set("k", "marker-1")
-        await store.destroy("k")
-        await store.set("k", "marker-2")
+    monkeypatch.setattr(StoreView, "due", lambda *_: [])  # No record announces the expiry.
+    async with (
+        pair.client() as store,
+        await pair.open(pair.a, "GET", "/watch") as slow,
+        await pair.open(pair.a, "GET", "/watch", None, {"X-Read-From": "primary"}) as fast,
+    ):
+        await store.set("k", "marker-1", ttl_ms=2000)
+        assert find_markers(await fast.content.readuntil(b"}")) == ["marker-1"]
+        if expires:
+            await asyncio.sleep(2)
+        else:
+            await store.destroy("k")
+            await store.set("k", "marker-2")
         is_writable.set()
-        assert find_markers(await stream.content.readuntil(b"keepalive")) == ["marker-2"]
+        markers = find_markers(await slow.content.readuntil(b"keepalive"))
+        assert markers == ([] if expires else ["marker-2"])
+
+
+@simulated()
+async def test_watchers_share_the_read_of_a_value(pair: SimulatedPair) -> None:
+    streams = [await pair.open(pair.a, "GET", "/watch") for _ in range(3)]
+    with mock.patch.object(StoreView, "read", autospec=True, side_effect=StoreView.read) as read:
+        await pair.set(pair.a, "k", "marker-1")
+        for stream in streams:
+            async with stream:
+                assert find_markers(await stream.content.readuntil(b"}")) == ["marker-1"]
+    assert sum("k" in call.args for call in read.call_args_list) == 1
 
 
 @simulated()

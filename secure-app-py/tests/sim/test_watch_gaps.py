@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import aclosing
 
 import pytest
@@ -11,6 +12,7 @@ from secure_store import SecureClient
 from secure_store.api import watch
 from secure_store.client import Change
 from store_support.simulated_pair import SimulatedPair, simulated
+from store_support.value_comparison import FROM_START
 
 pytestmark = pytest.mark.sim
 
@@ -91,3 +93,8 @@ async def test_full_queue_is_reported(pair: SimulatedPair, monkeypatch: pytest.M
             await store.set("k", number)
         assert (await anext(changes)).kind == "lost"
         assert [(await anext(changes)).value for _ in range(2)] == [1, 2]
+    # A client that resumed at an ID ahead of the queued events would skip some of them.
+    async with await pair.open(pair.a, "GET", "/watch", None, FROM_START) as stream:
+        events = await stream.content.readuntil(b"keepalive")
+    first_seq, second_seq = map(int, re.findall(rb"id: (\d+)", events))
+    assert first_seq < second_seq
