@@ -13,6 +13,7 @@ Example:
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from typing import Any, Self
 
 from secure_store import client
@@ -34,10 +35,10 @@ from secure_store.client import (
     Written,
     WrongService,
 )
-from secure_store.client._watch import Watch
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.client.blocking import (
     Wrapped,
+    iterate_inline,
     signature_of,
     wrap_inline,
     wrap_inline_iterator,
@@ -72,8 +73,15 @@ class _SocketClient(client.SecureClient):
     def _create_transport(self) -> Transport:
         return SocketTransport()
 
-    def _add_watch(self, watch: Watch) -> None:
-        run_inline(watch.start(keep_stream=True))
+    def run_watch(self, prefix: str, last_id: str, *, exact: bool) -> Generator[Change, None, None]:
+        """Start a watch and yield a placeholder. Then yield the changes."""
+        watch = self._create_watch(prefix, last_id)
+        try:
+            run_inline(watch.start(keep_stream=True))
+            yield Change("started")
+            yield from iterate_inline(watch.changes(exact=exact))
+        finally:
+            run_inline(watch.close())
 
     async def _start_watches(self) -> None:
         """Do nothing, because each watch was started when it was created."""
@@ -121,6 +129,27 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
         """The URL of the node to which the client currently sends writes."""
         return self.inner().primary
 
+    def watch(
+        self, prefix: str = "", *, last_id: str = "", exact: bool = False
+    ) -> Generator[Change, None, None]:
+        """Start a watch, as described for `secure_store.client.SecureClient.watch`.
+
+        Args:
+            prefix: Only watch keys that start with this text.
+            last_id: Resume after the change with this `id`.
+            exact: Decode fractional numbers as `Decimal` instead of `float`.
+
+        Returns:
+            A generator of the changes after this call. It holds a connection until it is closed.
+
+        Raises:
+            Unauthenticated: During the iteration, if the token was revoked or has expired.
+            Unavailable: During the iteration, if no node responded within the client's timeout.
+        """
+        changes = self._client.run_watch(prefix, last_id, exact=exact)
+        next(changes)  # Closing a generator runs its `finally` block only if it has started.
+        return changes
+
     get = wrap_inline(client.SecureClient.get)
     get_json = wrap_inline(client.SecureClient.get_json)
     set = wrap_inline(client.SecureClient.set)
@@ -130,7 +159,6 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     txn = wrap_inline(client.SecureClient.txn)
     list = wrap_inline_iterator(client.SecureClient.list)
     history = wrap_inline(client.SecureClient.history)
-    watch = wrap_inline_iterator(client.SecureClient.watch)
     create_token = wrap_inline(client.SecureClient.create_token)
     tokens = wrap_inline(client.SecureClient.tokens)
     adopt_tokens = wrap_inline(client.SecureClient.adopt_tokens)

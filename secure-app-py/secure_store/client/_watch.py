@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 
 import msgspec
@@ -29,9 +29,9 @@ START_POLL_INTERVAL_S = 0.01  # Callers poll, because they may run on different 
 class Watch:
     """The state of one call of `SecureClient.watch`."""
 
-    def __init__(self, session: Session, target: str, last_id: str) -> None:
+    def __init__(self, session: Session, build_target: Callable[[], str], last_id: str) -> None:
         self._session = session
-        self._target = target
+        self._build_target = build_target  # Raises an error if the prefix is invalid.
         self._last_id = last_id  # The position to resume at, or "" until a node has sent one.
         self._has_gap = False  # Whether to yield `lost` as soon as a stream is open.
         self._is_started = bool(last_id)  # Whether `start` has nothing more to wait for.
@@ -42,7 +42,8 @@ class Watch:
     async def start(self, *, keep_stream: bool = False) -> None:
         """Make sure that the watch reports every change from now on, or begins with `lost`.
 
-        `keep_stream` saves the iterator a request, but an asyncio stream is bound to one loop.
+        With `keep_stream`, the iterator reuses the stream, and the caller must call `close`. The
+        asyncio client cannot use that, because its iterator may run on another event loop.
         """
         if self._is_started:
             return
@@ -54,7 +55,7 @@ class Watch:
                 while remaining_s > 0 and not self._is_started:
                     await self._session.sleep(START_POLL_INTERVAL_S)
                     remaining_s -= START_POLL_INTERVAL_S
-        except (SecureError, ClientClosedError) as error:
+        except (SecureError, ClientClosedError, TypeError, ValueError) as error:
             # The iterator connects again, and raises the error if it persists.
             log.debug("cannot determine where the watch starts: %s", error)
         finally:
@@ -62,7 +63,7 @@ class Watch:
                 self._has_gap = self._is_started = True
 
     async def _fetch_position(self, *, keep_stream: bool) -> None:
-        events = await self._session.open_watch(self._target, "", is_brief=True)
+        events = await self._session.open_watch(self._build_target(), "", is_brief=True)
         try:
             event = await anext(events, None)
             if event is not None and not event.kind and not self._is_started:
@@ -97,9 +98,14 @@ class Watch:
         finally:
             self._is_started = True  # No request needs to wait for a watch that has ended.
 
+    async def close(self) -> None:
+        """Close the stream that `start` has left open, if the iteration never began."""
+        if self._open_stream is not None:
+            await self._open_stream.aclose()
+
     async def _connect(self) -> AsyncGenerator[Event, None]:
         events, self._open_stream = self._open_stream, None
-        return events or await self._session.open_watch(self._target, self._last_id)
+        return events or await self._session.open_watch(self._build_target(), self._last_id)
 
 
 def _parse_change(event: Event, *, exact: bool) -> Change:

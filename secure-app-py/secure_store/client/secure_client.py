@@ -407,7 +407,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
         The watch starts before this client's next read or write of a key, even if the iteration
         begins later. To keep a copy of some keys, call this method, read the keys, and then
-        iterate. The blocking client connects in this call.
+        iterate. The blocking client connects in this call. Errors are raised by the iterator.
 
         If the stream breaks or the primary changes, the client reconnects and resumes where it left
         off. While a node reports that there is no primary, the client waits for one.
@@ -425,13 +425,16 @@ class SecureClient(CredentialMethods, AsyncOnly):
             Unauthenticated: The token was revoked or has expired.
             Unavailable: No node responded within the client's timeout.
         """
-        _encode_fields(prefix=prefix)
-        watch = Watch(self._session, build_target("/watch", {"prefix": prefix}), last_id)
-        self._add_watch(watch)
+        watch = self._create_watch(prefix, last_id)
+        self._new_watches.add(weakref.ref(watch, self._new_watches.discard))
         return watch.changes(exact=exact)
 
-    def _add_watch(self, watch: Watch) -> None:
-        self._new_watches.add(weakref.ref(watch, self._new_watches.discard))
+    def _create_watch(self, prefix: str, last_id: str) -> Watch:
+        def build_watch_target() -> str:
+            _encode_fields(prefix=prefix)
+            return build_target("/watch", {"prefix": prefix})
+
+        return Watch(self._session, build_watch_target, last_id)
 
     async def _start_watches(self) -> None:
         """Give each new watch its position. Call this before reading or writing a key."""

@@ -23,9 +23,14 @@ PATCHES = (
     "import eventlet; eventlet.monkey_patch()",
 )
 PROGRAM = """
-import os, sys
+import os, psutil, sys
 from secure_store.blocking import SecureClient, Trust
 store = SecureClient(sys.argv[1], "token-admin-123", tls=Trust(cert="server.crt"))
+invalid = store.watch(b"only the iterator raises an error")
+unused = store.watch()
+fd_count = psutil.Process().num_fds()
+unused.close()
+assert psutil.Process().num_fds() == fd_count - 1
 changes = store.watch()
 store.set("k", "before")
 assert next(changes).value == "before"  # The watch began before the iteration.

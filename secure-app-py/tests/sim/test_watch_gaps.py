@@ -10,7 +10,7 @@ import pytest
 
 from secure_store import SecureClient
 from secure_store.api import watch
-from secure_store.client import Change
+from secure_store.client import Change, Refused
 from store_support.simulated_pair import SimulatedPair, simulated
 from store_support.value_comparison import FROM_START
 
@@ -98,3 +98,13 @@ async def test_full_queue_is_reported(pair: SimulatedPair, monkeypatch: pytest.M
         events = await stream.content.readuntil(b"keepalive")
     first_seq, second_seq = map(int, re.findall(rb"id: (\d+)", events))
     assert first_seq < second_seq
+
+
+@simulated()
+async def test_only_the_iterator_raises_the_error_of_a_watch(pair: SimulatedPair) -> None:
+    async with pair.client() as store:
+        for prefix, error in ((b"app/", TypeError), ("\ud800", ValueError), ("\0", Refused)):
+            changes = store.watch(prefix)
+            await store.set("k", 1)
+            with pytest.raises(error):
+                await anext(changes)
