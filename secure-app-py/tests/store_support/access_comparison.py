@@ -466,8 +466,12 @@ class Comparison:
             self.watches.pop(0).response.close()
 
     async def _stop(self, *nodes: int) -> None:
+        watches = [watch for watch in self.watches if watch.node in nodes]
+        for watch in watches:  # A running node must not have reset or ended the stream.
+            assert watch.response.content.exception() is None
+            assert not watch.response.content.is_eof()
         await self.pair.stop(*(self.pair.nodes[node] for node in nodes))
-        for watch in [watch for watch in self.watches if watch.node in nodes]:
+        for watch in watches:
             # The simulated network resets a connection if its process exits with data in flight.
             with suppress(aiohttp.ClientPayloadError):
                 await self._expect_end(watch)
