@@ -10,7 +10,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from secure_store import blocking
 from secure_store.cli.common import (
     TOKEN_VARIABLE,
     NodeOptions,
@@ -30,12 +31,13 @@ from secure_store.cli.common import (
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Callback, Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
-from secure_store.client import SecureClient, SecureError
+from secure_store.client import Refused, SecureClient, SecureError
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, command_line, https_url
 from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.changes import PutToken
 from secure_store.core.effects import DurableState
 from secure_store.core.messages import Role
+from secure_store.node import master_key_monitor, role_monitor
 from secure_store.storage.audit_archive import read_start_marker
 from secure_store.storage.audit_files import entries_after, raw_lines, segments
 from secure_store.storage.backup import BackupError, read_manifest
@@ -44,7 +46,7 @@ from secure_store.storage.damage import DATABASE_ERRORS
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, read_master_key
 from secure_store.storage.rollback import detect_rollback
-from secure_store.storage.static_access import read_tokens_file
+from secure_store.storage.static_access import describe_unusable_file, read_tokens_file
 from secure_store.transport.link import PEER_NAME
 from secure_store.transport.public_url import covers
 from secure_store.transport.tls import certificate_hosts, certificate_problems, key_problems
@@ -57,6 +59,14 @@ MIN_FREE_FRACTION = 0.05
 
 # Audit actions that record a change in the state of the peer connection.
 _LINK_ACTIONS = {"pair.apart", "pair.linked", "pair.in_step", "pair.started", "pair.stopping"}
+
+# The warnings in `/readyz` that make the item `tokens` fail.
+_ACCESS_WARNINGS = (
+    role_monitor.OVERRIDE_WARNING,
+    role_monitor.UNDEFINED_WARNING,
+    *(describe_unusable_file(kind) for kind in ("tokens", "policies")),
+    *(describe_difference(kind, PEER_NAME) for kind in ("tokens", "policies")),
+)
 
 # Node flags that are accepted and ignored, so that a node's command line can be pasted unchanged.
 _IGNORED_NODE_FLAGS = (
@@ -152,7 +162,7 @@ def _check_master_key(context: DoctorContext) -> list[str]:
             problems.append(
                 f"{append_suffix(path, suffix)} is left over from a master key rotation"
             )
-    return problems
+    return problems + _fetch_warnings(context, [master_key_monitor.WARNING])
 
 
 def _check_certificates(context: DoctorContext) -> list[str]:
@@ -205,24 +215,22 @@ def _check_tokens(context: DoctorContext) -> list[str]:
             problems.append(f"token {token.accessor} ({token.name or 'no name'}) never expires")
         if token.parent.startswith("demo:"):
             problems.append(f"token {token.accessor} was created with a demo token: revoke it")
-    return problems + _check_peer_access_files(context)
+    return problems + _fetch_warnings(context, _ACCESS_WARNINGS)
 
 
-def _check_peer_access_files(context: DoctorContext) -> list[str]:
-    """Return the running node's warnings about access files that differ from its peer's."""
-    url = context.url
-    if url is None or not os.environ.get(TOKEN_VARIABLE):
-        return []  # The item `service` reports that.
-    differences = [describe_difference(kind, PEER_NAME) for kind in ("tokens", "policies")]
-
-    async def inspect(client: SecureClient) -> list[str]:
-        readiness = await client.ask(url, "GET", "/readyz")
-        return [warning for warning in readiness.get("warnings", ()) if warning in differences]
-
+def _fetch_warnings(context: DoctorContext, relevant: Collection[str]) -> list[str]:
+    """Return the relevant warnings in the running node's `/readyz`, which needs no token."""
+    if context.url is None:
+        return []  # The item `service` reports the missing flag.
     try:
-        return run_admin_request(ConnectionOptions(url=[url], cert=[context.cert]), inspect)
-    except CommandError as e:
-        return [f"not compared with the peer's access files: {e}"]
+        trust = blocking.Trust(cert=expand_path(context.cert))
+        with blocking.SecureClient(context.url, tls=trust) as client:
+            readiness = client.ask(context.url, "GET", "/readyz")
+    except (SecureError, OSError, ValueError) as e:
+        if not (isinstance(e, Refused) and e.status == 503):
+            return [f"cannot read the running node's warnings: {e}"]
+        readiness = e.body  # A node that is not ready lists its warnings too.
+    return [warning for warning in readiness.get("warnings", ()) if warning in relevant]
 
 
 def _check_replication(context: DoctorContext) -> list[str]:

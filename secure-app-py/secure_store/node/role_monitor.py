@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 0.5
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
 MAX_LOGGED_ROLES = 50  # Any token can create children with arbitrary role names.
+OVERRIDE_WARNING = "A stored policy overrides the policies file. See this node's log."
+UNDEFINED_WARNING = "The tokens file names a role that does not exist. See this node's log."
 
 
 class RoleMonitor:
@@ -27,18 +29,16 @@ class RoleMonitor:
     def __init__(self, service: Service, files: AccessFiles) -> None:
         self._service = service
         self._files = files
-        # The roles in the policies file and the overridden ones, as of the last check.
-        self._file_roles = files.policies.value or {}
+        self._file_roles = files.policies.value or {}  # As of the last check.
+        # The roles whose stored policy overrides the file. A role stays here when it is removed
+        # from the file, because that removal has no effect either.
         self._overridden: set[str] = set()
         self._undefined_static: set[str] = set()  # The undefined roles of static tokens.
 
     def readiness_warnings(self) -> list[str]:
         """Return a warning for each access file that does not have its apparent effect."""
-        problems = (
-            (self._overridden, "A stored policy overrides a role in the policies file."),
-            (self._undefined_static, "The tokens file names a role that does not exist."),
-        )
-        return [f"{text} See this node's log." for roles, text in problems if roles]
+        problems = (self._overridden, OVERRIDE_WARNING), (self._undefined_static, UNDEFINED_WARNING)
+        return [warning for roles, warning in problems if roles]
 
     async def run(self) -> None:
         """Check the roles at startup and after each change, until canceled."""
@@ -57,18 +57,18 @@ class RoleMonitor:
 
     def _check_overrides(self) -> None:
         stored, file_roles = self._service.view.policies.stored, self._files.policies.value or {}
-        overridden = stored.keys() & file_roles.keys()
-        # This includes a role that was removed from the file, but that still grants its rules.
+        overridden = stored.keys() & {*file_roles, *self._overridden}
         edited = {role for role in stored if file_roles.get(role) != self._file_roles.get(role)}
         for role in sorted(edited | (overridden - self._overridden)):
             log.warning(
                 "the policies file has no effect on the role %r, because a stored policy overrides "
-                "it: remove that policy with `policy delete %s`",
+                "it: remove that policy with `policy delete %s`. To keep the policy instead, "
+                "restart this node without the role in the file",
                 role,
                 role,
                 extra={"event": "role_overridden"},
             )
-        self._file_roles, self._overridden = file_roles, overridden
+        self._file_roles, self._overridden = file_roles, overridden | edited
 
     async def _log_undefined_roles(self, defined: set[str]) -> None:
         examples: dict[str, str] = {}

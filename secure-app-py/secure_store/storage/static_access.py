@@ -60,10 +60,15 @@ class AccessFiles:
     def readiness_warnings(self) -> list[str]:
         """Return a warning for each file whose latest change has not taken effect."""
         return [
-            f"The {name} file is unusable, so its previous contents apply. See this node's log."
+            describe_unusable_file(name)
             for name, file in (("tokens", self.tokens), ("policies", self.policies))
             if file.is_outdated
         ]
+
+
+def describe_unusable_file(kind: str) -> str:
+    """Return the warning about a tokens file or policies file that cannot be reloaded."""
+    return f"The {kind} file is unusable, so its previous contents apply. See this node's log."
 
 
 def load_tokens(config: Config) -> dict[bytes, Principal]:

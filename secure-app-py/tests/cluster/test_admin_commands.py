@@ -286,7 +286,7 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         ]
         result = await run(tmp_path, *doctor_args, token=token)
         assert failed_checks(result) == {"master-key", "audit"}, result.stdout
-        shutil.move(tmp_path / "data" / "nodeA" / "master.key", tmp_path / "moved.key")
+        shutil.copy(tmp_path / "data" / "nodeA" / "master.key", tmp_path / "moved.key")
         result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key", token=token)
         assert failed_checks(result) == {"audit"}, "the test has only one disk"
         (tmp_path / "server.key").chmod(0o644)
@@ -297,6 +297,21 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         )
         basic_args = ["doctor", "--id", "nodeA", "--master_key_file", "moved.key", "--key", "b.pem"]
         assert "does not match the certificate" in (await run(tmp_path, *basic_args)).stdout
+
+        async def has_both_warnings() -> bool:
+            async with hardened_cluster.client(0) as client:
+                warnings = str((await client.get("/readyz")).json)
+            return "master key file" in warnings and "tokens file" in warnings
+
+        # Only the running node detects these two problems.
+        (tmp_path / "data" / "nodeA" / "master.key").write_text("invalid")
+        tokens_file = tmp_path / "tokens.json"
+        tokens_file.write_text(tokens_file.read_text().replace('"admin"', '"admin", "misspelled"'))
+        await eventually(has_both_warnings)
+        result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key")
+        assert failed_checks(result) >= {"master-key", "tokens"}
+        assert "The master key file" in result.stdout
+        assert "The tokens file" in result.stdout
 
 
 async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:

@@ -46,6 +46,7 @@ async def test_override_is_reported_until_the_policy_is_deleted(pair: SimulatedP
         for policies in ({}, {"app": []}):
             await configure(pair, {}, **policies)
             assert reported_roles(pair.b) == ["app"]
+            assert await has_warning(pair, pair.b)
         for _ in range(2):
             await store.delete_policy("app", idempotency_key="once")
         assert await store.policy("app") == []
