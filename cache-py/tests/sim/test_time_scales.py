@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.full]
 CASES = corner_cases((3, 5), [(3, TimeScale(500, 300))])
 
 
+@pytest.mark.timeout(600)  # Five nodes on the slowest disk need two minutes of CPU time.
 @pytest.mark.parametrize(("size", "scale"), CASES, ids=str)
 def test_cluster_starts_and_fails_over(tmp_path: Path, size: int, scale: TimeScale) -> None:
     async def script(cluster: Servers) -> None:
