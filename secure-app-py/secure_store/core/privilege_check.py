@@ -1,4 +1,4 @@
-"""Questions about all keys at once, such as whether one set of roles allows more than another.
+"""Searches over all possible keys, such as whether one set of roles allows more than another.
 
 A token must not create a token with more permissions than it has itself. Comparing role names is
 not enough, because a different role may grant less, and a wide pattern may cover a narrow one. This
