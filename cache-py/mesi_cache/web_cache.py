@@ -84,6 +84,8 @@ class WebCache:
         if self._ignores_all not in (True, False):
             raise TypeError(f"ignore_exceptions: expected True or False, got {self._ignores_all!r}")
         self._ignores_writes = arguments.pop("ignore_write_errors", False) or self._ignores_all
+        if self._ignores_all and arguments.get("miss_on_outage"):
+            del arguments["miss_on_outage"]  # It would hide failed reads from the circuit breaker.
         if isinstance(location, str):
             location = location.replace(",", " ").replace(";", " ").split()
         addresses = list(location or ())
@@ -174,7 +176,7 @@ class WebCache:
                 return False
             return True
 
-        return self._attempt_write(cache_key, write)
+        return self._attempt_write(cache_key, write, is_delete=_has_expired(ttl))
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Write a value if the key is absent, and return whether it was written.
@@ -225,7 +227,9 @@ class WebCache:
             return keys
 
         written_keys = frozenset(
-            self._attempt_many(by_cache_key, write, list[str](), is_write=True)
+            self._attempt_many(
+                by_cache_key, write, list[str](), is_write=True, is_delete=_has_expired(ttl)
+            )
         )
         return [key for key in values if key not in written_keys]
 
@@ -296,7 +300,7 @@ class WebCache:
     def delete(self, key: str) -> bool:
         """Delete `key`, and return whether it existed."""
         cache_key = self._to_cache_key(key)
-        return self._attempt(cache_key, lambda: self.cache.delete(cache_key), False)
+        return self._attempt(cache_key, lambda: self.cache.delete(cache_key), False, is_delete=True)
 
     def delete_many(self, keys: Iterable[str]) -> list[str]:
         """Delete several keys, and return those that are now known to be absent."""
@@ -306,7 +310,7 @@ class WebCache:
             self.cache.delete_many(cache_keys)
             return [by_cache_key[cache_key] for cache_key in cache_keys]
 
-        return self._attempt_many(by_cache_key, delete, [])
+        return self._attempt_many(by_cache_key, delete, [], is_delete=True)
 
     def rename(self, key: str, new_key: str, ttl: float | None) -> bool:
         """Move a value. Return False in an ignored outage, and raise KeyError if it is absent."""
@@ -335,17 +339,27 @@ class WebCache:
                 "end CACHE_KEY_PREFIX with a colon, or set the namespace option",
                 self._namespace,
             )
-        return self._attempt(None, lambda: self.cache.clear(self._to_cache_key(prefix)), None)
+        return self._attempt(
+            None, lambda: self.cache.clear(self._to_cache_key(prefix)), None, is_delete=True
+        )
 
     # --- Outages ---
 
-    def _attempt(self, cache_key: str | None, call: Callable[[], T], on_outage: T) -> T:
+    def _attempt(
+        self, cache_key: str | None, call: Callable[[], T], on_outage: T, *, is_delete: bool = False
+    ) -> T:
         """Make a call that only `ignore_exceptions` covers."""
-        return self._ignore_outage(cache_key, call, on_outage) if self._ignores_all else call()
+        if not self._ignores_all:
+            return call()
+        return self._ignore_outage(cache_key, call, on_outage, is_delete=is_delete)
 
-    def _attempt_write(self, cache_key: str, write: Callable[[], bool]) -> bool:
+    def _attempt_write(
+        self, cache_key: str, write: Callable[[], bool], *, is_delete: bool = False
+    ) -> bool:
         """Make a call that `ignore_write_errors` covers too."""
-        return self._ignore_outage(cache_key, write, False) if self._ignores_writes else write()
+        if not self._ignores_writes:
+            return write()
+        return self._ignore_outage(cache_key, write, False, is_delete=is_delete)
 
     def _attempt_many(
         self,
@@ -354,15 +368,21 @@ class WebCache:
         on_outage: T,
         *,
         is_write: bool = False,
+        is_delete: bool = False,
     ) -> T:
         """Make a call for several keys. In an ignored outage, omit those whose home is down."""
         if not (self._ignores_writes if is_write else self._ignores_all):
             return call(cache_keys)
-        keys = [key for key in cache_keys if not self._guard.is_down(key)] or list(cache_keys)
-        return self._ignore_outage(keys[0], lambda: call(keys), on_outage) if keys else on_outage
+        if not cache_keys:
+            return on_outage
+        keys = [key for key in cache_keys if not self._guard.is_down(key, is_delete=is_delete)]
+        keys = keys or list(cache_keys)  # `_ignore_outage` then skips the whole call.
+        return self._ignore_outage(keys[0], lambda: call(keys), on_outage, is_delete=is_delete)
 
-    def _ignore_outage(self, cache_key: str | None, call: Callable[[], T], on_outage: T) -> T:
-        if self._guard.is_down(cache_key):
+    def _ignore_outage(
+        self, cache_key: str | None, call: Callable[[], T], on_outage: T, *, is_delete: bool = False
+    ) -> T:
+        if self._guard.is_down(cache_key, is_delete=is_delete):
             if not self._ignores_all:  # `ignore_write_errors` promises a warning for each write.
                 log.warning("not writing %s: the cache is unavailable", label_key(cache_key or ""))
             return on_outage

@@ -5,6 +5,9 @@ failover. Other homes may then be down too, so one thread for each home probes i
 Meanwhile, callers skip the keys of that home. An outage thus costs one wait, however many homes it
 affects and however long it lasts.
 
+A home with a full disk accepts only reads and deletes. Deletes still go to it, because they free
+the disk. Reads are skipped, because they would return values whose update has been skipped.
+
 The breaker in `memoize/` needs an event loop, and opens before a failover can complete. That suits
 results that can be computed again, but here it would drop invalidations in every failover.
 """
@@ -36,9 +39,24 @@ class _Probe:
 
     def __init__(self, key: str) -> None:
         self.key = key
+        self.accepts_deletes = False  # Whether the latest delete of `key` succeeded.
         self.has_result = threading.Event()  # Set when the first attempt ends.
         self.result_due_s = time.monotonic() + FIRST_PROBE_TIMEOUT_S
         self.generation = forking.generation()  # A forked child lacks the probe's thread.
+
+    def attempt(self, operations: CacheOperations) -> bool:
+        """Return whether all calls to the home would end without waiting for an outage."""
+        is_deleted = False
+        try:
+            run_inline(operations.get(self.key))  # The token may permit only reads.
+            run_inline(operations.delete(self.key))
+            self.accepts_deletes = is_deleted = True
+            with suppress(VersionMismatch):  # This write never matches.
+                run_inline(operations.cas(self.key, MAX_VERSION, 0))
+        except CacheError as error:  # Callers must see other errors, such as a revoked token.
+            self.accepts_deletes = is_deleted
+            return isinstance(error, NotRunning) or not isinstance(error, CacheUnavailable)
+        return True
 
 
 class OutageGuard:
@@ -48,14 +66,16 @@ class OutageGuard:
         self._cache = cache
         self._probes: dict[str, _Probe] = {}  # By home. Removing an entry ends its thread.
 
-    def is_down(self, key: str | None) -> bool:
+    def is_down(self, key: str | None, *, is_delete: bool = False) -> bool:
         """Return whether to skip a call for `key`. None stands for a call that needs all homes."""
         if not self._probes:
             return False
-        homes = list(self._probes) if key is None else (_ALL_HOMES, self._cache._home(key))
-        return any(map(self._is_home_down, homes))
+        if self._is_home_down(_ALL_HOMES, is_delete):
+            return True
+        homes = list(self._probes) if key is None else [self._cache._home(key)]
+        return any(self._is_home_down(home, is_delete) for home in homes)
 
-    def _is_home_down(self, home: str) -> bool:
+    def _is_home_down(self, home: str, is_delete: bool) -> bool:
         probe = self._probes.get(home)
         if probe is None:
             return False
@@ -63,15 +83,17 @@ class OutageGuard:
             self.reset()
             return False
         probe.has_result.wait(max(0.0, probe.result_due_s - time.monotonic()))
-        return self._probes.get(home) is probe
+        return self._probes.get(home) is probe and not (is_delete and probe.accepts_deletes)
 
     def record_failure(self, error: CacheUnavailable) -> None:
         """Start to probe every home that has no probe yet."""
         if isinstance(error, NotRunning) or not can_run_background_thread():
             return
         # Unlike the methods of the cache, these do not restart a node that has been stopped.
-        operations = self._cache._operations()
-        keys = (f"outage-probe:{number}" for number in range(PROBE_CANDIDATES))
+        self._probe_all_homes(self._cache._operations())
+
+    def _probe_all_homes(self, operations: CacheOperations) -> None:
+        keys = (f"mesi_cache:outage-probe:{number}" for number in range(PROBE_CANDIDATES))
         for home, key in {self._cache._home(key): key for key in keys}.items():
             probe = _Probe(key)
             if self._probes.setdefault(home, probe) is probe:
@@ -92,7 +114,10 @@ class OutageGuard:
     def _run(self, home: str, probe: _Probe, operations: CacheOperations) -> None:
         try:
             while self._probes.get(home) is probe:
-                if _responds(operations, probe.key):
+                if self._cache._home(probe.key) != home:  # The client has a new member list.
+                    self._probe_all_homes(operations)
+                    return
+                if probe.attempt(operations):
                     if probe.has_result.is_set() or time.monotonic() > probe.result_due_s:
                         log.warning(
                             "using %s again: values whose change was skipped are stale",
@@ -108,15 +133,3 @@ class OutageGuard:
         if self._probes.get(home) is probe:
             self._probes.pop(home, None)
         probe.has_result.set()
-
-
-def _responds(operations: CacheOperations, key: str) -> bool:
-    """Return whether calls for `key` would end without waiting for an outage."""
-    try:
-        run_inline(operations.get(key))
-        # A home with a full disk still serves reads. This write never matches.
-        with suppress(VersionMismatch):
-            run_inline(operations.cas(key, MAX_VERSION, 0))
-    except CacheError as error:  # Callers must see other errors, such as a revoked token.
-        return isinstance(error, NotRunning) or not isinstance(error, CacheUnavailable)
-    return True

@@ -1,6 +1,7 @@
 """The option `ignore_exceptions`, against real nodes that are killed or frozen."""
 
 import asyncio
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,8 @@ import pytest
 
 from cache_support.embedded_nodes import free_ports
 from cache_support.processes import argv, wait_for_backups
+from mesi_cache.blocking import outage_guard
+from mesi_cache.core.placement import Placement
 from testkit.cluster import Cluster, until
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
@@ -103,3 +106,42 @@ async def test_sessions_and_the_tests_of_django_ratelimit(tmp_path):
         result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert "Ran 53 tests" in result.stderr
+
+
+async def test_worker_that_starts_in_an_outage_uses_the_running_homes(create_backend, tmp_path):
+    async with Cluster(argv("--copies=1"), 3, root=tmp_path) as cluster:
+        cluster.power_cut()
+        cache = create_backend(cluster.urls, ignore_exceptions=True, timeout=1)
+        assert cache.get("key0") is None
+        (probe,) = cache._web_cache._guard._probes.values()
+        probed_home = Placement(sorted(cluster.urls)).home(probe.key)
+        for index, url in enumerate(cluster.urls):
+            if url != probed_home:
+                cluster.start(index)
+        await until(lambda: 0 < len(cache.set_many(VALUES)) < len(VALUES))
+
+
+def test_deletes_reach_a_home_with_a_full_disk(create_backend, tmp_path, monkeypatch):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    strict = create_backend(address, "EmbeddedCache", data_dir=tmp_path)
+    cache = create_backend(address, "EmbeddedCache", data_dir=tmp_path, ignore_exceptions=True)
+    strict.set_many(VALUES)
+    usage = shutil.disk_usage(tmp_path)._replace(free=1 << 19)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr(outage_guard, "FIRST_PROBE_TIMEOUT_S", 60)
+    asyncio.run(until(lambda: cache.set_many({"new": 1})))
+
+    assert cache.delete("key0")
+    cache.delete_many(["key1"])
+    cache.set("key2", 0, timeout=0)
+    cache.set_many({"key3": 0}, timeout=0)
+    assert list(strict.get_many(VALUES)) == list(VALUES)[4:]
+    cache.clear()
+    assert strict.get_many(VALUES) == {}
+
+
+def test_miss_on_outage_does_not_hide_the_outage(create_backend, caplog):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    cache = create_backend(address, ignore_exceptions=True, miss_on_outage=True)
+    assert cache.incr_version("key0") is None
+    assert count_failed_calls(caplog) == 1
