@@ -659,6 +659,11 @@ class Machine:
             source = self.membership.old_home_of(key)
             self.directory.load_failed(step, key, f"{source} has not handed over the key")
 
+    def on_time_jump(self, step: Step) -> None:
+        """Apply a forward jump of cluster time to the copies, whose TTLs run on local clocks."""
+        self.cache.shorten_ttls(step)
+        self.lender.dismiss_all(step)
+
     def leave(self, step: Step, limit: int) -> None:
         """Evict up to `limit` lines at shutdown, so their homes need not wait for a lease."""
         self.cache.evict_lines(step, limit)

@@ -40,6 +40,7 @@ from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailab
 from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
+from mesi_cache.vendor.nodekit.peers.cluster_clock import PEER_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -107,6 +108,7 @@ class StepExecutor:
         self._membership = membership
         self._failover = failover
         self._cluster_view = cluster_view
+        self._memory.clock.on_jump = self._on_time_jump
         inputs = SaveInputs(
             applied_rows=lambda: list(self._machine.directory.applied.rows()),
             # The writes of an outdated data directory must not reach an origin.
@@ -354,6 +356,15 @@ class StepExecutor:
             self.run(self._machine.tick)
         finally:
             self.schedule_tick()  # An error must not stop the heartbeats and the retries.
+
+    def _on_time_jump(self) -> None:
+        def apply_jump() -> None:
+            if not self.is_stopping:
+                self.run(self._machine.on_time_jump)
+
+        # The second run corrects copies from homes that had not followed the jump yet.
+        for delay_s in (0, PEER_TIMEOUT_S):
+            asyncio.get_running_loop().call_later(delay_s, apply_jump)
 
     # --- Shutdown ---
 

@@ -12,6 +12,8 @@ from mesi_cache import CacheClient, CacheUnavailable
 from mesi_cache.client import near_stream
 from mesi_cache.core.near import lender
 from mesi_cache.core.near.borrower import Borrower
+from mesi_cache.vendor.nodekit.peers import cluster_clock
+from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -310,3 +312,23 @@ def test_worker_that_keeps_stalling_backs_off_and_spares_its_neighbors(tmp_path,
 
     simulate(tmp_path, script)
     assert "not lending" not in caplog.text
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_copies_follow_a_step_of_cluster_time(tmp_path, monkeypatch, size):
+    async def script(cluster):
+        writer = await start(cluster, size=size)
+        await writer.set_many(dict.fromkeys(KEYS[:4], "old"), ttl=1800)
+        await writer.set_many(dict.fromkeys(KEYS[4:8], "old"), ttl=3620)
+        worker = await Worker(cluster).warm(KEYS)
+        readers = [cluster.client([host]) for host in cluster.members]
+        wall_ms = HostClocks.wall_ms
+        monkeypatch.setattr(HostClocks, "wall_ms", lambda host: wall_ms(host) + 3_600_000)
+        for wait_s, live_keys in ((0, KEYS), (10, KEYS[4:]), (11, KEYS[8:])):
+            await asyncio.sleep(wait_s)
+            assert list((await worker.read(KEYS))[0]) == live_keys
+            for reader in readers:
+                assert list(await reader.get_many(KEYS)) == live_keys
+
+    monkeypatch.setattr(cluster_clock, "STEP_DELAY_S", 2)
+    simulate(tmp_path, script)

@@ -328,6 +328,15 @@ class CacheController(Requester):
         for session in self.sessions.values():
             session.until_ms = min(session.until_ms, self.lease_limit_ms)
 
+    def shorten_ttls(self, step: Step) -> None:
+        """Stop serving each copy no later than its expiry in the current cluster time."""
+        for line in self.lines.values():
+            copies: list[Line | PendingWrite] = [line, *line.pending_writes]
+            for copy in copies:
+                if expires_ms := copy.record.expires_ms:
+                    deadline_ms = step.now_ms + usable_ms(expires_ms - step.cluster_ms)
+                    copy.ttl_deadline_ms = min(copy.ttl_deadline_ms, deadline_ms)
+
     def resend_requests(self, step: Step, home: str) -> None:
         """Repeat the pending requests to `home` now, because it may have ignored them."""
         for line in self.table.values():
