@@ -42,15 +42,22 @@ class SyncTimer:
         self._result_ms = 0  # The duration of the latest probe, or 0 if that is outdated.
         self._finished_ms = now_ms()
 
-    def poll(self, *, is_needed: bool, are_all_peers_slow: bool) -> int:
-        """Start a probe if one is needed or due, and return the value of `DiskStatus.sync_ms`."""
+    def poll(self, *, is_needed: bool, are_all_peers_slow: bool, log_sync_ms: float) -> int:
+        """Start a probe if one is needed or due, and return the value of `DiskStatus.sync_ms`.
+
+        Args:
+            is_needed: Whether this member or a peer needs a current result.
+            are_all_peers_slow: Whether every running peer reports a slow disk.
+            log_sync_ms: The duration of the write log's fastest sync since the previous poll.
+        """
         if self._pending_polls is not None:
             self._pending_polls += 1
             return max(self._result_ms, self._pending_polls * POLL_INTERVAL_MS)
         age_ms = now_ms() - self._finished_ms
         # If all disks are slow, no member can withdraw. Constant probes would only delay the real
-        # work, and on a shared disk they would keep each other slow forever.
-        are_all_slow = are_all_peers_slow and self._result_ms >= SLOW_SYNC_MS
+        # work, and on a shared disk they would keep each other slow forever. A fast sync of the log
+        # ends the pause, because an outdated result would keep a hung peer from withdrawing.
+        are_all_slow = are_all_peers_slow and min(self._result_ms, log_sync_ms) >= SLOW_SYNC_MS
         if are_all_slow and age_ms <= IDLE_PROBE_INTERVAL_MS:
             return self._result_ms
         if age_ms > RESULT_TTL_MS:
@@ -124,7 +131,9 @@ class DiskWatch:
         work = commit_log.awaited_position or agreement.is_saving or None
         is_waiting, self._awaited_work = work is not None and work == self._awaited_work, work
         sync_ms = self._timer.poll(
-            is_needed=needs_probe or is_waiting, are_all_peers_slow=are_all_peers_slow
+            is_needed=needs_probe or is_waiting,
+            are_all_peers_slow=are_all_peers_slow,
+            log_sync_ms=commit_log.take_fastest_sync_ms(),
         )
         # A byte of headroom stands for three bytes of space. See `free_space.py`.
         spare_mb = max(0, 3 * commit_log.headroom_bytes) >> 20

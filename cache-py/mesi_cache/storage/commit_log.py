@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from enum import Enum, auto
+from math import inf
 from pathlib import Path
 
 from mesi_cache.config import Config
@@ -69,6 +70,7 @@ class CommitLog:
         self.committed = 0
         self._synced = 0  # The position up to which the log survives a power failure.
         self._syncing_count = 0  # The number of syncs that wait for the writer thread.
+        self._fastest_sync_ms = inf  # Since the last call of `take_fastest_sync_ms`.
         self.headroom_bytes = UNMEASURED_HEADROOM_BYTES
         self.used_bytes = 0
         self._saved_offset = write_log.recovered_start.offset if write_log else 0  # See `LogStart`.
@@ -120,14 +122,22 @@ class CommitLog:
 
     async def _sync(self, write_log: WriteLog) -> None:
         position = self.appended  # Entries that are appended during this sync share the next one.
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
         self._syncing_count += 1
         try:
-            await asyncio.get_running_loop().run_in_executor(self._writer, write_log.sync)
+            await loop.run_in_executor(self._writer, write_log.sync)
         finally:
             self._syncing_count -= 1
+        self._fastest_sync_ms = min(self._fastest_sync_ms, (loop.time() - started_s) * 1000)
         self._synced = max(self._synced, position)
         if self._commit_point is CommitPoint.SYNC:
             self._commit_up_to(position)
+
+    def take_fastest_sync_ms(self) -> float:
+        """Return the duration of the fastest sync since the last call, or infinity without one."""
+        duration_ms, self._fastest_sync_ms = self._fastest_sync_ms, inf
+        return duration_ms
 
     def on_saved(self, position: int) -> None:
         """Record that the backing store has all writes up to `position`."""

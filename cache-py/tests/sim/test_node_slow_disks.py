@@ -69,6 +69,25 @@ def test_bad_disk_costs_at_most_three_seconds(
     simulate(tmp_path, script)
 
 
+@pytest.mark.parametrize("mode", dict.fromkeys([MODES[0], *sample_matrix(MODES, 0)]))
+def test_hung_disk_costs_three_seconds_after_all_disks_were_slow(tmp_path: Path, mode: str) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(3, mode)
+        async with writing(cluster, 0.5):
+            for host in hosts:
+                host.sync_s = 0.5
+            await asyncio.sleep(2)
+            for host in hosts:
+                end_fault(host)
+        async with writing(cluster, 0.5) as writers:
+            hosts[0].hang_disk()
+            await asyncio.sleep(4)
+            end_fault(hosts[0])
+        assert writers.longest_wait_s <= 3
+
+    simulate(tmp_path, script)
+
+
 def test_member_that_restarts_with_an_unsaved_view_loses_nothing(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3, "--fsync=always"), Dataset(cluster)

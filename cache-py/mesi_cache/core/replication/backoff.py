@@ -6,11 +6,11 @@ each vote, lasts at least as long as storing that vote did, and doubles with eac
 """
 
 NEVER = float("inf")
-MAX_DOUBLINGS = 5  # It also limits the pause after a disk has hung.
+MAX_DOUBLINGS = 5  # The resulting maximum also applies after a very slow save.
 
 
 class ProposalBackoff:
-    """When this member may start a round for one view number."""
+    """The timer for this member's next round. Each view number has its own timer."""
 
     def __init__(self, base_ms: float) -> None:
         self._base_ms = base_ms
