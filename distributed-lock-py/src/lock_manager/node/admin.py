@@ -27,6 +27,7 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 log = logging.getLogger(__name__)
 
 TRANSFER_TIMEOUT_S = 1.5
+SLOW_TRANSFER_TIMEOUT_S = 10.0  # For each of the steps of a transfer that wait for a disk.
 RECOVER_TIMEOUT_S = 3.0
 CHANGE_RETRY_TIMEOUT_S = 2.0
 TRANSIENT_REASONS = (RejectReason.IN_PROGRESS, RejectReason.NOT_READY)
@@ -119,10 +120,10 @@ class AdminOperations:
         self._wake()
         if rejection is not None:
             raise ApiError(409, "Not possible now", reason=rejection.reason.value)
-        await self._wait_until(
-            lambda: self._core.role is not Role.LEADER and self._core.leader_id is not None,
-            TRANSFER_TIMEOUT_S,
-        )
+        await self._wait_until(lambda: not self._core.is_transferring, SLOW_TRANSFER_TIMEOUT_S)
+        # Even if the core has aborted the transfer, the successor may be starting its election.
+        await self._wait_until(lambda: self._core.role is not Role.LEADER, TRANSFER_TIMEOUT_S)
+        await self._wait_until(lambda: self._core.leader_id is not None, SLOW_TRANSFER_TIMEOUT_S)
         if self._core.leader_id != successor_id:
             raise ApiError(503, "Leadership was not handed over in time", definite=False)
         return self._directory.name(successor_id) or str(successor_id)

@@ -68,7 +68,7 @@ from lock_manager.core.raft import (
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
-from lock_manager.node.admin import AdminOperations
+from lock_manager.node.admin import TRANSFER_TIMEOUT_S, AdminOperations
 from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.early_snapshots import EarlySnapshotPacer
 from lock_manager.node.handshake import build_hello, may_bootstrap, member_from_hello
@@ -850,7 +850,11 @@ class LockNode:
     async def stop(self) -> None:
         """Transfer leadership and fail the remaining requests. The caller closes the store."""
         if self._core.is_leader and len(self._core.configuration.voters) > 1:
-            await self._log_transfer(partial(self.admin.transfer, None))
+            try:
+                async with asyncio.timeout(TRANSFER_TIMEOUT_S):
+                    await self._log_transfer(partial(self.admin.transfer, None))
+            except TimeoutError:
+                log.warning("could not transfer leadership within %s s", TRANSFER_TIMEOUT_S)
         self._stop_serving()
         if self._timer is not None:
             self._timer.cancel()

@@ -7,6 +7,9 @@ from lock_manager.core.raft.messages import TimeoutNow
 from lock_manager.core.raft.state import LeaderState, RaftState
 from lock_manager.core.raft.tracker import Progress
 
+CATCH_UP_WRITES = 3  # The target's write in progress, the one after it, and a margin.
+MAX_CATCH_UP_MS = 10_000
+
 
 def start(state: RaftState, target: int) -> Rejected | None:
     """Stop accepting proposals, and have the target start an election once it has caught up."""
@@ -17,7 +20,11 @@ def start(state: RaftState, target: int) -> Rejected | None:
     if progress is None or target not in state.members.voters:
         return Rejected(RejectReason.UNKNOWN_MEMBER)
     leader_state.transfer_target = target
-    leader_state.transfer_deadline = state.now_ms + state.config.election_timeout_ms
+    # Clients wait during a transfer. The faster of the two disks therefore sets the limit, so that
+    # a target with a hung disk cannot stall a healthy leader.
+    write_ms = min(state.disk.recent_ms, progress.disk_ms)
+    catch_up_ms = min(CATCH_UP_WRITES * write_ms, MAX_CATCH_UP_MS)
+    leader_state.transfer_deadline = state.now_ms + state.config.election_timeout_ms + catch_up_ms
     hand_over_if_ready(state, target, progress)
     return None
 
