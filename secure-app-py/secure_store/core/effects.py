@@ -21,6 +21,8 @@ from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
 from secure_store.core.witness import Verdict, WitnessRequest
 
+MAX_PROMOTION_GRACE_MS = 20_000
+
 
 class Repair(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A repair in progress: the node has set its database aside, and copies the other node's."""
@@ -125,6 +127,14 @@ class DiskCondition(msgspec.Struct, frozen=True):
         the periodic marker.
         """
         return 5 * self.sync_delay_ms
+
+    @property
+    def promotion_grace_ms(self) -> int:
+        """The extra time to wait for the primary's last commit and for the witness's approval.
+
+        The limit ends the wait if this disk hangs, because `sync_delay_ms` then keeps growing.
+        """
+        return min(2 * self.commit_grace_ms, MAX_PROMOTION_GRACE_MS)
 
 
 # Persist operations

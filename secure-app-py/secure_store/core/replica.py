@@ -301,6 +301,9 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
         begin_promotion(state, effects, forced=True)
     elif state.session is not None and state.session.phase is Phase.FOLLOWING:
         send(state, effects, HandoverRequest(), now_ms)
+        if state.desired.witness_id:
+            # An idle replica has timed no recent sync, which `promotion_grace_ms` needs.
+            save_state(state, effects)
     else:
         promote_without_primary(state, effects, now_ms)
 
@@ -317,7 +320,8 @@ def promote_without_primary(state: PairState, effects: Effects, now_ms: int) -> 
     _, force, deadline_ms = state.promoting
     desired = state.desired
     if desired.witness_id:
-        if now_ms >= deadline_ms:  # Until then, `failover.py` may complete the promotion.
+        # Until this time, `failover.py` may complete the promotion.
+        if now_ms >= deadline_ms + state.disk.promotion_grace_ms:
             _promote_without_witness(state, effects, now_ms, force=force)
     elif (desired.handover_position is not None and desired.handover_position == state.last) or (
         desired.mode is Mode.STRICT and desired.confirmed_in_step

@@ -36,8 +36,8 @@ PROBED_SYNC_MS = 500  # After a sync this long, the node keeps measuring its dis
 STALL_MS = 1_000  # A commit that takes this long is a fault.
 AUDIT_FAULT_MS = 300  # How long the audit log must stay unavailable to count as a fault.
 RECOVERY_MS = 3_000  # A slow disk counts as healthy again after this long without a slow sync.
-PEAK_TICKS = 10_000 // TICK_MS  # For how long one sync determines the delay of a slow disk.
-OUTLIER_FACTOR = 4  # A replica stays away only if its disk is this much slower than the primary's.
+PEAK_TICKS = 10_000 // TICK_MS  # The window from which the longest recent sync is taken.
+OUTLIER_FACTOR = 4  # A replica rejects links only if its disk is this many times slower.
 MARKER_SYNC_INTERVAL_MS = 1_000
 RESCUE_DELAY_MS = 1_000  # How long a primary that has lost its files waits for a takeover.
 SCAN_INTERVAL_S = 60.0  # The pause before each pass of the scan.
@@ -84,7 +84,7 @@ class DiskMonitor:
         # sync.
         self._sync_delay_ms = 0
         self._slow_at_ms = -inf
-        self._delays_ms = deque[int](maxlen=PEAK_TICKS)  # One for each tick since it became slow.
+        self._delays_ms = deque[int](maxlen=PEAK_TICKS)  # One per tick while the disk is slow.
         self._audit_failure_ms = 0  # For how long the audit log has been unavailable.
         self._next_marker_sync_ms = 0
 
@@ -170,7 +170,7 @@ class DiskMonitor:
         """Return whether this is a replica whose disk is too slow to accept a new link.
 
         Each link makes the primary's writes wait for the replica again, for up to a second. If the
-        primary's disk is about as slow, staying away would only prevent a failover.
+        primary's disk is about as slow, rejecting the link would only prevent a failover.
         """
         desired = self._engine.state.desired
         # In `strict` mode, a slow replica is better than none.

@@ -108,7 +108,7 @@ class AuditLog:
         self._fsync_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._write_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._stalled_checks = 0  # Consecutive watchdog checks without progress.
-        self._sync_checks = deque([0], TIMED_SYNCS)  # The checks that each recent sync has taken.
+        self._sync_checks = deque([0], TIMED_SYNCS)  # Recent sync times, in watchdog checks.
         self._failure: str | None = None
         self._is_stopped = False
         self._rejected_count = 0

@@ -89,7 +89,7 @@ class _Incarnation(msgspec.Struct):
     """
 
     name: str
-    sync_delay_ms: int = 0  # Of the node's `DiskCondition` at the handshake. 0.4.0 omits it.
+    sync_delay_ms: int = 0  # See `DiskCondition.sync_delay_ms`. A 0.4.0 node omits this field.
 
 
 class _ErrorBody(msgspec.Struct):
