@@ -209,14 +209,19 @@ class Replica:
     # Requests from candidates
 
     def on_pre_vote(self, sender: int, message: PreVote) -> None:
-        """Report whether this replica would vote for the sender, without changing any state."""
+        """Report whether this replica would vote for the sender, without changing any state.
+
+        A candidate that is waiting for votes rejects the request. On slow disks, three replicas
+        could otherwise take turns forever, each ending an election before its votes are durable.
+        """
         state = self.state
+        awaits_votes = self.election is not None and self.election.phase is Phase.VOTE
         self.step.send(
             sender,
             PreVoteReply(
                 state.partition,
                 message.epoch,
-                self.may_vote_for(sender),
+                self.may_vote_for(sender) and not awaits_votes,
                 state.current_epoch,
                 state.status,
                 state.sealed,

@@ -219,6 +219,22 @@ def test_election_requests_are_resent_on_reconnect() -> None:
     assert not harness.sent(RequestVote), "the peer has already voted"
 
 
+def test_candidate_rejects_pre_votes_only_while_it_waits_for_votes() -> None:
+    harness = Harness(voter_state())
+
+    def grants_pre_vote() -> bool:
+        harness.receive(2, PreVote(PARTITION, EPOCH_A))
+        (reply,) = harness.sent(PreVoteReply)
+        return reply.granted
+
+    harness.wait_for_pre_vote()
+    assert grants_pre_vote()
+    harness.receive(0, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
+    assert not grants_pre_vote()
+    harness.wait_for_pre_vote()  # The election times out, although the disk never syncs.
+    assert grants_pre_vote()
+
+
 def test_pre_votes_are_retried_eagerly_only_at_startup() -> None:
     harness = Harness(voter_state())
     harness.wait_for_pre_vote()
