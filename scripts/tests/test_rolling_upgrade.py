@@ -86,6 +86,11 @@ WORKLOADS: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
 }
 
 
+async def has_preferred_owners(cluster: Cluster, node_index: int) -> bool:
+    partitions = (await send(cluster, node_index, "/ring"))["partitions"]
+    return all(partition["owner"] == partition["replicas"][0] for partition in partitions)
+
+
 @pytest.mark.parametrize(("service", "commit"), RELEASES)
 async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> None:
     old_main_file = extract_release(commit, MAIN_FILES[service], tmp_path)
@@ -96,6 +101,9 @@ async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> Non
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)
+            if service == "queue" and index < cluster.size - 1:
+                # Up to 0.4.0, a node can exit with 1 if a peer copies from it while it stops.
+                await until(partial(has_preferred_owners, cluster, index), "the end of the copying")
 
 
 async def test_lock_is_revoked_only_once_all_nodes_support_it(tmp_path: Path) -> None:

@@ -183,6 +183,7 @@ class SegmentLog(Generic[T]):
         self._is_held = False
         """Whether small batches that need a sync wait for more records."""
         self._closing = False
+        self._is_closed = False
         self._halted = False
         # Reads have their own thread, so that a slow read never delays a commit.
         self._write_thread = ThreadPoolExecutor(1, thread_name_prefix="log-writer")
@@ -237,6 +238,8 @@ class SegmentLog(Generic[T]):
         read_at = wrap(segments.read_at)
         payloads: dict[int, bytes] = {}
         for segment, segment_locators in by_segment.items():
+            if self._is_closed:  # A peer's request can arrive until the links are closed.
+                raise OSError("the log has been closed, because the node is stopping")
             path = segment_path(self.directory, segment)
             spans = [span_of(locator) for locator in segment_locators]
             self.pending_reads += 1
@@ -327,6 +330,7 @@ class SegmentLog(Generic[T]):
         self._extent.close()
         self._write_thread.shutdown(wait=False)
         self._read_thread.shutdown(wait=False)
+        self._is_closed = True
 
     # The writer
 

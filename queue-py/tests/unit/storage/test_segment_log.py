@@ -390,3 +390,11 @@ async def test_held_records_share_a_sync(tmp_path: Path) -> None:
     harness.log.append(b"record", 5)
     await harness.log.close()
     assert len(harness.durable) == 6
+
+
+async def test_read_after_closing_is_an_ordinary_read_error(tmp_path: Path) -> None:
+    harness = Harness(tmp_path)
+    await harness.log.start({}, {})
+    await harness.log.close()
+    with pytest.raises(OSError, match="closed"):
+        await harness.log.read([1])
