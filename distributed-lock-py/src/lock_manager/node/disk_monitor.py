@@ -7,7 +7,6 @@ are equally slow or full.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,8 +14,7 @@ from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.tracker import PeerProgress, PeerState
 from lock_manager.storage import Store
 from lock_manager.storage.disk_latency import SLOW_S
-
-log = logging.getLogger(__name__)
+from lock_manager.vendor.nodekit.lifecycle.disk.condition import DiskReport
 
 SUCCESSOR_SPEEDUP = 4  # How many times faster a successor's disk must be than a slow leader's.
 # The time between two attempts to transfer leadership. Each may delay clients briefly.
@@ -25,7 +23,7 @@ TRANSFER_INTERVAL_S = 2.0
 HUNG_S = 10.0
 
 
-class DiskMonitor:
+class DiskMonitor(DiskReport):
     """The reporter of the disk's state, which also decides when a leader hands over.
 
     Args:
@@ -34,10 +32,6 @@ class DiskMonitor:
         path: The data directory, for messages.
         max_silence_ms: How long a follower may have been silent and still take over.
         append_entry: Makes the leader append an entry that has no effect.
-
-    Attributes:
-        is_full: Whether the disk is low on space.
-        is_slow: Whether the disk has been hung or slow, and has not recovered yet.
     """
 
     def __init__(
@@ -49,25 +43,16 @@ class DiskMonitor:
         max_silence_ms: int,
         append_entry: Callable[[], None],
     ) -> None:
+        super().__init__(path, slow_ms=int(SLOW_S * 1000), when_full="rejecting new locks")
         self._core = core
         self._store = store
         self._path = path
         self._max_silence_ms = max_silence_ms
         self._append_entry = append_entry
-        self.is_full = False
-        self.is_slow = False
         # The first entry after this leader's disk became slow, or None if it is not slow. Only a
         # follower that has stored this entry has measured its own disk recently enough.
         self._test_index: int | None = None
         self._next_transfer_s = 0.0
-
-    def set_full(self, is_full: bool) -> None:
-        """Record and log a change in free space."""
-        self.is_full = is_full
-        if is_full:
-            log.warning("the disk that holds %s is full: rejecting new locks", self._path)
-        else:
-            log.warning("disk space is available again")
 
     def update(self) -> None:
         """Pass the disk's state to the core, and log when the disk becomes slow or recovers."""
@@ -78,12 +63,7 @@ class DiskMonitor:
             recent_ms=int(recent_s * 1000),
             is_full=self.is_full,
         )
-        if self.is_slow != (recent_s >= SLOW_S):
-            self.is_slow = not self.is_slow
-            if self.is_slow:
-                log.warning("%s", self._describe_slowness())
-            else:
-                log.warning("the disk that holds %s is fast again", self._path)
+        self.set_latency(int(recent_s * 1000))
 
     def choose_successor(self, now_s: float) -> int | None:
         """Return the follower to which this node should transfer leadership now, if any."""
@@ -136,16 +116,14 @@ class DiskMonitor:
         A slow leader stays ready. If it is still the leader, no other node would do better.
         """
         if not self._core.is_leader:
-            return self._describe_slowness() if self.is_slow else None
+            return self.describe_slowness() if self.is_slow else None
         if self._store.latency.running_s >= HUNG_S:
-            return self._describe_slowness()
+            return self.describe_slowness()
         return "Disk full" if self.is_full else None
 
     def warnings(self) -> list[str]:
         """Describe each current problem of the disk."""
-        warnings = [self._describe_slowness()] if self.is_slow else []
-        if self.is_full:
-            warnings.append(f"The disk that holds {self._path} is full")
+        warnings = super().warnings()
         if self._store.is_rewriting:
             warnings.append(f"The store in {self._path} is damaged and is being rewritten")
         elif self._store.damage_count:
@@ -153,9 +131,3 @@ class DiskMonitor:
                 f"The store in {self._path} was damaged and has been rewritten. Check the disk"
             )
         return warnings
-
-    def _describe_slowness(self) -> str:
-        return (
-            f"The disk that holds {self._path} is hung or slow: a write has taken "
-            f"{self._store.latency.recent_s:.1f} s"
-        )

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from lock_manager.storage.directory import COMMITS_FILE
 from lock_manager.storage.errors import CorruptStoreError
+from lock_manager.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from lock_manager.vendor.nodekit.system import files
 
 _RECORD = struct.Struct(">QI")  # The count, and the CRC-32 of its eight bytes.
@@ -43,16 +44,22 @@ class CommitCounter:
         else:
             os.pwrite(self._file.fileno(), _encode_record(commits), 0)
 
+    def fileno(self) -> int:
+        """Return the file's descriptor."""
+        return self._file.fileno()
+
     def close(self) -> None:
         """Close the file."""
         self._file.close()
 
 
 def read_commit_count(path: Path) -> int | None:
-    """Return the count stored in the directory `path`, or `None` if it cannot be read."""
+    """Return the count stored in the directory `path`, or `None` if it is lost or damaged."""
     try:
         record = (path / COMMITS_FILE).read_bytes()
-    except OSError:
+    except OSError as error:
+        if not indicates_damage(error, path / COMMITS_FILE):
+            raise
         return None
     if len(record) != _RECORD.size or _RECORD.unpack(record)[1] != zlib.crc32(record[:8]):
         return None

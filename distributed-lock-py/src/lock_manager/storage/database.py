@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import errno
-import logging
 import secrets
-import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -17,15 +14,20 @@ from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, RestoredState, Snapshot
 from lock_manager.storage import directory, tables
 from lock_manager.storage.commit_counter import CommitCounter
-from lock_manager.storage.directory import DATABASE_FILE, WAL_FILE
-from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve, is_out_of_space
+from lock_manager.storage.directory import COMMITS_FILE, DATABASE_FILE, WAL_FILE
+from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import Identity
 from lock_manager.storage.loading import VALUE_ERRORS, connect, stage_store
-from lock_manager.storage.scan import Scanner
+from lock_manager.storage.scan import ScanInterruptedError, Scanner
+from lock_manager.vendor.nodekit.lifecycle.disk.errors import (
+    ErrorKind,
+    classify_write,
+    indicates_damage,
+)
+from lock_manager.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
+from lock_manager.vendor.nodekit.lifecycle.disk.space import measure_space
 from lock_manager.vendor.nodekit.system.data_dir import MOVED_MESSAGE, DataDir
-
-log = logging.getLogger(__name__)
 
 # A checkpoint lets SQLite overwrite the WAL from the start. While the WAL is still growing, each
 # sync also needs a file system journal commit and takes twice as long, so this limit is small. It
@@ -34,7 +36,6 @@ CHECKPOINT_AFTER_BYTES = 4 << 20
 WAL_CAPACITY_DIVISOR = 32  # On a small disk, the limit is this fraction of its capacity instead.
 PAGE_BYTES = 4096
 VACUUM_STEP_PAGES = 64  # Each step copies up to this many pages through the WAL.
-_READ_ERROR_CODES = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ)
 _DONE = object()  # Marks the end of a snapshot job's steps.
 
 
@@ -46,6 +47,7 @@ class Database:
         identity: The contents of `identity.json`.
         reserve: The free space and the reserve file of the disk.
         connection: The only connection to the database.
+        watch: The open files. The event loop may poll it while another thread commits.
         state: The state after the last commit.
     """
 
@@ -56,7 +58,7 @@ class Database:
         self.identity = identity
         self.reserve = DiskReserve(self.path)
         self._data_dir = data_dir
-        wal_share = shutil.disk_usage(self.path).total // WAL_CAPACITY_DIVISOR
+        wal_share = measure_space(self.path).total_bytes // WAL_CAPACITY_DIVISOR
         self._wal_limit = min(CHECKPOINT_AFTER_BYTES, wal_share or CHECKPOINT_AFTER_BYTES)
         self._connect(state)
 
@@ -72,11 +74,17 @@ class Database:
             self.connection = connect(self.path / DATABASE_FILE)
             cleanup.callback(self.connection.close)
             self._measure()
+            watch = FileWatch()
+            cleanup.callback(watch.close)
+            watch.add_database(self.path / DATABASE_FILE)
+            watch.add(self.path / COMMITS_FILE, self._commit_counter.fileno())
+            self.watch = watch
             self._scanner = Scanner(self.path, self.identity, self.connection, lambda: self.state)
             cleanup.pop_all()
 
     def close_files(self, *, has_failed: bool = False) -> None:
         """Close the files. After a failure, SQLite's stay open, because closing them writes."""
+        self.watch.close()
         if not has_failed:
             self.connection.close()
         self._commit_counter.close()
@@ -112,13 +120,14 @@ class Database:
         try:
             return self._run_transaction(batch)
         except sqlite3.Error as error:
-            is_full = is_out_of_space(error, self.path / DATABASE_FILE)
-            if not is_full and not _is_damage(error):
+            kind = classify_write(error)
+            if kind not in (ErrorKind.FULL, ErrorKind.DAMAGED):
                 raise
             if self.connection.in_transaction:
                 self.connection.execute("ROLLBACK")
             self.state, self._snapshot_job, self._has_unused_chunks = saved_state, None, True
-            raise (DiskFullError if is_full else CorruptStoreError)(str(error)) from error
+            error_type = DiskFullError if kind is ErrorKind.FULL else CorruptStoreError
+            raise error_type(str(error)) from error
 
     def _run_transaction(self, batch: Sequence[Persist | PeerIdentity]) -> int:
         seq = 0
@@ -202,9 +211,10 @@ class Database:
         try:
             yield
         except sqlite3.Error as error:
-            if _is_damage(error):
+            kind = classify_write(error)
+            if kind is ErrorKind.DAMAGED:
                 raise CorruptStoreError(str(error)) from error
-            if not is_out_of_space(error, self.path / DATABASE_FILE):
+            if kind is not ErrorKind.FULL:
                 raise
 
     # Disk space
@@ -237,7 +247,7 @@ class Database:
         step_bytes = min(snapshot_bytes, tables.SNAPSHOT_CHUNK_BYTES)
         wal_growth = max(0, step_bytes + self._wal_limit - self._wal_bytes())
         file_growth = max(0, snapshot_bytes + snapshot_bytes // 64 - self._free_page_bytes())
-        missing_bytes = wal_growth + file_growth - shutil.disk_usage(self.path).free
+        missing_bytes = wal_growth + file_growth - measure_space(self.path).free_bytes
         if missing_bytes <= 0:
             return True
         return (
@@ -252,7 +262,7 @@ class Database:
         Otherwise the store keeps that space for its own writes, because another program that is
         filling the disk would take it.
         """
-        free_bytes = shutil.disk_usage(self.path).free + self._wal_bytes()
+        free_bytes = measure_space(self.path).free_bytes + self._wal_bytes()
         with self._optional_work():
             self._measure()
             if free_bytes + self._free_page_bytes() < self.reserve.recovery_bytes():
@@ -270,24 +280,30 @@ class Database:
 
     # Damage
 
+    def verify_open_files(self) -> None:
+        """Raise `CorruptStoreError` if a restart would not find a file that is being written."""
+        if (path := self.watch.find_lost()) is not None:
+            raise CorruptStoreError(f"{path.name!r} was deleted or replaced")
+
     def scan_step(self) -> bool:
         """Verify the next part of the store, and return whether that completed a pass.
 
         Raises:
             CorruptStoreError: The store is damaged.
+            ScanInterruptedError: A file is temporarily unreadable. The next step begins a new pass.
         """
+        self.verify_open_files()
         if self._scanner.is_between_passes:
             # A restart reads every frame of the WAL, but a query reads only the latest ones, so
             # empty the WAL. On a full disk, the store must keep the WAL's space.
             self.checkpoint(truncates_wal=not self.reserve.is_full)
         try:
             self._scanner.step()
-        except (sqlite3.Error, *VALUE_ERRORS) as error:
+        except VALUE_ERRORS as error:
             raise CorruptStoreError(str(error)) from error
-        except OSError as error:
-            if error.errno == errno.EIO:
-                raise CorruptStoreError(str(error)) from error
-            log.warning("cannot scan the store in %s: %s", self.path, error)
+        except (sqlite3.Error, OSError) as error:
+            is_damage = indicates_damage(error, self.path / DATABASE_FILE)
+            raise (CorruptStoreError if is_damage else ScanInterruptedError)(str(error)) from error
         return self._scanner.is_between_passes
 
     def rewrite(self, image: RestoredState, peers: Iterable[PeerIdentity]) -> Path | None:
@@ -318,10 +334,3 @@ def payload_bytes(write: Persist) -> int:
 def _is_single_append(write: Persist) -> bool:
     other_fields = (write.hard_state, write.snapshot, write.truncate_from, write.compact_to)
     return len(write.entries) == 1 and other_fields == (None, None, None, None)
-
-
-def _is_damage(error: sqlite3.Error) -> bool:
-    """Return whether an error is caused by the contents of the files, and not by a failed write."""
-    code = getattr(error, "sqlite_errorcode", 0)
-    primary_codes = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
-    return code in _READ_ERROR_CODES or code & 0xFF in primary_codes

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from time import perf_counter
 
+from lock_manager.vendor.nodekit.lifecycle.disk.latency import RecentLatency
+
 NOTICEABLE_S = 0.1  # A shorter operation affects no timeout, and counts as instantaneous.
 SLOW_S = 1.0  # A disk that takes this long is reported as slow.
-RECOVERY_S = 5.0  # A disk counts as recovered once it has been faster for this long.
+RECOVERY_MS = 5_000  # A disk counts as recovered once it has been faster for this long.
 
 
 class DiskLatency:
@@ -15,9 +17,7 @@ class DiskLatency:
     def __init__(self) -> None:
         self._started_s: float | None = None  # When the running operation began, if there is one.
         self._last_s = 0.0  # The duration of the last commit, or of a longer operation after it.
-        # The longest recent duration, and when a comparable operation last ended.
-        self._peak_s = 0.0
-        self._peak_at_s = 0.0
+        self._recent = RecentLatency(int(NOTICEABLE_S * 1000), RECOVERY_MS, window_ms=RECOVERY_MS)
 
     def start(self) -> None:
         """Record that an operation begins."""
@@ -31,10 +31,9 @@ class DiskLatency:
         now_s = perf_counter()
         duration_s = 0.0 if self._started_s is None else now_s - self._started_s
         self._last_s = duration_s if has_synced else max(self._last_s, duration_s)
-        if duration_s >= min(self._peak_s / 2, SLOW_S):
-            self._peak_s, self._peak_at_s = max(self._peak_s, duration_s), now_s
-        elif has_synced and now_s - self._peak_at_s >= RECOVERY_S:
-            self._peak_s, self._peak_at_s = duration_s, now_s
+        duration_ms = round(duration_s * 1000)
+        if has_synced or duration_ms > self._recent.peak_ms:
+            self._recent.record(int(now_s * 1000), duration_ms)
         self._started_s = None
         return duration_s
 
@@ -56,8 +55,8 @@ class DiskLatency:
 
     @property
     def recent_s(self) -> float:
-        """The highest latency since the disk last recovered."""
-        return _unless_instantaneous(max(self._peak_s, self.running_s))
+        """The highest latency within `RECOVERY_MS` before the last commit, or since then."""
+        return _unless_instantaneous(max(self._recent.peak_ms / 1000, self.running_s))
 
 
 def _unless_instantaneous(duration_s: float) -> float:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import sqlite3
 from collections.abc import Iterable, Iterator
@@ -18,20 +17,15 @@ from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE, WAL_FIL
 from lock_manager.storage.errors import CorruptStoreError, StoreError
 from lock_manager.storage.identity import Identity
 from lock_manager.vendor.nodekit.formats import checked_json
+from lock_manager.vendor.nodekit.lifecycle.disk.errors import (
+    ErrorKind,
+    classify_read,
+    indicates_damage,
+)
 from lock_manager.vendor.nodekit.system import files
 from lock_manager.vendor.nodekit.system.sqlite import connect_read_only
 
 HEADER_BYTES = 24
-# The errors at startup that suggest a full disk. Other I/O errors are excluded, because on Windows
-# reading a truncated file causes one.
-_WRITE_ERROR_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
-# The errors at startup that do not depend on the contents of the files.
-_ENVIRONMENT_ERROR_CODES = (
-    sqlite3.SQLITE_BUSY,
-    sqlite3.SQLITE_CANTOPEN,
-    sqlite3.SQLITE_PERM,
-    sqlite3.SQLITE_READONLY,
-)
 # These occur when a stored value has the wrong type for its column.
 VALUE_ERRORS = (TypeError, ValueError, OverflowError)
 
@@ -157,14 +151,18 @@ def startup_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (CorruptStoreError, sqlite3.Error, *VALUE_ERRORS) as error:
-        code, text = getattr(error, "sqlite_errorcode", 0), " ".join(str(error).split())
-        if code in _WRITE_ERROR_CODES:
+        text = " ".join(str(error).split())
+        kind = classify_read(error) if isinstance(error, sqlite3.Error) else ErrorKind.DAMAGED
+        if kind is ErrorKind.FULL:
             raise StoreError(f"{file}: {text}; is the disk full?") from error
-        if code & 0xFF in _ENVIRONMENT_ERROR_CODES:  # The low byte is the primary code.
+        if kind is ErrorKind.TEMPORARY:
             raise StoreError(
                 f"{file}: {text}; check its permissions and its other users"
             ) from error
         raise CorruptStoreError(f"{file} is corrupt: {text}") from error
     except OSError as error:
-        error_type = CorruptStoreError if error.errno == errno.EIO else StoreError
-        raise error_type(f"{error.filename or file}: {error.strerror or error}") from error
+        # `_check_files` reports missing files. Any other wrong path is a mistake in the settings.
+        source = Path(error.filename or file)
+        is_damage = os.path.isfile(source) and indicates_damage(error, source)
+        error_type = CorruptStoreError if is_damage else StoreError
+        raise error_type(f"{source}: {error.strerror or error}") from error

@@ -9,25 +9,28 @@ files with the current `StoreState`, so the log may change between two steps.
 
 from __future__ import annotations
 
-import os
 import sqlite3
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from lock_manager.storage import tables
 from lock_manager.storage.commit_counter import require_commit_count
-from lock_manager.storage.directory import COMMITS_FILE, DATABASE_FILE, IDENTITY_FILE, WAL_FILE
+from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import Identity
 from lock_manager.storage.loading import HEADER_BYTES
 from lock_manager.vendor.nodekit.config.settings import ConfigError
-from lock_manager.vendor.nodekit.system.data_dir import stored_identity
+from lock_manager.vendor.nodekit.lifecycle.disk.scan import evict_from_page_cache
+from lock_manager.vendor.nodekit.system.data_dir import DamagedIdentityError, stored_identity
 
 # The limits on the log entries that one step reads.
 STEP_ENTRIES = 256
 STEP_BYTES = 256 << 10
+
+
+class ScanInterruptedError(Exception):
+    """A file cannot be read at the moment, which does not show that it is damaged."""
 
 
 class Scanner:
@@ -52,10 +55,6 @@ class Scanner:
         self._connection = connection
         self._state = state
         self._schema = self._read_schema()
-        # Writes to a file that was deleted or replaced still succeed, so record what is open.
-        self._open_files = {
-            name: (path / name).stat() for name in (DATABASE_FILE, WAL_FILE, COMMITS_FILE)
-        }
         self._file = (path / DATABASE_FILE).open("rb", buffering=0)
         self._header = self._file.read(HEADER_BYTES)  # SQLite never changes these bytes.
         self._steps: Iterator[None] | None = None  # None between two passes.
@@ -71,6 +70,7 @@ class Scanner:
         Raises:
             CorruptStoreError: The store is damaged. SQLite may raise its own errors instead.
             OSError: A file is unreadable.
+            ScanInterruptedError: `identity.json` is temporarily unreadable.
         """
         self._connection.execute("PRAGMA shrink_memory")  # Empty SQLite's page cache.
         steps, self._steps = self._steps or self._run_pass(), None  # An error ends the pass.
@@ -102,20 +102,17 @@ class Scanner:
         tables.verify_structure(self._connection)
 
     def _verify_files(self) -> None:
-        for name, status in self._open_files.items():
-            file = self._path / name
-            if not file.exists() or not os.path.samestat(status, file.stat()):
-                raise CorruptStoreError(f"{name!r} was deleted or replaced")
-        if sys.platform == "linux":  # Read from the disk, and not from the kernel's page cache.
-            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        evict_from_page_cache(self._file.fileno())
         self._file.seek(0)
         if self._file.read(HEADER_BYTES) != self._header:
             raise CorruptStoreError("its header is damaged")
         require_commit_count(self._path)
         try:
             identity = stored_identity(self._path, Identity)
-        except ConfigError as error:
+        except DamagedIdentityError as error:
             raise CorruptStoreError(str(error)) from error
+        except ConfigError as error:
+            raise ScanInterruptedError(str(error)) from error
         if identity != self._identity:
             raise CorruptStoreError(f"{IDENTITY_FILE!r} is missing or has changed")
 

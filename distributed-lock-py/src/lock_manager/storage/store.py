@@ -18,7 +18,7 @@ import asyncio
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
@@ -32,7 +32,10 @@ from lock_manager.storage.disk_reserve import DiskFullError
 from lock_manager.storage.errors import CorruptStoreError, StoreFailedError
 from lock_manager.storage.identity import Owner
 from lock_manager.storage.loading import StoreContents
+from lock_manager.storage.scan import ScanInterruptedError
 from lock_manager.storage.startup import open_database
+from lock_manager.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
+from lock_manager.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +59,7 @@ class _Task(Enum):
 
     WAKE = auto()  # Take over the pending inline writes, and checkpoint if that is due.
     PROBE = auto()  # Commit even without a write, to measure the disk.
+    VERIFY_FILES = auto()  # Before any further commit, check that no open file is lost.
     SCAN = auto()  # Run one step of the scan.
     RECLAIM = auto()  # Return unused space to the file system.
 
@@ -83,7 +87,6 @@ class Store:
         replaces_damaged_store: Whether the store is empty, and a damaged one has been set aside.
         backlog_bytes: The size of the payloads that are submitted but not yet durable.
         latency: How long the disk takes.
-        scan_count: The number of completed passes of the scan.
         damage_count: How often damage was found since startup.
         is_rewriting: Whether the store is replacing its damaged files.
     """
@@ -97,7 +100,7 @@ class Store:
         self.replaces_damaged_store = is_empty and has_damaged_store(database.path)
         self.backlog_bytes = 0
         self.latency = DiskLatency()
-        self.scan_count = self.damage_count = 0
+        self.damage_count = 0
         self.is_rewriting = False
         self._database = database
         self._slow_commit_s = FOLLOWER_SLOW_COMMIT_S
@@ -115,7 +118,11 @@ class Store:
         self._on_full: Callable[[bool], None]
         self._current_image: Callable[[], RestoredState] | None
         self._disk_timer: asyncio.TimerHandle
-        self._scan_timer: asyncio.TimerHandle
+        self._watch_timer: asyncio.TimerHandle
+        self._scan = ScanSchedule(database.path, SCAN_PASS_INTERVAL_S)
+        self._scan_task: asyncio.Task[None]
+        # The result of each step of the scan: whether it completed a pass, or why it failed.
+        self._scan_results = asyncio.Queue[bool | ScanInterruptedError]()
         self._queue: deque[_Item] = deque()
         self._condition = threading.Condition()
         self._stopping = False
@@ -159,7 +166,10 @@ class Store:
         self._on_full = on_full
         self._current_image = current_image
         self._check_disk()
-        self._schedule_scan(SCAN_PASS_INTERVAL_S)
+        self._watch_files()
+        self._scan_task = self._loop.create_task(
+            self._scan.run(self._run_scan_pass, ScanInterruptedError)
+        )
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._thread.start()
 
@@ -253,8 +263,12 @@ class Store:
         """
         thread = self._thread
         if thread is not None:
+            if self._current_image is not None and self._database.watch.find_lost() is not None:
+                # Closing a deleted file would discard its contents.
+                self._send_to_thread(_Rewrite(self._current_image(), tuple(self.peers.values())))
             self._disk_timer.cancel()
-            self._scan_timer.cancel()
+            self._watch_timer.cancel()
+            self._scan_task.cancel()
             # An inline commit here could submit further inline writes through `on_durable`.
             self._send_to_thread(_Task.WAKE)
             with self._condition:
@@ -292,19 +306,31 @@ class Store:
         if is_blocked:
             self._check_space()
 
-    def _schedule_scan(self, delay_s: float) -> None:
-        if not self._stopping:
-            self._scan_timer = self._loop.call_later(delay_s, self._send_to_thread, _Task.SCAN)
+    def _watch_files(self) -> None:
+        self._watch_timer = self._loop.call_later(WATCH_INTERVAL_S, self._watch_files)
+        if not self.is_rewriting and self._database.watch.find_lost() is not None:
+            self._send_to_thread(_Task.VERIFY_FILES)
 
-    def _on_scan_step(self, is_complete: bool) -> None:
-        self.scan_count += is_complete
-        self._schedule_scan(SCAN_PASS_INTERVAL_S if is_complete else SCAN_STEP_INTERVAL_S)
+    @property
+    def scan_count(self) -> int:
+        """The number of completed passes of the scan."""
+        return self._scan.pass_count
+
+    async def _run_scan_pass(self) -> AsyncIterator[float]:
+        while True:
+            self._send_to_thread(_Task.SCAN)
+            result = await self._scan_results.get()
+            if isinstance(result, ScanInterruptedError):
+                raise result
+            if result:
+                return
+            yield SCAN_STEP_INTERVAL_S
 
     def _on_damage(self, error: CorruptStoreError) -> None:
         """Have the thread, which is waiting for this, rewrite the store from the node's memory."""
         self.damage_count += 1
-        if self._current_image is None or self.damage_count > MAX_REWRITES:
-            self._fail(CorruptStoreError(f"the disk keeps damaging the store: {error}"))
+        if self._current_image is None:
+            self._fail(error)
             return
         file = self._database.path / DATABASE_FILE
         log.error("%s is corrupt: %s. Rewriting the store from memory", file, error)
@@ -314,6 +340,9 @@ class Store:
     def _on_rewritten(self, damaged_directory: Path | None) -> None:
         self.is_rewriting = False
         log.warning("the store is repaired, and the damaged files are in %s", damaged_directory)
+        # Halt only after the rewrite, because the node's memory may have been the last intact copy.
+        if self.damage_count > MAX_REWRITES:
+            self._fail(CorruptStoreError("the disk keeps damaging the store"))
 
     # The writer thread
 
@@ -377,6 +406,8 @@ class Store:
             elif not isinstance(item, _Task):
                 writes.append(item)
                 seq = item.seq if isinstance(item, Persist) else seq
+        if _Task.VERIFY_FILES in batch:
+            self._database.verify_open_files()
         if writes:
             self._commit_with_reserve(writes)
         elif _Task.PROBE in batch or self._database.is_saving_snapshot:
@@ -423,7 +454,8 @@ class Store:
         return True
 
     def _run_tasks(self, batch: Sequence[_Item]) -> None:
-        database, is_scan_complete = self._database, False
+        database = self._database
+        scan_result: bool | ScanInterruptedError = False
         self.latency.start()
         try:
             if database.needs_checkpoint:
@@ -432,11 +464,13 @@ class Store:
             if _Task.RECLAIM in batch and not database.is_saving_snapshot:
                 database.reclaim_space()
             if _Task.SCAN in batch:
-                is_scan_complete = database.scan_step()
+                scan_result = database.scan_step()
+        except ScanInterruptedError as error:
+            scan_result = error
         finally:
             self.latency.finish(has_synced=False)
             if _Task.SCAN in batch:
-                self._call_on_loop(self._on_scan_step, is_scan_complete)
+                self._call_on_loop(self._scan_results.put_nowait, scan_result)
 
     def _wait_for_rewrite(self, error: CorruptStoreError, batch: Sequence[_Item]) -> None:
         """Report damage, put the batch back, and wait until a `_Rewrite` is queued behind it."""
