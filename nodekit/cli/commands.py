@@ -28,6 +28,7 @@ from ..client import admin_client, arguments
 from ..client.arguments import Tls
 from ..client.credentials import CaFile, Token, follow_token_file
 from ..formats import encoding
+from ..lifecycle.safe_to_stop import FindQuorums, UnknownMemberError, find_obstacles
 from ..system import process
 from . import dev_cluster, terminal
 
@@ -105,13 +106,15 @@ def _normalize_name(name: str) -> str:
     return name.lower().replace("-", "_")
 
 
-def create_program(cluster: dev_cluster.ClusterSpec, help: str) -> Program:
+def create_program(
+    cluster: dev_cluster.ClusterSpec, help: str, find_quorums: FindQuorums = lambda _: ()
+) -> Program:
     """Create a command group with the `serve`, `dev` and `status` subcommands."""
     group = Program(cluster, help)
     click.version_option(import_module(cluster.package).__version__, prog_name=group.name)(group)
     _add_serve(group)
     _add_dev(group)
-    _add_status(group)
+    _add_status(group, find_quorums)
     return group
 
 
@@ -313,13 +316,49 @@ def _add_dev(group: Program) -> None:
         sys.exit(dev_cluster.run(cluster, port, nodes, data, flags))
 
 
-def _add_status(group: Program) -> None:
+safe_to_stop_option = click.option(
+    "--safe_to_stop",
+    metavar="NODE",
+    help="Exit with 0 only if the cluster keeps all its data and its quorums without this node, "
+    "given by its ID or address.",
+)
+
+
+def _add_status(group: Program, find_quorums: FindQuorums) -> None:
     @group.command("status", short_help="Show whether each node is ready.")
     @url_option(group)
+    @auth_options(group)
+    @safe_to_stop_option
     @as_json
-    def _status(url: tuple[str, ...], as_json: bool) -> None:
-        """Show whether each node is ready, and its problems. Exit with 0 if all are ready."""
-        report_status(url, as_json=as_json)
+    def _status(
+        url: tuple[str, ...], token: Token | None, safe_to_stop: str | None, as_json: bool
+    ) -> None:
+        """Show whether each node is ready, and its problems. Exit with 0 if all are ready.
+
+        Only --safe_to_stop sends a token and verifies the nodes' certificates.
+        """
+        if safe_to_stop is None:
+            report_status(url, as_json=as_json)
+        request = admin_client.request(url, "GET", "/nodes", token=token, tls=tls_context())
+        nodes = run_or_exit(request)["nodes"]
+        report_safe_to_stop(safe_to_stop, nodes, find_quorums, as_json=as_json)
+
+
+def report_safe_to_stop(
+    node: str, nodes: Sequence[dict[str, Any]], find_quorums: FindQuorums, *, as_json: bool
+) -> NoReturn:
+    """Print whether a node can stop, given the rows of `GET /nodes`. Exit with 0 if it can."""
+    try:
+        obstacles = find_obstacles(node, nodes, find_quorums)
+    except UnknownMemberError as error:
+        fail(str(error), 2)
+    if as_json:
+        terminal.print_value({"node": node, "safe_to_stop": not obstacles, "reasons": obstacles})
+    else:
+        terminal.echo(f"{terminal.escape(node)} is {'not ' if obstacles else ''}safe to stop")
+        for obstacle in obstacles:
+            terminal.echo(f"  {terminal.escape(obstacle)}")
+    sys.exit(1 if obstacles else 0)
 
 
 def report_status(urls: Sequence[str], tls: Tls | None = None, *, as_json: bool) -> NoReturn:

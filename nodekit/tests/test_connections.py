@@ -17,6 +17,7 @@ from nodekit.http.routes import Route
 from nodekit.peers import connections
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
+from nodekit.peers.handshake import Handshake
 from nodekit.tests.support import Counters, send_raw, serving, wait_until
 from nodekit.tests.test_tls import make_certificate, save_pem
 from testkit.cluster import Reservation
@@ -191,16 +192,16 @@ async def test_handshake_failure_is_logged_on_both_sides(
 async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The initiator must check the acceptor's proof, even if the acceptor checks nothing."""
     one, two = Peer("one"), Peer("two", secret=b"none")
-    verify = two.links._verify_handshake
+    verify = two.links._read_handshake
 
-    def accept_any_proof(stream: FrameStream, proof: str, *, is_outgoing: bool) -> PeerLink:
+    def accept_any_proof(stream: FrameStream, proof: str) -> Handshake:
         monkeypatch.setattr("hmac.compare_digest", lambda *_: True)
         try:
-            return verify(stream, proof, is_outgoing=is_outgoing)
+            return verify(stream, proof)
         finally:
             monkeypatch.undo()
 
-    two.links._verify_handshake = accept_any_proof  # type: ignore[method-assign]
+    two.links._read_handshake = accept_any_proof  # type: ignore[method-assign]
     async with pair(one, two):
         await wait_until(lambda: "the cluster secrets differ" in one.links.missing["two"])
         assert not one.up

@@ -1,0 +1,197 @@
+"""Tests for the lifecycle of data directories, with real files and reports passed by hand."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from itertools import permutations, product
+from pathlib import Path
+from random import Random
+from unittest import mock
+
+import pytest
+
+from nodekit.config.settings import ConfigError
+from nodekit.lifecycle import record
+from nodekit.lifecycle.decision import decide
+from nodekit.lifecycle.facts import Condition, Inspection, Report, State
+from nodekit.lifecycle.lifecycle import Lifecycle
+
+NAMES = ("a", "b", "c")
+
+
+def needs_two_intact(peers: Sequence[Report]) -> str | None:
+    return None if sum(peer.condition is Condition.INTACT for peer in peers) >= 2 else "Start them"
+
+
+def inspect(directory: Path) -> Inspection:
+    """Inspect the directory of a service whose only data is a number."""
+    file = directory / "data"
+    if not file.exists():
+        return Inspection(Condition.EMPTY)
+    return Inspection(Condition.INTACT, int(file.read_text("utf-8")))
+
+
+def load(directory: Path, name: str, **options: bool) -> Lifecycle:
+    directory.mkdir(parents=True, exist_ok=True)
+    node = Lifecycle(directory, "toy", name, find_missing_proof=needs_two_intact, **options)
+    node.members = lambda: NAMES
+    node.load(inspect(directory))
+    return node
+
+
+async def save(node: Lifecycle) -> None:
+    await node.start(lambda: inspect(node.directory).position, lambda: False)
+    await node.stop()
+
+
+async def exchange(nodes: Sequence[Lifecycle]) -> None:
+    """Let the nodes save their records and report to each other until nothing is left to learn."""
+    for _ in range(3):
+        for node in nodes:
+            await node.start(lambda node=node: inspect(node.directory).position, lambda: False)  # type: ignore[misc]
+        for sender, recipient in permutations(nodes, 2):
+            if recipient.observe(sender.report()) is None:
+                recipient.on_link_up(sender.report())
+        for node in nodes:
+            await node.stop()
+
+
+async def run_cluster(root: Path, position: int) -> list[Lifecycle]:
+    """Start all nodes, repair those that may be repaired, and write up to `position`."""
+    nodes = [load(root / name, name) for name in NAMES]
+    await exchange(nodes)
+    for node in nodes:
+        assert node.state in (State.BOOTSTRAPPING, State.SERVING, State.REPAIRING)
+        if node.condition is Condition.OUTDATED:
+            node.set_aside([node.directory / "data"])
+        (node.directory / "data").write_text(str(position), "utf-8")
+        node.update(inspect(node.directory))
+    await exchange(nodes)
+    assert {node.state for node in nodes} == {State.SERVING}
+    assert len({node.record.cluster_id for node in nodes}) == 1
+    return nodes
+
+
+@pytest.mark.parametrize("clock_step_s", [0, -86_400])
+@pytest.mark.parametrize("steps", list(product(("restart", "empty", "first"), repeat=3)))
+async def test_only_the_latest_directory_of_a_member_serves(
+    tmp_path: Path, steps: tuple[str, ...], clock_step_s: int
+) -> None:
+    copies: list[Path] = []
+    with (
+        mock.patch.object(record, "time") as clock,
+        mock.patch("secrets.randbelow", Random(0).randrange),
+    ):
+        for position, step in enumerate(("restart", *steps), 1):
+            clock.time.return_value = 1e9 + position * (1 + clock_step_s)
+            if step != "restart":
+                shutil.rmtree(tmp_path / "a")
+            if step == "first":
+                shutil.copytree(copies[0], tmp_path / "a")
+            await run_cluster(tmp_path, position)
+            copies.append(shutil.copytree(tmp_path / "a", tmp_path / f"copy{position}"))
+        for copy in copies:
+            node = load(copy, "a")
+            node.observe(load(tmp_path / "b", "b").report())
+            assert node.state is (State.SERVING if copy == copies[-1] else State.WAITING)
+
+
+async def test_empty_directory_that_only_waited_does_not_supersede_the_real_one(
+    tmp_path: Path,
+) -> None:
+    await run_cluster(tmp_path, 1)
+    nodes = [load(tmp_path / "mount point", "a"), load(tmp_path / "b", "b")]
+    await exchange(nodes)
+    assert [node.state for node in nodes] == [State.WAITING, State.SERVING]
+    nodes = [load(tmp_path / name, name) for name in "ab"]
+    await exchange(nodes)
+    assert [node.state for node in nodes] == [State.SERVING, State.SERVING]
+
+
+async def test_other_clusters_directory_is_refused_and_disturbs_no_peer(tmp_path: Path) -> None:
+    await run_cluster(tmp_path / "old", 9)
+    await run_cluster(tmp_path, 1)
+    nodes = [load(tmp_path / path, path[-1]) for path in ("old/a", "b", "c")]
+    await exchange(nodes)
+    assert [node.state for node in nodes] == [State.REFUSED, State.SERVING, State.SERVING]
+    assert nodes[1].warnings()
+    await run_cluster(tmp_path / "old", 10)
+    await run_cluster(tmp_path, 2)
+
+
+async def test_second_process_is_refused_while_the_first_is_linked(tmp_path: Path) -> None:
+    original, peer, _ = await run_cluster(tmp_path, 1)
+    clone = load(shutil.copytree(tmp_path / "a", tmp_path / "clone"), "a")
+    await exchange([clone, peer, original])
+    assert (clone.state, original.state) == (State.REFUSED, State.SERVING)
+
+
+async def test_accepted_loss_makes_an_old_copy_current(tmp_path: Path) -> None:
+    await run_cluster(tmp_path, 1)
+    copy = shutil.copytree(tmp_path / "a", tmp_path / "copy")
+    await run_cluster(tmp_path, 2)
+    with mock.patch.object(record, "time") as clock:
+        clock.time.return_value = 5e9
+        record.accept_loss(copy, load(copy, "a").record, inspect(copy))
+    node = load(copy, "a")
+    node.observe(load(tmp_path / "b", "b").report())
+    assert node.state is State.SERVING
+
+
+@pytest.mark.parametrize("name", [record.RECORD_FILE, record.SIGHTINGS_FILE])
+async def test_one_damaged_record_file_is_restored_from_the_other(
+    tmp_path: Path, name: str
+) -> None:
+    before = (await run_cluster(tmp_path, 1))[0].status()
+    (tmp_path / "a" / name).write_bytes(b"\0" * 100)
+    assert (await run_cluster(tmp_path, 1))[0].status() == before
+    assert before.directory_id in (tmp_path / "a" / name).read_text("utf-8")
+
+
+async def test_missing_data_is_damage_and_not_a_first_start(tmp_path: Path) -> None:
+    await run_cluster(tmp_path, 1)
+    (tmp_path / "a/data").rename(tmp_path / "data")
+    node = load(tmp_path / "a", "a")
+    await save(node)
+    assert (node.condition, node.state) == (Condition.DAMAGED, State.WAITING)
+    (tmp_path / "data").rename(tmp_path / "a/data")
+    assert load(tmp_path / "a", "a").state is State.SERVING
+
+
+def test_directory_must_be_prepared_for_this_member(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError):
+        load(tmp_path, "a", require_prepared=True)
+    record.prepare_directory(tmp_path, "toy", "a")
+    assert load(tmp_path, "a", require_prepared=True).state is State.BOOTSTRAPPING
+    with pytest.raises(ConfigError):
+        load(tmp_path, "b", require_prepared=True)
+
+
+def test_decisions_are_safe_in_every_situation_of_three_nodes() -> None:
+    situations = list(product(Condition, ("", "one", "two")))
+    for cluster, running_count in product(product(situations, repeat=3), (1, 2, 3)):
+        reports = [
+            Report(member=name, condition=condition, cluster_id=cluster_id, members=NAMES)
+            for name, (condition, cluster_id) in zip(NAMES, cluster, strict=True)
+        ]
+        serving_clusters = set()
+        for me in reports[:running_count]:
+            known = [peer for peer in reports if peer is not me]
+            running = known[: running_count - 1]
+            state, reason = decide(
+                me, known, running, may_bootstrap=True, find_missing_proof=needs_two_intact
+            )
+            if state is State.SERVING:
+                assert me.condition is Condition.INTACT
+                serving_clusters.add(me.cluster_id)
+            elif state is State.BOOTSTRAPPING:
+                assert me.condition is Condition.EMPTY
+                assert not any(report.cluster_id for report in reports)
+            elif state is State.REPAIRING:
+                assert [peer.condition for peer in running] == [Condition.INTACT] * 2
+                assert len({report.cluster_id for report in reports} - {""}) <= 1
+                assert me.condition not in (Condition.INTACT, Condition.UNREADABLE)
+            else:
+                assert reason
+        assert len(serving_clusters - {""}) <= 1
