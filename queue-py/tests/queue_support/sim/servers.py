@@ -15,8 +15,9 @@ import os
 import socket
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Executor, Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar, cast, get_args
@@ -33,11 +34,12 @@ from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.node.declarations import Declarations
 from message_queue.node.node import QueueNode
 from message_queue.node.partition_leader import PartitionLeader
-from message_queue.storage import compaction, copy_check, segments
+from message_queue.storage import compaction, segments
 from message_queue.storage import log as log_module
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import Right, Tokens
 from message_queue.vendor.nodekit.http.server import Connection
+from message_queue.vendor.nodekit.system.files import file_identity
 from testkit.sim.coverage import Coverage
 from testkit.sim.machines import Machine, current_machine, simulated_system
 from testkit.sim.streams import StreamLoop, run_streaming
@@ -50,10 +52,20 @@ FREE_BYTES = 3 << 20
 """The free space of a disk without a capacity. It keeps the reserve small, which crashes copy."""
 
 
+def keep_inodes(original: Path, copy: Path) -> None:
+    """Make each anchor in `copy` match its record, if it does so in `original`."""
+    for name in ("anchor", "log/anchor"):
+        with suppress(FileNotFoundError, IsADirectoryError):
+            if (original / f"{name}.id").read_bytes() == file_identity(original / name):
+                (copy / f"{name}.id").write_bytes(file_identity(copy / name))
+
+
 class Server(Machine):
     """A machine whose disk loses the unsynced parts of the log when the power fails.
 
     Attributes:
+        member: The machine whose member this one runs. Only a clone has another than itself.
+        refusal: The error with which the latest process has refused to start, or "".
         joins: Whether the node starts with `--join` instead of `--peers`.
         node: The node that the machine runs, or ran last.
         write_delay_s: An additional time for which each write on the writer thread waits.
@@ -65,6 +77,8 @@ class Server(Machine):
         super().__init__(cluster.loop, f"node{number}", cluster.root, lambda _: cluster.serve(self))
         self.port = 8000 + number
         self.addr = f"127.0.0.1:{self.port}"
+        self.member = self
+        self.refusal = ""
         self.joins = number >= cluster.size
         self.node: QueueNode | None = None
         self.before_next_sync: Callable[[], None] | None = None
@@ -108,8 +122,7 @@ class Server(Machine):
         self.before_next_sync, self.write_delay_s = None, 0.0
         super().kill()
         # The next process starts on a copy of the directory, which stands for the same disk.
-        if (previous / copy_check.IDENTITY_FILE).exists() and not copy_check.is_copy(previous):
-            copy_check.mark_original(self.directory)
+        keep_inodes(previous, self.directory)
         synced_sizes, self._synced_sizes = self._synced_sizes, {}
         for path in sorted(self.directory.glob("log/*")):
             status = (previous / "log" / path.name).stat()
@@ -132,6 +145,7 @@ class ServerCluster:
     Attributes:
         expected_errors: Texts that errors in the log may contain. Any other error ends the run.
         errors: The expected errors that were logged.
+        expected_refusal: A text that the error of a node that refuses to start must contain.
     """
 
     def __init__(self, loop: StreamLoop, seed: int, rng: Random, root: Path, size: int) -> None:
@@ -143,6 +157,8 @@ class ServerCluster:
         self.coverage = Coverage()
         self.expected_errors: list[str] = []
         self.errors: list[str] = []
+        self.expected_refusal = "has left the cluster"
+        self._clone_numbers = count(size + 1)
         self.servers = [Server(self, number) for number in range(size + 1)]
         self.session = aiohttp.ClientSession()
         root.mkdir(exist_ok=True)
@@ -151,6 +167,12 @@ class ServerCluster:
     @property
     def running(self) -> list[Server]:
         return [machine for machine in self.servers if machine.process is not None]
+
+    def create_clone(self, machine: Server) -> Server:
+        """Return a new machine that runs the same member at another address."""
+        clone = Server(self, next(self._clone_numbers))
+        clone.member, clone.joins = machine, machine.joins
+        return clone
 
     def write_tokens(self, *tokens: str) -> None:
         """Replace the tokens file. It always contains `ADMIN_TOKEN`."""
@@ -164,9 +186,11 @@ class ServerCluster:
     async def serve(self, machine: Server) -> int:
         """Run a node like `server.run`, but without a real socket. Return its exit code."""
         peers = ",".join(peer.addr for peer in self.servers[: self.size])
+        peers = peers.replace(machine.member.addr, machine.addr)
+        machine.refusal = ""
         others = ",".join(peer.addr for peer in self.servers if peer is not machine)
         argv = [
-            f"--id={machine.name}",
+            f"--id={machine.member.name}",
             f"--addr={machine.addr}",
             f"--join={others}" if machine.joins else f"--peers={peers}",
             f"--dataDir={machine.directory}",
@@ -180,8 +204,9 @@ class ServerCluster:
         try:
             return await server.start_node(parse(argv, {}), listener, None, tokens, Declarations())
         except ConfigError as error:
-            if "has left the cluster" not in str(error):
+            if self.expected_refusal not in str(error):
                 raise
+            machine.refusal = str(error)
             return 2
 
     def client(self, **options: Any) -> QueueClient:
