@@ -37,12 +37,12 @@ from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
-from secure_store.storage import commit_marker, copy_check, repair
+from secure_store.storage import commit_marker, repair
 from secure_store.storage.access_digests import AccessDigests
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
-from secure_store.storage.data_dir import Identity, open_data_dir
+from secure_store.storage.data_dir import Identity, is_copy, mark_original, open_data_dir
 from secure_store.storage.database import Database
 from secure_store.storage.disk_reserve import explaining_full_disk
 from secure_store.storage.keyring import (
@@ -279,7 +279,7 @@ async def run_node(
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
     state, effects, recovered, agreed_ms = load_state(
-        config, database, keyring, is_copy=copy_check.is_copy(config.data_dir)
+        config, database, keyring, is_copy=is_copy(config.data_dir)
     )
     conservative_clock = ConservativeClock(agreed_ms, monotonic_ms())
     clock = ClusterClock(
@@ -401,7 +401,8 @@ async def run_node(
                 config, database, marker, stop, locks
             )
             if not state.is_unverified_copy:
-                copy_check.mark_original(config.data_dir)
+                mark_original(config.data_dir)
+        node.disk.files.close()
         database.close()
         outcome.marker = marker
     except TimeoutError:

@@ -9,23 +9,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Callable
-from math import inf
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 
-from secure_store.config import Config, command_line
+from secure_store.config import Config, ConfigError, command_line
 from secure_store.core.effects import DiskCondition
 from secure_store.core.messages import DISK_FULL, DISK_SLOW, Mode, Role
 from secure_store.core.pair import Phase
 from secure_store.node.engine import TICK_INTERVAL_S, Engine
 from secure_store.node.write_gate import WriteGate
-from secure_store.storage import copy_check
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.damage import is_damage_error
+from secure_store.storage.data_dir import mark_original
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.rescue import OpenFiles
 from secure_store.storage.row_index import RowIndex
 from secure_store.storage.scan import Scan, is_unreadable
+from secure_store.vendor.nodekit.lifecycle.disk.condition import DiskReport
+from secure_store.vendor.nodekit.lifecycle.disk.latency import RecentLatency, StallTimer
+from secure_store.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
 from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
 
 log = logging.getLogger(__name__)
@@ -36,7 +38,7 @@ PROBED_SYNC_MS = 500  # After a sync this long, the node keeps measuring its dis
 STALL_MS = 1_000  # A commit that takes this long is a fault.
 AUDIT_FAULT_MS = 300  # How long the audit log must stay unavailable to count as a fault.
 RECOVERY_MS = 3_000  # A slow disk counts as healthy again after this long without a slow sync.
-PEAK_TICKS = 10_000 // TICK_MS  # The window from which the longest recent sync is taken.
+PEAK_WINDOW_MS = 10_000  # The window from which the longest recent sync is taken.
 OUTLIER_FACTOR = 4  # A replica rejects links only if its disk is this many times slower.
 MARKER_SYNC_INTERVAL_MS = 1_000
 RESCUE_DELAY_MS = 1_000  # How long a primary that has lost its files waits for a takeover.
@@ -52,8 +54,7 @@ class DiskMonitor:
     Attributes:
         damage: A description of the damaged data, or "" if none is known. It may contain a key's
             name, so only the log shows it.
-        files: The identities of the database's open files.
-        scans: The number of passes that the background scan has completed.
+        files: The watch of the database's open files.
     """
 
     def __init__(
@@ -75,16 +76,12 @@ class DiskMonitor:
         self._lost_at_ms: int | None = None  # When one of those files was found to be lost.
         self._is_data_verified = asyncio.Event()  # Clear while the node may be an outdated copy.
         self.damage = ""
-        self.scans = 0
-        # The writer's count of finished operations at the previous tick, and for how long the
-        # current operation has been running.
-        self._finished_count = 0
-        self._stall_ms = 0
-        # The longest recent sync, or 0 while the disk is healthy, and the time of the latest slow
-        # sync.
-        self._sync_delay_ms = 0
-        self._slow_at_ms = -inf
-        self._delays_ms = deque[int](maxlen=PEAK_TICKS)  # One per tick while the disk is slow.
+        self._scans = ScanSchedule(config.data_dir, SCAN_INTERVAL_S)
+        self._stall = StallTimer(TICK_MS)
+        self._latency = RecentLatency(SLOW_SYNC_MS, RECOVERY_MS, PEAK_WINDOW_MS)
+        self._report = DiskReport(
+            config.data_dir, slow_ms=STALL_MS, when_full="rejecting new values"
+        )
         self._audit_failure_ms = 0  # For how long the audit log has been unavailable.
         self._next_marker_sync_ms = 0
 
@@ -103,18 +100,21 @@ class DiskMonitor:
             self._next_marker_sync_ms = now_ms + MARKER_SYNC_INTERVAL_MS
             # A node without a link commits nothing, so only this shows that its disk has recovered.
             links = self._engine.links
-            needs_probe = self._sync_delay_ms >= PROBED_SYNC_MS or links.needs_sync_delay
+            needs_probe = self._latency.peak_ms >= PROBED_SYNC_MS or links.needs_sync_delay
             links.needs_sync_delay = False
             writer.sync_marker(even_if_unchanged=needs_probe)
         if state.session is None or state.session.phase is not Phase.INSTALLING:
             writer.discard_staged_rows()
+        self._report.set_full(self._writes.is_disk_full())
         has_spare_space = self._writes.has_spare_space()
         writer.release_space(is_space_low=not has_spare_space)
         # Until a primary has shown that it has all of this node's records, the damaged copy is
         # better than none.
         if self.damage and state.session is not None and state.session.primary_durable_seq:
             self._request_repair(self.damage)
-        return DiskCondition(self._fault(), self._sync_delay_ms, has_spare_space, bool(self.damage))
+        return DiskCondition(
+            self._fault(), self._latency.peak_ms, has_spare_space, bool(self.damage)
+        )
 
     def _check_files(self, now_ms: int) -> None:
         """Stop the node if a file of its database is lost, after a handover if one is possible."""
@@ -133,27 +133,16 @@ class DiskMonitor:
 
     def _measure_syncs(self, now_ms: int) -> None:
         timer = self._engine.writer.timer
-        is_stalled = timer.is_running and timer.finished_count == self._finished_count
-        self._finished_count = timer.finished_count
-        self._stall_ms = self._stall_ms + TICK_MS if is_stalled else 0
-        previous_delay_ms = self._sync_delay_ms
-        delay_ms = max(self._stall_ms, timer.take_longest_inline_ms())
+        stall_ms = self._stall.tick(now_ms, timer.finished_count if timer.is_running else None)
+        delay_ms = max(stall_ms, timer.take_longest_inline_ms())
         if delay_ms >= SLOW_SYNC_MS:
-            self._slow_at_ms = now_ms
             self._engine.writer.prefer_thread()
-        if now_ms - self._slow_at_ms < RECOVERY_MS:
-            self._delays_ms.append(delay_ms)
-        else:
-            self._delays_ms.clear()
-        self._sync_delay_ms = max(self._delays_ms, default=0)
-        self._engine.links.announce_sync_delay(self._sync_delay_ms)
-        if previous_delay_ms < STALL_MS <= self._sync_delay_ms:
-            log.warning("the disk of %s is slow or hung: a sync takes over 1 s", self._path.parent)
-        elif self._sync_delay_ms < STALL_MS <= previous_delay_ms:
-            log.warning("the disk of %s is fast again", self._path.parent)
+        peak_ms = self._latency.record(now_ms, delay_ms)
+        self._engine.links.announce_sync_delay(peak_ms)
+        self._report.set_latency(peak_ms)
 
     def _fault(self) -> str:
-        if self._stall_ms >= STALL_MS:
+        if self._stall.duration_ms >= STALL_MS:
             return DISK_SLOW
         if self._writes.is_disk_full():
             return DISK_FULL
@@ -164,7 +153,7 @@ class DiskMonitor:
     @property
     def is_slow(self) -> bool:
         """Whether a sync has recently taken at least `STALL_MS`."""
-        return self._sync_delay_ms >= STALL_MS
+        return self._report.is_slow
 
     def rejects_links(self) -> bool:
         """Return whether this is a replica whose disk is too slow to accept a new link.
@@ -175,7 +164,7 @@ class DiskMonitor:
         desired = self._engine.state.desired
         # In `strict` mode, a slow replica is better than none.
         is_optional = desired.role is Role.REPLICA and desired.mode is Mode.AVAILABLE
-        is_outlier = self._sync_delay_ms > OUTLIER_FACTOR * self._engine.links.peer_sync_delay_ms
+        is_outlier = self._latency.peak_ms > OUTLIER_FACTOR * self._engine.links.peer_sync_delay_ms
         return self.is_slow and is_optional and is_outlier
 
     # Damage
@@ -206,7 +195,7 @@ class DiskMonitor:
     async def mark_original_when_verified(self) -> None:
         """Mark the data directory as the original, as soon as its data is known to be current."""
         await self._is_data_verified.wait()
-        await asyncio.to_thread(copy_check.mark_original, self._path.parent)
+        await asyncio.to_thread(mark_original, self._path.parent)
 
     def _describe_remedy(self) -> str:
         peer_id = self._engine.state.desired.peer_id
@@ -219,20 +208,20 @@ class DiskMonitor:
 
     async def scan_forever(self, keyring: Keyring, row_index: RowIndex | None) -> None:
         """Verify the keyring and all stored rows slowly and repeatedly, until canceled."""
-        while True:
-            await asyncio.sleep(SCAN_INTERVAL_S)
-            await asyncio.to_thread(keyring.restore_file)
-            scan, previous_damage = Scan(self._path, keyring, row_index), self.damage
+        await self._scans.run(partial(self._scan, keyring, row_index), ConfigError)
+
+    async def _scan(self, keyring: Keyring, row_index: RowIndex | None) -> AsyncIterator[float]:
+        await asyncio.to_thread(keyring.restore_file)
+        scan, previous_damage = Scan(self._path, keyring, row_index), self.damage
+        await asyncio.to_thread(scan.run_batch)
+        while not scan.is_finished:
+            yield SCAN_PAUSE_S
             await asyncio.to_thread(scan.run_batch)
-            while not scan.is_finished:
-                await asyncio.sleep(SCAN_PAUSE_S)
-                await asyncio.to_thread(scan.run_batch)
-            self.scans += 1
-            if scan.damage:
-                self.report_damage(scan.damage)
-            elif self.damage and self.damage is previous_damage:
-                self.damage = ""  # The damaged rows have been deleted.
-                log.warning("%s no longer contains damaged rows", self._path)
+        if scan.damage:
+            self.report_damage(scan.damage)
+        elif self.damage and self.damage is previous_damage:
+            self.damage = ""  # The damaged rows have been deleted.
+            log.warning("%s no longer contains damaged rows", self._path)
 
     # Reports
 
@@ -268,6 +257,6 @@ class DiskMonitor:
             "disk_slow": int(self.is_slow),
             "disk_full": int(self._writes.is_disk_full()),
             "disk_damaged": int(bool(self.damage) or self._engine.state.desired.repair is not None),
-            "disk_scans": self.scans,
+            "disk_scans": self._scans.pass_count,
             "damaged_copies": len(list(self._path.parent.glob(f"{SET_ASIDE_PREFIX}*"))),
         }

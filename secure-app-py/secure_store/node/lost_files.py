@@ -12,7 +12,7 @@ from secure_store.storage.commit_marker import CommitMarker
 from secure_store.storage.damage import DATABASE_ERRORS
 from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.storage.database import Database
-from secure_store.storage.disk_reserve import is_disk_full_error
+from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ async def restore_directory(
             database.keyring.restore_file()
             rescue.save_database(database, marker)
         except (OSError, ConfigError, *DATABASE_ERRORS) as e:
-            if marker.peer_has_all_writes or stop.is_set() or not is_disk_full_error(e):
+            if marker.peer_has_all_writes or stop.is_set() or not indicates_full_disk(e):
                 return f"{database.path} was deleted or replaced, and cannot be saved: {e}"
         else:
             return ""

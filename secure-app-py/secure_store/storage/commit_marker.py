@@ -26,7 +26,8 @@ from secure_store.core.messages import Role
 from secure_store.storage.connection import encode
 from secure_store.storage.database import Database
 from secure_store.vendor.nodekit.config.settings import ConfigError
-from secure_store.vendor.nodekit.system.files import indicates_damage, sync, write_durably
+from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
+from secure_store.vendor.nodekit.system.files import sync, write_durably
 
 FILE_NAME = "commits"
 _HEADER = struct.Struct(">II")  # The length and the CRC-32 of the encoded marker.
@@ -87,7 +88,7 @@ def read_marker(data_dir: Path) -> CommitMarker | None:
         is_intact = zlib.crc32(encoded) == checksum
         return msgspec.msgpack.decode(encoded, type=CommitMarker) if is_intact else None
     except OSError as e:
-        if indicates_damage(e) or isinstance(e, PermissionError):
+        if indicates_damage(e, data_dir / FILE_NAME):
             return None
         raise ConfigError(f"{data_dir / FILE_NAME}: {e.strerror or e}") from e
     except (struct.error, msgspec.DecodeError):
@@ -153,6 +154,10 @@ class MarkerFile:
         """Make the latest marker durable."""
         sync(self._file.fileno())
         self.is_synced = True
+
+    def fileno(self) -> int:
+        """Return the file's descriptor."""
+        return self._file.fileno()
 
     def close(self) -> None:
         """Close the file."""

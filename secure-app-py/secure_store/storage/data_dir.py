@@ -8,11 +8,13 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.lifecycle.disk.copy_hint import CopyHint
 from secure_store.vendor.nodekit.system import data_dir
 from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError, DataDir
 
 log = logging.getLogger(__name__)
 
+ORIGIN_FILE = "origin"
 RESTORE_TEMP_DIR = ".restoring"  # Exists inside a data directory while a restore is in progress.
 
 
@@ -57,3 +59,16 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
 def stored_identity(path: Path) -> Identity | None:
     """Return the owner of a data directory, or None if it has none."""
     return data_dir.stored_identity(path, Identity)
+
+
+def is_copy(path: Path) -> bool:
+    """Return whether a data directory is a copy of one that `mark_original` was called on."""
+    return CopyHint(path / ORIGIN_FILE).is_copy()
+
+
+def mark_original(path: Path) -> None:
+    """Make all existing copies differ from a data directory."""
+    try:
+        CopyHint(path / ORIGIN_FILE).mark_original()
+    except OSError as e:
+        log.warning("cannot write %s, which reveals older copies: %s", path / ORIGIN_FILE, e)

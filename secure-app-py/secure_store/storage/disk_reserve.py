@@ -8,16 +8,16 @@ primary accepts.
 
 from __future__ import annotations
 
-import errno
 import logging
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
 from pathlib import Path
-from shutil import disk_usage
 
 from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
+from secure_store.vendor.nodekit.lifecycle.disk.space import measure_space
 
 log = logging.getLogger(__name__)
 
@@ -55,22 +55,16 @@ class DiskReserve:
 
     def _check(self, reserve_fraction: float, reusable_bytes: int) -> None:
         try:
-            total, _, free = disk_usage(self._directory)
+            space = measure_space(self._directory)
         except OSError as e:  # Keep the last result. A failed disk is detected by the next commit.
             log.debug("cannot determine the free space in %s: %s", self._directory, e)
             return
-        reserve = min(RESERVE_BYTES, total // 4)
+        free, reserve = space.free_bytes, space.margin_bytes(RESERVE_BYTES, 4)
         self.usable_bytes = free - reserve_fraction * reserve
         if free >= reserve // 4:
             free += reusable_bytes
-        was_full = self._is_full
         self._is_full = free < reserve_fraction * reserve
         self.has_spare_space = free >= SPARE_FACTOR * reserve
-        if self._is_full != was_full:
-            action = "rejected" if self._is_full else "accepted again"
-            log.warning(
-                "%s has %d MiB free: new values are %s", self._directory, free >> 20, action
-            )
 
 
 @contextmanager
@@ -82,20 +76,13 @@ def explaining_full_disk(data_dir: Path) -> Iterator[None]:
     try:
         yield
     except (ConfigError, OSError, sqlite3.Error) as e:
-        if not data_dir.is_dir() or (free_bytes := disk_usage(data_dir).free) >= STARTUP_BYTES:
+        if not data_dir.is_dir():
             raise
+        free_bytes = measure_space(data_dir).free_bytes
+        if free_bytes >= STARTUP_BYTES and not indicates_full_disk(e.__context__ or e):
+            raise
+        cause = f"{free_bytes >> 10} KiB free" if free_bytes < STARTUP_BYTES else "check the quota"
         raise ConfigError(
-            f"{str(e).removesuffix('.')}. The disk of {data_dir} is full ({free_bytes >> 10} KiB "
-            f"free): free at least {STARTUP_BYTES >> 20} MiB outside that directory, or see "
-            "'Handle a slow or full disk' in docs/operating.md"
+            f"{str(e).removesuffix('.')}. The disk of {data_dir} is full ({cause}): free at least "
+            f"{STARTUP_BYTES >> 20} MiB outside that directory, or see docs/data-directories.md"
         ) from None
-
-
-def is_disk_full_error(error: Exception) -> bool:
-    """Return whether a write failed because the disk is full.
-
-    A failed fsync never matches, because SQLite reports it with a different error code.
-    """
-    if isinstance(error, OSError):
-        return error.errno == errno.ENOSPC
-    return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL

@@ -20,23 +20,21 @@ from secure_store.storage import commit_marker
 from secure_store.storage.commit_marker import CommitMarker
 from secure_store.storage.database import Database
 from secure_store.storage.repair import DATABASE_FILES, set_database_aside
-from secure_store.vendor.nodekit.system.files import is_replaced, replace, sync_directory
+from secure_store.vendor.nodekit.lifecycle.disk.file_watch import FileWatch, is_lost
+from secure_store.vendor.nodekit.system.files import replace, sync_directory
 
 log = logging.getLogger(__name__)
 
 COPY_NAME = "rescued.db"
 
 
-class OpenFiles:
-    """The identities of a database's files. Create it while the writable connection is open."""
+class OpenFiles(FileWatch):
+    """The watch of a database's files. Create it while the writable connection is open."""
 
     def __init__(self, data_dir: Path) -> None:
-        database, *others = (data_dir / name for name in DATABASE_FILES)
-        if database.is_symlink():  # SQLite puts the other files next to the link's target.
-            others = [
-                Path(f"{database.resolve()}{path.name[len(database.name) :]}") for path in others
-            ]
-        self._stats = {path: path.stat() for path in (database, *others)}
+        super().__init__()
+        self.add_database(data_dir / "store.db")
+        self._data_dir = data_dir
         # Windows cannot open a directory, and cannot move one that has open files.
         self._directory = None if os.name == "nt" else os.open(data_dir, os.O_RDONLY)
         if self._directory is not None:
@@ -44,25 +42,9 @@ class OpenFiles:
 
     def has_moved(self) -> bool:
         """Return whether all files are still in their directory, although their paths are lost."""
-        if self._directory is None or self.find_lost() is None:
+        if self._directory is None or not is_lost(self._data_dir, self._directory):
             return False
-        try:
-            return all(
-                os.path.samestat(os.stat(path.name, dir_fd=self._directory), stat)
-                for path, stat in self._stats.items()
-            )
-        except OSError:
-            return False
-
-    def find_lost(self) -> Path | None:
-        """Return a path that no longer leads to the open file, or None."""
-        for path, stat in self._stats.items():
-            try:
-                if is_replaced(path, stat):
-                    return path
-            except OSError as e:  # A failed disk is detected by the next commit.
-                log.debug("cannot check %s: %s", path, e)
-        return None
+        return all(os.access(name, os.F_OK, dir_fd=self._directory) for name in DATABASE_FILES)
 
 
 def save_database(database: Database, marker: CommitMarker) -> None:

@@ -49,10 +49,10 @@ from secure_store.storage.commit_marker import MarkerFile
 from secure_store.storage.connection import PAGE_BYTES
 from secure_store.storage.damage import is_damage_error
 from secure_store.storage.database import Database
-from secure_store.storage.disk_reserve import is_disk_full_error
 from secure_store.storage.operation_timer import OperationTimer
 from secure_store.storage.state_tables import DecidedRecord
 from secure_store.vendor.nodekit.invariants import InvariantViolation
+from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 
 log = logging.getLogger(__name__)
 
@@ -640,7 +640,7 @@ class Writer:
         try:
             work()
         except (sqlite3.Error, OSError) as e:
-            if not is_disk_full_error(e):
+            if not indicates_full_disk(e):
                 raise
             self._log_first, self._log_count, self._log_bytes, self._watermark = saved
             return False

@@ -16,6 +16,7 @@ import msgspec
 from secure_store.config import ConfigError
 from secure_store.core.witness import WitnessRecord
 from secure_store.vendor.nodekit.formats import checked_json
+from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from secure_store.vendor.nodekit.system.files import set_aside, unlink, write_durably
 
 log = logging.getLogger(__name__)
@@ -52,9 +53,9 @@ def _read_or_set_aside(path: Path) -> WitnessRecord | None:
         return checked_json.decode(path.read_bytes(), WitnessRecord)
     except FileNotFoundError:
         return None
-    except PermissionError:
-        raise
     except (OSError, msgspec.DecodeError) as e:
+        if isinstance(e, OSError) and not indicates_damage(e, path):
+            raise
         directory = set_aside(path.parent, [path])
         log.warning("%s is damaged (%s), and was moved to %s", path, e, directory)
         return None

@@ -28,9 +28,10 @@ import sqlite3, sys
 sys.path.insert(0, {str(MAIN.parent)!r})
 from secure_store.cli import script
 from secure_store.storage import connection, disk_reserve
+from secure_store.vendor.nodekit.lifecycle.disk.space import Space
 disk_reserve.CHECK_INTERVAL_S = 0
-disk_reserve.disk_usage = lambda path: (
-    1 << 40, 0, 1 << (20 if (path / "nearly_full").exists() else 27)
+disk_reserve.measure_space = lambda path: Space(
+    1 << 40, 1 << (20 if (path / "nearly_full").exists() else 27)
 )
 def commit(self, real=connection.Connection.commit):
     if self.path.with_name("no_space").exists():

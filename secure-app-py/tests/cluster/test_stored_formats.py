@@ -16,7 +16,7 @@ from secure_store.core.changes import KeySettings
 from secure_store.core.effects import Repair
 from secure_store.core.idempotency import ScopeHasher
 from secure_store.storage.commit_marker import read_marker
-from secure_store.storage.copy_check import is_copy
+from secure_store.storage.data_dir import is_copy
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.last_roles import LastRoles

@@ -117,7 +117,7 @@ def test_responsive_primary_hands_over(tmp_path: Path, has_witness: bool, fault:
             await pair.until(lambda: b.has_logged("promoted: "), 1.3)
             await asyncio.sleep(8)
             assert "Disk" in (await pair.get(a, "/readyz")).json["reason"]
-            assert a.has_logged("MiB free" if fault == "full" else "is slow or hung")
+            assert a.has_logged("is full" if fault == "full" else "is hung or slow")
             heal_disk(a)
             assert await pair.until_ready() is b
         assert max(durations) <= MAX_WAIT_S

@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 
 from secure_store.node import disk_monitor
-from secure_store.storage import copy_check, writer
+from secure_store.storage import data_dir, writer
 from store_support.simulated_host import Host
 from store_support.simulated_pair import FROM_PRIMARY, Reply, SimulatedPair, simulate, simulated
 from testkit.damage import sample_matrix
@@ -126,7 +126,7 @@ def test_older_directory_waits_for_the_other_node(
             await check_serves_nothing(pair, node)
         await pair.start()
         await check_keys(pair, "new")
-        await pair.until(lambda: not copy_check.is_copy(node.directory))
+        await pair.until(lambda: not data_dir.is_copy(node.directory))
 
     simulate(tmp_path, Random(1), script, has_witness=has_witness)
 
@@ -136,7 +136,7 @@ def test_older_directory_waits_for_the_other_node(
 async def test_witness_does_not_elect_a_reverted_machine(pair: SimulatedPair, name: str) -> None:
     node: Host = getattr(pair, name)
     await roll_back(pair, node)
-    copy_check.mark_original(node.directory)  # A snapshot of a file system keeps the identity.
+    data_dir.mark_original(node.directory)  # A snapshot of a file system keeps the identity.
     node.start()
     await asyncio.sleep(4)
     assert (await pair.get(node, "/get?key=k3", FROM_PRIMARY)).status in (421, 503)

@@ -23,7 +23,7 @@ from unittest import mock
 
 from secure_store import cli, server
 from secure_store.node.node import StoreNode
-from secure_store.storage import audit_log, connection, copy_check
+from secure_store.storage import audit_log, connection, data_dir
 from secure_store.storage.audit_files import Sink
 from secure_store.transport import link
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
@@ -80,11 +80,11 @@ class Host(Machine):
 
     def kill(self, *, loses_power: bool = False) -> None:
         """End the process. The copy on which the next one starts counts as the same directory."""
-        was_copy = copy_check.is_copy(self.directory)
+        was_copy = data_dir.is_copy(self.directory)
         super().kill(loses_power=loses_power)
-        if not was_copy and copy_check.is_copy(self.directory):
-            identity = file_identity(self.directory / copy_check.ORIGIN_FILE)
-            (self.directory / copy_check.IDENTITY_FILE).write_bytes(identity)
+        if not was_copy and data_dir.is_copy(self.directory):
+            identity = file_identity(self.directory / data_dir.ORIGIN_FILE)
+            (self.directory / "origin.id").write_bytes(identity)
 
     def pause(self) -> None:
         """Send SIGSTOP."""
