@@ -109,7 +109,7 @@ def run_doctor(
         findings = examine()
         if findings.inspection.condition is Condition.EMPTY and record and record.history.runs:
             missing = Inspection(Condition.DAMAGED, problem=MISSING_DATA)
-            findings = findings._replace(inspection=missing)
+            findings = Findings(missing, findings.member, findings.loss)
         condition = findings.inspection.condition
         if prepare is not None:
             if condition is not Condition.EMPTY:

@@ -136,7 +136,8 @@ async def wait_until_usable(
                 if is_usable(lifecycle):
                     return True
             reason = lifecycle.not_ready_reason
-            if lifecycle.state is State.WAITING and not inquiries.urls:
+            has_peers = inquiries.urls or lifecycle.running_peers()
+            if lifecycle.state is State.WAITING and not has_peers:
                 raise ConfigError(reason)
             is_new = reason != logged_reason or loop.time() >= next_log_s
             if reason and is_new and loop.time() >= started_s + QUIET_START_S:
