@@ -20,7 +20,7 @@ from ..http.routes import Route
 from ..observability.common_metrics import CommonMetrics
 from ..observability.metrics import format_readiness
 from ..peers.connections import PeerLinks
-from ..peers.handshake import Inquiry
+from ..peers.handshake import BareRejectionError, Inquiry
 from .facts import Condition, Inspection, State
 from .lifecycle import Lifecycle
 
@@ -42,6 +42,7 @@ class Inquiries:
     Attributes:
         accept: The handler for the service's link route while the node is at the gate.
         untried: The URLs at which no attempt has ended yet.
+        without_reports: The URLs at which the latest attempt has met a node that sent no report.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class Inquiries:
     ) -> None:
         self.urls = urls
         self.untried = set(urls)
+        self.without_reports: set[str] = set()
         self._has_result = asyncio.Event()
         self._links: PeerLinks[str, Inquiry, Inquiry] = PeerLinks(
             service,
@@ -83,7 +85,10 @@ class Inquiries:
             async with asyncio.timeout(timeout_s):
                 await self._has_result.wait()
 
-    async def _on_attempt(self, url: str, _: Exception) -> None:
+    async def _on_attempt(self, url: str, error: Exception) -> None:
+        self.without_reports.discard(url)
+        if isinstance(error, BareRejectionError):
+            self.without_reports.add(url)
         self.untried.discard(url)
         self._has_result.set()
 

@@ -59,7 +59,7 @@ from .access_comparison import AccessComparison
 from .clock_comparison import ClockComparison, ClockReading
 from .cluster_clock import ClusterClock
 from .frames import FrameStream, OutgoingStream
-from .handshake import Handshake, Inquiry, NotOpenError, PeerReport, Rejection
+from .handshake import BareRejectionError, Handshake, Inquiry, NotOpenError, PeerReport, Rejection
 from .handshake import HandshakeError as HandshakeError
 from .handshake import UpgradeError as UpgradeError
 
@@ -339,7 +339,7 @@ class PeerLinks(Generic[K, H, M]):
         self._lifecycle = lifecycle
         self._authenticate = authenticate
         if lifecycle is not None:
-            lifecycle.announce = self._send_reports
+            lifecycle.announcers[service] = self._send_reports
 
     def peer_warnings(self) -> list[str]:
         """Describe each peer whose wall clock, access files or cluster differ from this node's."""
@@ -689,6 +689,8 @@ class PeerLinks(Generic[K, H, M]):
         if isinstance(handshake, Rejection):
             if hmac.compare_digest(handshake.proof.encode(), proof.encode()):
                 self._observe(handshake.directory)
+            if handshake.directory is None:
+                raise BareRejectionError(handshake.reason)
             raise (NotOpenError if handshake.is_inquiry else HandshakeError)(handshake.reason)
         if handshake.service != self._service:
             raise HandshakeError(

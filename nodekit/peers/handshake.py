@@ -49,6 +49,10 @@ class HandshakeError(Exception):
     """One side of a link rejected the other."""
 
 
+class BareRejectionError(HandshakeError):
+    """The peer rejected the link without a report: an earlier release, or a wrong secret."""
+
+
 class NotOpenError(ConnectionError):
     """One side has not opened its data directory. That is no fault of the configuration."""
 
