@@ -14,7 +14,7 @@ import pytest
 from nodekit.config.settings import ConfigError
 from nodekit.lifecycle import record
 from nodekit.lifecycle.decision import decide
-from nodekit.lifecycle.facts import Condition, Inspection, Report, State
+from nodekit.lifecycle.facts import Condition, History, Inspection, Report, Run, Sighting, State
 from nodekit.lifecycle.lifecycle import Lifecycle
 
 NAMES = ("a", "b", "c")
@@ -195,3 +195,14 @@ def test_decisions_are_safe_in_every_situation_of_three_nodes() -> None:
             else:
                 assert reason
         assert len(serving_clusters - {""}) <= 1
+
+
+def test_first_format_of_the_record_is_readable(tmp_path: Path) -> None:
+    """Do not change these bytes. Any later format must be able to read them."""
+    (tmp_path / record.RECORD_FILE).write_bytes(
+        b'{"service":"toy","member":"a","cluster_id":"c1","history":{"directory_id":"d1",'
+        b'"first_run":5,"runs":[[5,0],[8,40]]},"sightings":{"b":["d2",7,41]},"crc32":"77be4668"}'
+    )
+    history = History("d1", 5, (Run(5, 0), Run(8, 40)))
+    expected = record.Record("toy", "a", "c1", history, {"b": Sighting("d2", 7, 41)})
+    assert record.read_record(tmp_path) == expected

@@ -11,6 +11,7 @@ import logging
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from lock_manager import __version__
 from lock_manager.api.raft_view import raft_route
@@ -19,9 +20,10 @@ from lock_manager.api.routes import routes
 from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import address_warnings
+from lock_manager.node.directory import NodeDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.node.reporting import RETAINED_EVENTS
-from lock_manager.storage import Owner, Store, StoreError
+from lock_manager.storage import Store, StoreError
 from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.config.reloading import accept_reload_signal
 from lock_manager.vendor.nodekit.config.settings import ConfigError
@@ -32,9 +34,12 @@ from lock_manager.vendor.nodekit.http.auth import Tokens
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.http.origins import Origins
-from lock_manager.vendor.nodekit.http.routes import Route
+from lock_manager.vendor.nodekit.http.routes import Route, StreamHandler
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.static import StaticFiles
+from lock_manager.vendor.nodekit.lifecycle import gate
+from lock_manager.vendor.nodekit.lifecycle.facts import State
+from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from lock_manager.vendor.nodekit.observability import logs
 from lock_manager.vendor.nodekit.observability.common_metrics import CommonMetrics
 from lock_manager.vendor.nodekit.observability.health_log import HealthLog
@@ -46,6 +51,9 @@ log = logging.getLogger(__name__)
 
 NAME = "lock_manager"
 STOP_TIMEOUT_S = 4.5
+# How long a starting node waits for its peers' reports. A new node always waits this long, because
+# members that its flags omit can only be noticed when they dial it.
+SURVEY_S = 0.25
 TCP_KEEPALIVE_IDLE_S = 3  # The idle time before TCP starts probing a client's host.
 # One eighth of the client connections is reserved for requests that do not wait.
 RESERVED_CONNECTIONS_DIVISOR = 8
@@ -75,73 +83,212 @@ def run(config: Config) -> int:
     ):
         tls = TlsContexts(config.tls) if config.tls else None
         tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
-        owner = Owner(
-            config.node_id,
-            config.position,
-            str(config.public_raft_addr),
-            str(config.public_http_addr),
-        )
-        try:
-            store = Store.open(config.data_dir, owner, has_peers=len(config.peers) > 1)
-        except StoreError as error:
-            raise ConfigError(str(error)) from error
         enable_tcp_keepalive(http_socket)
         with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-            return runner.run(serve(config, store, (raft_socket, http_socket), tls, tokens))
+            return runner.run(serve(config, (raft_socket, http_socket), tls, tokens))
 
 
 async def serve(
     config: Config,
-    store: Store,
     sockets: tuple[socket.socket, socket.socket],
     tls: TlsContexts | None,
     tokens: Tokens | None,
 ) -> int:
     """Serve clients and peers until a signal arrives or the node halts. Return the exit status."""
-    raft_socket, http_socket = sockets
-    metrics, events = Metrics(), EventHub(RETAINED_EVENTS)
-    node = LockNode(config, store, metrics, events)
-    links = PeerTransport(
-        node.hello,
-        admit=node.admit,
-        on_messages=node.on_messages,
-        on_link_broken=node.on_link_broken,
-        on_peers_unreachable=node.on_peers_unreachable,
-        on_peer_rejected=node.on_peer_rejected,
-        secret=config.cluster_secret,
-        client_ssl=tls.client if tls else None,
-        slow_motion=config.classroom,
-        tokens=tokens,
-    )
-    stop_event = process.create_stop_event()
-    max_connections = process.raise_descriptor_limit()
-    peer_proxy = PeerProxy(node.peer_urls, tls.client if tls else None)
-    forwarder = Forwarder(tls.client if tls else None)
-    max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
-    service_routes = (
-        *routes(node, max_waiting, peer_proxy, forwarder),
-        peer_proxy.route(
+    return await _Server(config, sockets, tls, tokens).run()
+
+
+class _Server:
+    """The two HTTP servers of a process, which keep listening while its store is replaced."""
+
+    def __init__(
+        self,
+        config: Config,
+        sockets: tuple[socket.socket, socket.socket],
+        tls: TlsContexts | None,
+        tokens: Tokens | None,
+    ) -> None:
+        self._config = config
+        self._raft_socket, self._http_socket = sockets
+        self._server_ssl = tls.server if tls else None
+        self._client_ssl = tls.client if tls else None
+        self._tokens = tokens
+        self._directory = NodeDirectory(config)
+        self._lifecycle = self._directory.lifecycle
+        self._stop_event = process.create_stop_event()
+        self._clients = HttpServer(NAME, process.raise_descriptor_limit())
+        peer_connections = self._clients.max_connections // PEER_CONNECTIONS_DIVISOR
+        self._peers = HttpServer(NAME, max(MIN_PEER_CONNECTIONS, peer_connections))
+        self._common_metrics = CommonMetrics(
+            "lock-manager",
             config.node_id,
-            f"{config.scheme}://{config.public_http_addr}",
-            node.status,
-        ),
-    )
-    if node.raft_observer is not None:
-        service_routes += (
-            raft_route(node.raft_observer, config.node_id, node.peer_urls, peer_proxy),
+            __version__,
+            [config.data_dir],
+            tls.certificate_expiry if tls else dict,
+            lambda: self._lifecycle.state,
         )
-    static_files = StaticFiles("lock_manager.dashboard")
-    client_server = HttpServer(NAME, max_connections)
-    peer_server = HttpServer(
-        NAME, max(MIN_PEER_CONNECTIONS, max_connections // PEER_CONNECTIONS_DIVISOR)
-    )
-    client_server.serve(
-        Api(
+
+    async def run(self) -> int:
+        """Run a node on each store that the gate allows, and return the exit status."""
+        exit_code = None
+        try:
+            while exit_code is None and await self._wait_at_gate():
+                exit_code = await self._run_node(self._directory.open_store())
+        except (StoreError, ConfigError) as error:
+            await self._stop_listening()
+            raise ConfigError(str(error)) from error
+        await self._stop_listening()
+        log.info("stopped", extra={"event": "stopped"})
+        return exit_code or 0
+
+    async def _wait_at_gate(self) -> bool:
+        """Wait until the directory is usable. Return false if the node must stop instead."""
+        loop, directory = asyncio.get_running_loop(), self._directory
+        inquiries = gate.Inquiries(
+            self._lifecycle,
+            NAME,
+            directory.peer_urls(),
+            path=LINK_PATH,
+            secret=self._config.cluster_secret,
+            client_ssl=self._client_ssl,
+        )
+        self._reject_clients()
+        self._serve_peers(inquiries.accept)
+        await self._peers.listen(self._raft_socket, self._server_ssl)
+        bootstrap_s = loop.time() + SURVEY_S
+
+        def is_usable(lifecycle: Lifecycle) -> bool:
+            is_early = lifecycle.state is State.BOOTSTRAPPING and loop.time() < bootstrap_s
+            return gate.can_open(lifecycle) and not is_early
+
+        readiness_task = loop.create_task(directory.follow_earlier_releases(self._client_ssl))
+        try:
+            return await gate.wait_until_usable(
+                self._lifecycle,
+                directory.inspect,
+                inquiries,
+                stop_event=self._stop_event,
+                listen=lambda: self._clients.listen(self._http_socket, self._server_ssl),
+                survey_s=SURVEY_S,
+                is_usable=is_usable,
+            )
+        finally:
+            readiness_task.cancel()
+
+    def _reject_clients(self) -> None:
+        routes = gate.waiting_routes(self._common_metrics)
+        error = partial(gate.waiting_error, self._lifecycle)
+        self._clients.serve(Api(NAME, routes, Metrics(), tokens=self._tokens, fallback_error=error))
+
+    def _serve_peers(self, accept: StreamHandler) -> None:
+        route = Route("GET", LINK_PATH, accept, "", None, streams=True)
+        self._peers.serve(Api(NAME, (route,), Metrics(), fallback_error=_wrong_port_error))
+
+    async def _stop_listening(self) -> None:
+        if not self._clients.is_stopping:
+            await asyncio.gather(self._clients.stop(1.0), self._peers.stop(1.0))
+
+    async def _run_node(self, store: Store) -> int | None:
+        """Run a node until it stops. Return the exit status, or `None` to return to the gate."""
+        config, metrics, events = self._config, Metrics(), EventHub(RETAINED_EVENTS)
+        node = LockNode(config, self._directory, store, metrics, events)
+        links = PeerTransport(
+            node.hello,
+            admit=node.admit,
+            on_messages=node.on_messages,
+            on_link_broken=node.on_link_broken,
+            on_peers_unreachable=node.on_peers_unreachable,
+            on_peer_rejected=node.on_peer_rejected,
+            secret=config.cluster_secret,
+            client_ssl=self._client_ssl,
+            slow_motion=config.classroom,
+            tokens=self._tokens,
+            lifecycle=self._lifecycle,
+        )
+        proxy, forwarder = PeerProxy(node.peer_urls, self._client_ssl), Forwarder(self._client_ssl)
+        self._clients.serve(self._build_api(node, metrics, events, proxy, forwarder))
+        self._serve_peers(links.accept)
+        node.start(links)
+        await self._lifecycle.start(lambda: store.position, store.has_moved)
+        await self._clients.listen(self._http_socket, self._server_ssl)
+        process.tune_garbage_collector()
+        self._log_addresses()
+        exit_code = await self._wait_for_end(node)
+        try:
+            async with asyncio.timeout(STOP_TIMEOUT_S):
+                if exit_code is None:
+                    self._reject_clients()
+                # After a fault, skip the steps that need a working node and store.
+                if not exit_code:
+                    await node.stop()
+                    self._lifecycle.announce()  # The peers record the final position.
+                events.close()
+                await proxy.close()
+                await forwarder.close()
+                # Close the peer links first, because the HTTP servers wait for their handlers.
+                await links.stop()
+                if exit_code is not None:
+                    await self._stop_listening()
+                await self._lifecycle.stop()
+                if not exit_code:
+                    await store.close()
+        except TimeoutError:
+            log.warning("timed out waiting for open requests during shutdown")
+            return 1 if exit_code is None else exit_code
+        return exit_code
+
+    async def _wait_for_end(self, node: LockNode) -> int | None:
+        health_log = HealthLog(node.not_ready_reason, node.warnings)
+        stop_task = asyncio.ensure_future(self._stop_event.wait())
+        await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
+        stop_task.cancel()
+        health_log.stop()
+        if not node.halted.done():
+            log.info("stopping", extra={"event": "stopping"})
+            return 0
+        exit_code, reason = node.halted.result()
+        if exit_code is None:
+            log.warning("closing the store: %s", reason)
+        else:
+            level = logging.CRITICAL if exit_code else logging.WARNING
+            log.log(level, "halting: %s", reason, extra={"event": "halted"})
+        return exit_code
+
+    def _log_addresses(self) -> None:
+        config = self._config
+        url = f"{config.scheme}://{config.http_addr}"
+        log.info("serving clients on %s", url, extra={"event": "listening"})
+        log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
+        hosts = self._raft_socket.getsockname()[0], self._http_socket.getsockname()[0]
+        for warning in address_warnings(config, *hosts):
+            log.warning("%s", warning)
+
+    def _build_api(
+        self,
+        node: LockNode,
+        metrics: Metrics,
+        events: EventHub,
+        proxy: PeerProxy,
+        forwarder: Forwarder,
+    ) -> Api:
+        config, max_connections = self._config, self._clients.max_connections
+        max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
+        service_routes = (
+            *routes(node, max_waiting, proxy, forwarder),
+            proxy.route(
+                config.node_id, f"{config.scheme}://{config.public_http_addr}", node.status
+            ),
+        )
+        if node.raft_observer is not None:
+            service_routes += (
+                raft_route(node.raft_observer, config.node_id, node.peer_urls, proxy),
+            )
+        return Api(
             NAME,
             health.with_common_routes(
                 node,
                 events,
-                static_files,
+                StaticFiles("lock_manager.dashboard"),
                 service_routes,
                 "Lock manager",
                 __version__,
@@ -149,68 +296,13 @@ async def serve(
                 metrics_types=(NodeMetrics,),
                 warnings=config.token_warnings(config.http_addr),
                 current_warnings=node.warnings,
-                common_metrics=CommonMetrics(
-                    "lock-manager",
-                    config.node_id,
-                    __version__,
-                    [config.data_dir],
-                    tls.certificate_expiry if tls else dict,
-                ),
+                common_metrics=self._common_metrics,
             ),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
-            tokens=tokens,
+            tokens=self._tokens,
             max_body_bytes=config.max_body_bytes,
         )
-    )
-    link_route = Route("GET", LINK_PATH, links.accept, "", None, streams=True)
-    peer_server.serve(Api(NAME, (link_route,), Metrics(), fallback_error=_wrong_port_error))
-    node.start(links)
-    for server, sock in ((peer_server, raft_socket), (client_server, http_socket)):
-        await server.listen(sock, tls.server if tls else None)
-    process.tune_garbage_collector()
-    log.info(
-        "serving clients on %s://%s", config.scheme, config.http_addr, extra={"event": "listening"}
-    )
-    log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
-    for warning in address_warnings(
-        config, raft_socket.getsockname()[0], http_socket.getsockname()[0]
-    ):
-        log.warning("%s", warning)
-    health_log = HealthLog(node.not_ready_reason, node.warnings)
-    stop_task = asyncio.ensure_future(stop_event.wait())
-    await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
-    stop_task.cancel()
-    health_log.stop()
-    exit_code = 0
-    if node.halted.done():
-        exit_code, reason = node.halted.result()
-        log.log(
-            logging.CRITICAL if exit_code else logging.WARNING,
-            "halting: %s",
-            reason,
-            extra={"event": "halted"},
-        )
-    else:
-        log.info("stopping", extra={"event": "stopping"})
-    try:
-        async with asyncio.timeout(STOP_TIMEOUT_S):
-            # After a fault, skip the steps that need a working node and store.
-            if not exit_code:
-                await node.stop()
-            events.close()
-            await peer_proxy.close()
-            await forwarder.close()
-            # Close the peer links first, because the HTTP servers wait for the handlers that serve
-            # them.
-            await links.stop()
-            await asyncio.gather(client_server.stop(1.0), peer_server.stop(1.0))
-            if not exit_code:
-                await store.close()
-    except TimeoutError:
-        log.warning("timed out waiting for open requests during shutdown")
-    log.info("stopped", extra={"event": "stopped"})
-    return exit_code
 
 
 def _wrong_port_error() -> ApiError:

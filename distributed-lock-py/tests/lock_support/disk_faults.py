@@ -59,11 +59,9 @@ async def until_all_vote(service: SimulatedService) -> None:
 
     def is_voting(machine: Machine) -> bool:
         node = service.cluster.nodes[machine]
-        return bool(machine.process and not node.hello.is_catching_up) and (
-            node.not_ready_reason() is None
-        )
+        is_current = service.cluster.processes[machine] is machine.process
+        return is_current and not node.hello.is_catching_up and node.not_ready_reason() is None
 
-    await asyncio.sleep(0.01)  # Let the processes that were just started create their nodes.
     await time_until(service, lambda: all(map(is_voting, service.machines)))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import inspect
 import json
 import logging
 import socket
@@ -26,7 +27,7 @@ from lock_manager.storage import Owner, Store, StoreError, disk_reserve
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.http.auth import Tokens
 from lock_support.client_threads import THREADS, simulated_threads
-from testkit.sim.machines import Machine, simulated_system
+from testkit.sim.machines import Machine, current_machine, simulated_system
 from testkit.sim.streams import StreamLoop, run_streaming
 
 T = TypeVar("T")
@@ -67,8 +68,11 @@ class SimulatedCluster:
         self.advertised: Callable[[int], str] | None = None
         self.expected_error: str | None = None
         self.nodes: dict[Machine, LockNode] = {}
+        self.processes: dict[Machine, object] = {}  # The process of each of the `nodes`.
         self.refusals: list[str] = []
         self.peer_counts: dict[str, int] = {}
+        self.advertises_raft_addr = False
+        self._originals: dict[Machine, Machine] = {}  # By clone.
         for _ in range(size):
             self.add_machine()
 
@@ -77,8 +81,15 @@ class SimulatedCluster:
         self.machines.append(machine)
         return machine
 
+    def create_clone(self, machine: Machine) -> Machine:
+        """Return a machine that runs the same member, with flags that name another network."""
+        clone = Machine(self.loop, f"clone{len(self._originals)}", self.root, self._serve)
+        self._originals[clone] = machine
+        return clone
+
     def host(self, machine: Machine) -> str:
-        return f"10.0.0.{self.machines.index(machine) + 1}"
+        number = self.machines.index(self._originals.get(machine, machine)) + 1
+        return f"10.0.{int(machine in self._originals)}.{number}"
 
     def url(self, machine: Machine) -> str:
         return f"http://{self.host(machine)}:{HTTP_PORT}"
@@ -93,15 +104,16 @@ class SimulatedCluster:
         (self.root / "tokens.new").replace(self.root / "tokens.json")
 
     async def _serve(self, machine: Machine) -> int:
-        host, hosts = self.host(machine), list(map(self.host, self.machines))
-        hosts = hosts[: self.peer_counts.get(machine.name)]
+        host, name = self.host(machine), self._originals.get(machine, machine).name
+        peer_count = self.peer_counts.get(name, len(self.machines))
+        hosts = [f"{host.rpartition('.')[0]}.{index + 1}" for index in range(peer_count)]
         http_addrs = [
             self.advertised(number) if self.advertised else f"{peer}:{HTTP_PORT}"
             for number, peer in enumerate(hosts, 1)
         ]
         config = parse(
             [
-                f"--id={machine.name}",
+                f"--id={name}",
                 f"--raft_addr={host}:{RAFT_PORT}",
                 f"--http_addr={host}:{HTTP_PORT}",
                 f"--peers={','.join(f'{peer}:{RAFT_PORT}' for peer in hosts)}",
@@ -110,26 +122,29 @@ class SimulatedCluster:
                 f"--data_dir={machine.directory}",
                 "--insecure",
                 *self.flags,
-                *["--join"] * (machine.name in self.joiners),
+                *["--join"] * (name in self.joiners),
+                *[f"--advertise_raft_addr={host}:{RAFT_PORT}"] * self.advertises_raft_addr,
             ],
             {},
-        )
-        owner = Owner(
-            config.node_id, config.position, str(config.raft_addr), str(config.public_http_addr)
         )
         sockets = [cast(socket.socket, BoundSocket(host, port)) for port in (RAFT_PORT, HTTP_PORT)]
         tokens_file = self.root / "tokens.json"
         tokens = Tokens.load(tokens_file, server.NAME) if tokens_file.exists() else None
         try:
-            store = Store.open(config.data_dir, owner, has_peers=len(config.peers) > 1)
+            arguments = [(sockets[0], sockets[1]), None, tokens]
+            if "store" in inspect.signature(server.serve).parameters:  # The source of 0.4.0.
+                addresses = str(config.raft_addr), str(config.public_http_addr)
+                owner = Owner(config.node_id, config.position, *addresses)
+                arguments.insert(0, Store.open(config.data_dir, owner, has_peers=len(hosts) > 1))
+            return await server.serve(config, *arguments)
         except (StoreError, ConfigError) as error:
             self.refusals.append(str(error))
             return 2
-        return await server.serve(config, store, (sockets[0], sockets[1]), None, tokens)
 
     def create_node(self, config: Config, *arguments: Any) -> LockNode:
         """Create the server's `LockNode`, and record it in `nodes`."""
-        machine = next(each for each in self.machines if each.name == config.node_id)
+        machine = current_machine()
+        self.processes[machine] = machine.process
         node = self.nodes[machine] = LockNode(config, *arguments)
         return node
 

@@ -17,7 +17,7 @@ from lock_support.disk_faults import (
     time_until,
     until_all_vote,
 )
-from lock_support.simulated_cluster import HTTP_PORT, RAFT_PORT
+from lock_support.mistakes import add_member
 from lock_support.simulated_service import SimulatedService
 from testkit.sim.machines import Machine
 
@@ -39,12 +39,6 @@ def damage_store(service: SimulatedService, machine: Machine) -> None:
 def is_learner(service: SimulatedService, machine: Machine, view: Machine) -> bool:
     peers = service.cluster.nodes[view].status()["peers"]
     return any(peer["id"] == machine.name and not peer["voter"] for peer in peers)
-
-
-async def add(service: SimulatedService, machine: Machine) -> None:
-    host = service.cluster.host(machine)
-    addresses = {"raft_addr": f"{host}:{RAFT_PORT}", "http_addr": f"{host}:{HTTP_PORT}"}
-    await service.cluster.call("/admin/members", {"action": "add", "id": machine.name, **addresses})
 
 
 async def assert_unavailable(service: SimulatedService) -> None:
@@ -139,7 +133,7 @@ async def test_lost_majority_waits_for_the_operator(service, lose_data):
     body = {"lost": [machine.name for machine in lost]}
     assert (await service.cluster.request(survivor, "/admin/recover", body))[0] == 200
     for machine in lost:
-        await add(service, machine)
+        await add_member(service.cluster, machine)
     await until_all_vote(service)
     survivor.kill()
     await ledger.check()
@@ -154,7 +148,7 @@ async def test_cluster_of_two_waits_for_the_operator(service):
     await assert_unavailable(service)
     status, _ = await service.cluster.request(survivor, "/admin/recover", {"lost": [lost.name]})
     assert status == 200
-    await add(service, lost)
+    await add_member(service.cluster, lost)
     await until_all_vote(service)
     await ledger.check()
 
@@ -165,7 +159,7 @@ async def test_damaged_nodes_never_bootstrap_a_new_cluster(service):
     for machine in service.machines:
         damage_store(service, machine)
     await asyncio.sleep(0.1)
-    for machine in service.machines:  # The stores are now empty and intact.
+    for machine in service.machines:
         machine.kill()
         machine.start()
     await assert_unavailable(service)
@@ -193,27 +187,10 @@ async def test_operator_can_still_remove_and_add_a_repaired_node(service, monkey
     await until_all_vote(service)
     await cluster.call("/admin/members", removal)
     await asyncio.sleep(1)
-    await add(service, machine)
+    await add_member(service.cluster, machine)
     await until_all_vote(service)
     await cluster.call("/admin/members", removal)
     await time_until(service, lambda: machine.exit_codes == [0], 4)
-
-
-@pytest.mark.full
-@simulated()
-async def test_store_that_has_voted_is_not_adopted_automatically(service):
-    """Such a store may contain the log of another cluster."""
-    (machine, _), leader = followers(service), service.leader
-    machine.kill()
-    old_directory = machine.directory
-    replace_disk(machine)
-    await until_all_vote(service)
-    machine.erase()
-    machine.directory = old_directory
-    machine.start()
-    await asyncio.sleep(2)
-    assert not is_learner(service, machine, leader)
-    assert "empty data directory" in (await readiness(service, machine))[1]
 
 
 @simulated(size=4)
@@ -226,4 +203,4 @@ async def test_member_that_missed_the_repair_of_the_leader_catches_up(service):
     await service.cluster.call("/admin/transfer", {"target": repaired.name})
     absent.start()
     await until_all_vote(service)
-    assert service.leader is not repaired
+    await Ledger(service).check()

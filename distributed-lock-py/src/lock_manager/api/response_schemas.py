@@ -12,6 +12,7 @@ import msgspec
 
 from lock_manager.core.locks.commands import LockType
 from lock_manager.core.locks.views import Edge, LockView
+from lock_manager.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 
 class Grant(msgspec.Struct, kw_only=True):
@@ -250,6 +251,7 @@ class NodeStatus(msgspec.Struct):
         waiters: The number of waiting clients. Example: 1
         peers: All members of the cluster, including this node.
         classroom: Whether the node runs with `--classroom`.
+        directory: The state of the data directory.
         repair: The progress of the repair, or null unless the node has lost its data.
             Example: "The node has lost its data and is being repaired: copying the leader's log"
         disk_warnings: The current problems of the node's disk.
@@ -270,6 +272,7 @@ class NodeStatus(msgspec.Struct):
     waiters: int
     peers: list[MemberStatus]
     classroom: bool
+    directory: DirectoryStatus | None = None
     repair: str | None = None
     disk_warnings: list[str] = []
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lock_manager.cli import backups, cluster, holders, jobs
+from lock_manager.cli import backups, cluster, doctor, holders, jobs
 from lock_manager.cli.program import main
 
 __all__ = ["main"]
@@ -16,6 +16,7 @@ for subcommand in (
     cluster.members,
     cluster.transfer,
     cluster.recover,
+    doctor.doctor,
     backups.backup,
     backups.restore,
     backups.raise_tokens,

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import click
 
+from lock_manager.cli.quorums import find_quorums
 from lock_manager.client import LockClient, LockError, Misconfigured, Unavailable
 from lock_manager.vendor.nodekit.cli import commands, dev_cluster, token_commands
 from lock_manager.vendor.nodekit.client import admin_client
@@ -47,6 +48,7 @@ main = commands.create_program(
         example_command='lock-manager run hello -- echo "running with the lock held"',
     ),
     "A fault-tolerant lock service.",
+    find_quorums,
 )
 token_commands.add_to(main)
 

@@ -48,7 +48,7 @@ class PeerIdentity(msgspec.Struct, frozen=True):
 class Hello(msgspec.Struct, array_like=True, kw_only=True):
     """The handshake frame, which each side of a peer connection sends to identify itself.
 
-    A node changes `initial_size` and `is_catching_up` in its own handshake while it runs.
+    A node keeps its own handshake current while it runs.
     """
 
     protocol: int
@@ -61,11 +61,14 @@ class Hello(msgspec.Struct, array_like=True, kw_only=True):
     http_addr: str = ""
     # Earlier releases neither send nor read the remaining fields.
     rules: int = BASE_RULES_VERSION
-    # Whether the sender's log does not list its store as a voter. Only such a store is adopted
-    # automatically, because any other may contain the log of a different cluster.
+    # Whether the sender's log does not list its store as a voter.
     is_catching_up: bool = False
     # The sender's Raft address, for a node that is catching up and has no other address for it.
     fallback_raft_addr: str = ""
+    # The term and the index of the sender's last entry, and its cluster ID if it has one. Only an
+    # empty store is adopted automatically, because any other may contain a different log.
+    last_entry: tuple[int, int] = (0, 0)
+    cluster_id: str = ""
 
 
 class PeerRegistry:
@@ -101,8 +104,7 @@ class PeerRegistry:
     @property
     def is_catching_up(self) -> bool:
         """Whether the configuration does not list this node's store as a voter."""
-        member = self._configuration.get(self._me.position)
-        return member is None or not member.voter or member.store_id not in ("", self._me.store_id)
+        return not self._configuration.has_voter(self._me.position, self._me.store_id)
 
     def update_configuration(self, configuration: Configuration) -> None:
         """Switch to a new configuration.
@@ -171,12 +173,14 @@ class PeerRegistry:
                 return f"node {hello.node_id!r} is at position {member.node_id}, not {position}"
         if expected.node_id not in ("", hello.node_id):
             return f"position {position} is node {expected.node_id!r}, not {hello.node_id!r}"
-        if expected.store_id not in ("", hello.store_id):
+        is_of_this_cluster = hello.cluster_id == self._me.cluster_id
+        if not (expected.store_id or is_of_this_cluster) and hello.last_entry != (0, 0):
+            return f"node {hello.node_id!r} is new, but has a log from an unknown cluster"
+        if expected.store_id not in ("", hello.store_id) and not self._has_missed_repair(hello):
             remedy = (
                 "the leader adds it again once a majority of intact nodes is running"
                 if hello.is_catching_up
-                else "unless it was repaired while this node was away, start it with an empty data "
-                "directory"
+                else "start a majority of the nodes, each with the directory that it used last"
             )
             return f"{describe_lost_disk(hello.node_id)}: {remedy}"
         self._handshakes[position] = hello
@@ -185,6 +189,18 @@ class PeerRegistry:
         if "" in (expected.node_id, expected.store_id):
             self._store_binding(identity)
         return None
+
+    def _has_missed_repair(self, hello: Hello) -> bool:
+        """Return whether the peer's store became a voter in entries that this node lacks.
+
+        A node with a more recent log never votes for this one, so accepting it adds no vote under
+        the outdated configuration. This node must accept it, because only such peers may be left.
+        """
+        return (
+            hello.cluster_id == self._me.cluster_id != ""
+            and not hello.is_catching_up
+            and hello.last_entry > self._me.last_entry
+        )
 
     def is_link_valid(self, hello: Hello) -> bool:
         """Check an open link against a new configuration, and bind the peer if it is new.
@@ -202,6 +218,7 @@ class PeerRegistry:
         return (
             expected is not None
             and hello.is_catching_up
+            and hello.last_entry == (0, 0)
             and hello.node_id == expected.node_id
             and hello.store_id not in ("", expected.store_id)
         )

@@ -6,6 +6,7 @@ import ipaddress
 from collections.abc import Iterator
 
 from lock_manager.config import Config
+from lock_manager.core.raft import Configuration
 
 
 def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator[str]:
@@ -44,3 +45,14 @@ def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator
 
 def _peers_flag(kind: str) -> str:
     return "--peers" if kind == "raft" else "--peer_http_addrs"
+
+
+def unlisted_member_warnings(config: Config, configuration: Configuration) -> list[str]:
+    """Return a warning if `--peers` omits members, without which an empty node would bootstrap."""
+    names = [each.name for each in configuration.members if each.node_id > len(config.peers)]
+    if not names:
+        return []
+    return [
+        f"--peers omits {', '.join(names)}. Update it and --peer_http_addrs, or this node could "
+        "form a second cluster after losing its disk"
+    ]

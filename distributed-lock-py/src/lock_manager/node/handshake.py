@@ -9,15 +9,7 @@ from lock_manager.core.raft import Member
 from lock_manager.storage import Store
 
 
-def may_bootstrap(config: Config, store: Store) -> bool:
-    """Return whether the node may take part in bootstrapping a new cluster.
-
-    A store that was set aside proves that a cluster has existed, even if all nodes are now empty.
-    """
-    return not (config.join or store.replaces_damaged_store)
-
-
-def build_hello(config: Config, store: Store) -> Hello:
+def build_hello(config: Config, store: Store, *, may_bootstrap: bool) -> Hello:
     """Build this node's handshake.
 
     It includes addresses only if the node has moved or advertises them explicitly. Otherwise they
@@ -32,7 +24,7 @@ def build_hello(config: Config, store: Store) -> Hello:
         position=config.position,
         node_id=config.node_id,
         store_id=store.store_id,
-        initial_size=len(config.peers) if may_bootstrap(config, store) else 0,
+        initial_size=len(config.peers) if may_bootstrap else 0,
         raft_addr=str(raft_addr or ""),
         http_addr=str(http_addr or ""),
         rules=RULES_VERSION,

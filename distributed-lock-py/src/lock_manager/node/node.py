@@ -61,6 +61,7 @@ from lock_manager.core.raft import (
     Member,
     Message,
     Notification,
+    PeerLostEntries,
     RaftConfig,
     RestoredState,
     SteppedDown,
@@ -68,10 +69,13 @@ from lock_manager.core.raft import (
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
+from lock_manager.node.address_check import unlisted_member_warnings
 from lock_manager.node.admin import TRANSFER_TIMEOUT_S, AdminOperations
+from lock_manager.node.directory import NodeDirectory
 from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.early_snapshots import EarlySnapshotPacer
-from lock_manager.node.handshake import build_hello, may_bootstrap, member_from_hello
+from lock_manager.node.handshake import build_hello, member_from_hello
+from lock_manager.node.log_monitor import LogMonitor
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import PendingRequest, Proposals, ProposedBatch
 from lock_manager.node.reads import PendingReads
@@ -87,6 +91,7 @@ from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.invariants import InvariantViolation
+from lock_manager.vendor.nodekit.lifecycle.facts import Condition
 from lock_manager.vendor.nodekit.observability.logs import LECTURE, RateLimitedLogger
 from lock_manager.vendor.nodekit.system.batching import BatchGate
 
@@ -117,18 +122,29 @@ RETAINED_ENTRIES_DIVISOR = 10
 class LockNode:
     """One member of the cluster. All its methods run on one event loop."""
 
-    def __init__(self, config: Config, store: Store, metrics: Metrics, events: EventHub) -> None:
+    def __init__(
+        self,
+        config: Config,
+        directory: NodeDirectory,
+        store: Store,
+        metrics: Metrics,
+        events: EventHub,
+    ) -> None:
         self._config = config
         self._store = store
         self._metrics = metrics
-        # Resolves to (exit code, reason) when the node must stop.
-        self.halted: asyncio.Future[tuple[int, str]] = asyncio.get_running_loop().create_future()
+        # Resolves to (exit code, reason) when the node must stop. See `halt`.
+        self.halted: asyncio.Future[tuple[int | None, str]] = asyncio.Future()
         self._loop = asyncio.get_running_loop()
-        self.hello = build_hello(config, store)
+        lifecycle = self._lifecycle = directory.lifecycle
+        # A store that was set aside proves that a cluster has existed, even if all nodes are empty.
+        lifecycle.may_bootstrap = lifecycle.may_bootstrap and not store.replaces_damaged_store
+        may_bootstrap = lifecycle.may_bootstrap and lifecycle.not_ready_reason is None
+        self.hello = build_hello(config, store, may_bootstrap=may_bootstrap)
         members = tuple(Member(node_id=i + 1) for i in range(len(config.peers)))
         raft_config = RaftConfig(
             node_id=config.position,
-            bootstrap=Configuration(members if may_bootstrap(config, store) else ()),
+            bootstrap=Configuration(members if may_bootstrap else ()),
             me=member_from_hello(self.hello),
             election_timeout_ms=config.election_timeout_ms,
             heartbeat_ms=config.heartbeat_ms,
@@ -168,13 +184,22 @@ class LockNode:
         self._repair = RepairProgress(
             self._core,
             self.hello,
-            replaces_damaged_store=store.replaces_damaged_store,
+            has_lost_data=store.replaces_damaged_store or directory.has_lost_data(),
             is_disk_full=lambda: self._disk.is_full,
         )
         self._early_snapshots = EarlySnapshotPacer()
         self._transfer_task: asyncio.Task[None] | None = None
         self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
+        self._log_monitor = LogMonitor(
+            directory,
+            store,
+            self._core,
+            self.registry,
+            self.hello,
+            max_silence_ms=config.election_timeout_ms,
+            on_unusable=partial(self.halt, code=None),
+        )
         self._upgrade_gate = UpgradeGate(self.registry, lambda: self._machine)
         self._reporter = Reporter(config, metrics, events, self._directory)
         self.admin = AdminOperations(
@@ -228,7 +253,9 @@ class LockNode:
         If the peer announces a new address, the connections are updated.
         """
         previous_addresses = self.registry.announced_addresses(hello.position)
-        rejection = self._upgrade_gate.validate(hello)
+        self._log_monitor.update(self._repair.describe())
+        rejection = self._log_monitor.check_peer(hello.node_id)
+        rejection = rejection or self._upgrade_gate.validate(hello)
         if rejection is None and (
             self.registry.is_catching_up
             or self.registry.announced_addresses(hello.position) != previous_addresses
@@ -290,6 +317,8 @@ class LockNode:
         if self._store.latency.was_noticeable:
             self._disk.update()  # The acknowledgment and the overdue timers depend on the latency.
         self._core.persisted(seq, self._now_ms())
+        if self._lifecycle.condition is Condition.EMPTY:
+            self._log_monitor.update(self._repair.describe())
         self._flush()
 
     def _on_store_failed(self, error: StoreFailedError) -> None:
@@ -309,6 +338,7 @@ class LockNode:
             self.hello.initial_size = 0  # An empty node must accept this one whatever its --peers.
         unreachable = self.links.unreachable
         self._repair.update(unreachable, now_s)
+        self._log_monitor.update(self._repair.describe())
         self._disk.update()
         if (successor := self._disk.choose_successor(now_s)) is not None:
             self._start_transfer(successor, "of the disk")
@@ -340,8 +370,11 @@ class LockNode:
             return
         self._wake()
 
-    def halt(self, reason: str, code: int = 1) -> None:
-        """Stop participating in the cluster, and make the server exit with `code`."""
+    def halt(self, reason: str, code: int | None = 1) -> None:
+        """Stop participating in the cluster, and make the server exit with `code`.
+
+        Without a code, the server closes the store and inspects the directory again.
+        """
         if not self.halted.done():
             self._snapshots.stop_writing()
             self._stop_serving()
@@ -458,8 +491,9 @@ class LockNode:
         self._clock.start_leading(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
         self._last_stamp_ms = self._clock.now_ms
         self._proposals.put_back([PendingRequest(LeaderStarted(), None)])
-        if self.admin.token_floor > self._machine.table.last_token:
-            self._proposals.put_back([PendingRequest(RaiseTokens(self.admin.token_floor), None)])
+        token_floor = max(self.admin.token_floor, self._log_monitor.token_floor())
+        if token_floor > self._machine.table.last_token:
+            self._proposals.put_back([PendingRequest(RaiseTokens(token_floor), None)])
 
     def _empty_batch_due_ms(self) -> int | None:
         """Return the cluster time at which an empty batch is needed to advance time.
@@ -612,6 +646,8 @@ class LockNode:
                 if not included:
                     self.admin.on_self_removed(index)
                     self._on_removed()
+            case PeerLostEntries():
+                self._lifecycle.announce()
             case _:
                 pass
 
@@ -641,8 +677,9 @@ class LockNode:
         self.registry.update_configuration(configuration)
         self._update_connections()
         if self.links is not None:
-            self.links.revoke_links(self.registry.is_link_valid)
             self._repair.update(self.links.unreachable, self._loop.time())
+            self._log_monitor.update(self._repair.describe())
+            self.links.revoke_links(self.registry.is_link_valid)
 
     def _update_connections(self) -> None:
         if self.links is not None:
@@ -787,6 +824,7 @@ class LockNode:
             "waiters": len(self._machine.table.waiters),
             "peers": peer_status(self._core, self._directory, connected | {self._config.position}),
             "classroom": self._config.classroom,
+            "directory": self._lifecycle.status(),
             "repair": self._repair.describe(),
             "disk_warnings": self._disk.warnings(),
         }
@@ -831,7 +869,7 @@ class LockNode:
         """Return the reason why the node is not ready, or `None` if it is ready."""
         if self._stopping:
             return "The node is stopping"
-        if (reason := self._repair.describe() or self._disk.not_ready_reason()) is not None:
+        if reason := self._lifecycle.not_ready_reason or self._disk.not_ready_reason():
             return reason
         if self._snapshots.is_reading:
             return "The node is reading a snapshot"
@@ -845,11 +883,12 @@ class LockNode:
     def warnings(self) -> list[str]:
         """Return the current problems that `/readyz` lists as warnings."""
         peer_warnings = self.links.peer_warnings() if self.links is not None else []
-        return [*self._disk.warnings(), *peer_warnings]
+        unlisted = unlisted_member_warnings(self._config, self._core.configuration)
+        return [*self._disk.warnings(), *peer_warnings, *unlisted]
 
     async def stop(self) -> None:
         """Transfer leadership and fail the remaining requests. The caller closes the store."""
-        if self._core.is_leader and len(self._core.configuration.voters) > 1:
+        if self._core.is_leader and len(self._core.configuration.voters) > 1 and not self._stopping:
             try:
                 async with asyncio.timeout(TRANSFER_TIMEOUT_S):
                     await self._log_transfer(partial(self.admin.transfer, None))

@@ -19,9 +19,8 @@ log = logging.getLogger(__name__)
 LOG_INTERVAL_S = 5.0
 HANDOVER_INTERVAL_S = 60.0  # The minimum time between two handovers for a rejecting member.
 _WAITING = (
-    "waiting for the leader to add it again. If this lasts, start the other nodes. If a majority "
-    "has lost its data, run `lock-manager recover`. If the node has a new address, or the leader "
-    "runs an earlier release, remove the node and add it again"
+    "the leader has not added it again yet. If the node has a new address, or the leader runs "
+    "0.3.0 or earlier, remove the node and add it again"
 )
 _NO_SPACE = (
     ". This node's disk is full. If the repair does not finish, move damaged-N/ to another disk or "
@@ -45,13 +44,13 @@ class RepairProgress:
         core: RaftCore,
         hello: Hello,
         *,
-        replaces_damaged_store: bool,
+        has_lost_data: bool,
         is_disk_full: Callable[[], bool],
     ) -> None:
         self._is_disk_full = is_disk_full
         self._hello = hello
         self._core = core
-        self.phase = RepairPhase.ACTIVE if replaces_damaged_store else RepairPhase.NONE
+        self.phase = RepairPhase.ACTIVE if has_lost_data else RepairPhase.NONE
         self._leader_commit_index = 0
         self._snapshot_percent: int | None = None  # None unless a snapshot is arriving.
         self._next_log_s = 0.0
@@ -99,8 +98,8 @@ class RepairProgress:
     def choose_successor(self, unreachable: Mapping[int, str], now_s: float) -> int | None:
         """Return the voter to which this leader should hand over because a member rejects it.
 
-        A member that has missed this node's repair still expects the old store. It can learn of the
-        new store only from another leader.
+        Until the cluster has an ID, a member that has missed this node's repair still expects the
+        old store. It can learn of the new store only from another leader.
         """
         if not self._core.is_leader or now_s < self._next_handover_s:
             return None

@@ -27,8 +27,9 @@ _RECORD = struct.Struct(">QI")  # The count, and the CRC-32 of its eight bytes.
 class CommitCounter:
     """The open commit count file. Only the thread that is currently committing may use it."""
 
-    def __init__(self, path: Path) -> None:
-        """Open the file in the directory `path`."""
+    def __init__(self, path: Path, commits: int) -> None:
+        """Open the file in the directory `path`, whose database has `commits` durable commits."""
+        self.commits = commits  # Any thread may read this.
         self._file = (path / COMMITS_FILE).open("r+b", buffering=0)
 
     @staticmethod
@@ -38,6 +39,7 @@ class CommitCounter:
 
     def record(self, commits: int) -> None:
         """Record that the commit with this number is synced."""
+        self.commits = commits
         if sys.platform == "win32":
             self._file.seek(0)
             self._file.write(_encode_record(commits))

@@ -57,6 +57,7 @@ class Database:
         self.path = data_dir.path
         self.identity = identity
         self.reserve = DiskReserve(self.path)
+        self.has_moved = data_dir.has_moved
         self._data_dir = data_dir
         wal_share = measure_space(self.path).total_bytes // WAL_CAPACITY_DIVISOR
         self._wal_limit = min(CHECKPOINT_AFTER_BYTES, wal_share or CHECKPOINT_AFTER_BYTES)
@@ -69,7 +70,7 @@ class Database:
         # Whether an abandoned snapshot may have left chunks, which the next transaction deletes.
         self._has_unused_chunks = True
         with ExitStack() as cleanup:
-            self._commit_counter = CommitCounter(self.path)
+            self._commit_counter = CommitCounter(self.path, state.commits)
             cleanup.callback(self._commit_counter.close)
             self.connection = connect(self.path / DATABASE_FILE)
             cleanup.callback(self.connection.close)
@@ -89,6 +90,11 @@ class Database:
             self.connection.close()
         self._commit_counter.close()
         self._scanner.close()
+
+    @property
+    def durable_commits(self) -> int:
+        """The number of commits that are synced."""
+        return self._commit_counter.commits
 
     def unlock(self) -> None:
         """Release the data directory."""
@@ -317,7 +323,7 @@ class Database:
         """
         if self._data_dir.has_moved():
             raise OSError(MOVED_MESSAGE.format(self.path))
-        state = stage_store(self.path, self.identity, image, peers)
+        state = stage_store(self.path, self.identity, image, peers, commits=self.state.commits)
         self.close_files()
         damaged_directory = directory.install_staged_store(self.path)
         self._connect(state)

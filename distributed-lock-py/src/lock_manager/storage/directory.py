@@ -7,6 +7,8 @@ A data directory contains these entries:
 * `raft.sqlite3` is the database, together with its `-wal` and `-shm` files.
 * `commits` is described in `commit_counter`.
 * `reserve` is described in `disk_reserve`.
+* `salvaged.json` is described in `salvage`.
+* `directory.json` and `sightings.json` belong to nodekit's `lifecycle`.
 * `staging/` contains a store that is being created.
 * `damaged-N/` contains the files of a damaged store. The node never reads or deletes them.
 
@@ -19,17 +21,16 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
-from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_manager.vendor.nodekit.lifecycle.set_aside import set_aside
 from lock_manager.vendor.nodekit.system import files
 
 DATABASE_FILE = "raft.sqlite3"
 WAL_FILE = f"{DATABASE_FILE}-wal"
 COMMITS_FILE = "commits"
 IDENTITY_FILE = "identity.json"
+SALVAGED_FILE = "salvaged.json"
 DATA_FILES = (DATABASE_FILE, WAL_FILE, f"{DATABASE_FILE}-shm", COMMITS_FILE)
 _STAGING = "staging"
 
@@ -39,18 +40,13 @@ def has_data_files(path: Path) -> bool:
     return any(os.path.lexists(path / name) for name in DATA_FILES)
 
 
-def has_damaged_store(path: Path) -> bool:
-    """Return whether a damaged store has been set aside in the directory."""
-    return any(path.glob(f"{files.SET_ASIDE_PREFIX}*"))
-
-
-def set_aside_store(path: Path) -> Path:
-    """Move the store's files into a new `damaged-N` subdirectory, and return that.
+def store_paths(path: Path) -> list[Path]:
+    """Return the files of a store, in the order in which they must be set aside.
 
     `identity.json` moves first. If a crash left only a corrupt `identity.json` behind, the
     directory would look like that of another service.
     """
-    return files.set_aside(path, [path / name for name in (IDENTITY_FILE, *DATA_FILES)])
+    return [path / name for name in (IDENTITY_FILE, *DATA_FILES)]
 
 
 def create_staging(path: Path) -> Path:
@@ -80,19 +76,10 @@ def install_staged_store(path: Path) -> Path | None:
     staging, damaged_directory = path / _STAGING, None
     has_previous_store = has_data_files(path) or os.path.lexists(path / IDENTITY_FILE)
     if has_previous_store and (staging / DATABASE_FILE).exists():
-        damaged_directory = set_aside_store(path)
+        damaged_directory = set_aside(path, store_paths(path))
     for name in (DATABASE_FILE, COMMITS_FILE, IDENTITY_FILE):
         if (staging / name).exists():
             files.replace(staging / name, path / name)
             files.sync_directory(path)
     shutil.rmtree(staging, ignore_errors=True)  # The next start deletes any leftovers.
     return damaged_directory
-
-
-@contextmanager
-def locked(path: Path) -> Iterator[None]:
-    """Lock a directory without reading its `identity.json`, which may be damaged."""
-    with (path / "lock").open("ab") as lock_file:
-        if not files.try_lock(lock_file):
-            raise ConfigError(f"{path} is in use by another process")
-        yield

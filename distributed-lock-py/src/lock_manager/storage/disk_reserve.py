@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from lock_manager.storage.tables import SNAPSHOT_CHUNK_BYTES
 from lock_manager.vendor.nodekit.lifecycle.disk.space import ReserveFile, measure_space
 
 # The disk counts as full if its free space, less the room for a snapshot, is below the smaller of
@@ -49,8 +50,8 @@ class DiskReserve:
         threshold = space.margin_bytes(LOW_SPACE_BYTES, LOW_SPACE_DIVISOR)
         # Use local variables, because the writer thread may set is_full concurrently.
         was_full = self.is_full
-        required_bytes = threshold * RECOVERY_FACTOR if was_full else threshold
-        is_full = space.free_bytes - self.data_bytes < required_bytes
+        margin_bytes = threshold * RECOVERY_FACTOR if was_full else threshold
+        is_full = space.free_bytes < self._required_bytes(margin_bytes)
         if not is_full and not self._file.fill(threshold // RESERVE_DIVISOR):
             is_full = was_full  # The free space does not show a quota, but the reserve does.
         self.is_full = is_full
@@ -59,7 +60,11 @@ class DiskReserve:
     def recovery_bytes(self) -> int:
         """Return the free space at which a full disk counts as recovered."""
         threshold = measure_space(self._directory).margin_bytes(LOW_SPACE_BYTES, LOW_SPACE_DIVISOR)
-        return threshold * RECOVERY_FACTOR + self.data_bytes
+        return self._required_bytes(threshold * RECOVERY_FACTOR)
+
+    def _required_bytes(self, margin_bytes: int) -> int:
+        """Return the room for a snapshot. A small disk's margin would not hold a chunk's WAL."""
+        return self.data_bytes + max(margin_bytes, min(self.data_bytes, SNAPSHOT_CHUNK_BYTES))
 
     def release(self, size: int) -> bool:
         """Free up to `size` bytes of the reserve. Return false if it was already empty."""

@@ -24,3 +24,7 @@ class StoreFailedError(StoreError):
     The write is never retried. After a failed fsync, the kernel may drop the dirty pages and report
     success the next time, so the contents of the disk are unknown.
     """
+
+
+class BusyStoreError(StoreError):
+    """Another program or a lack of resources prevents reading. A later attempt may succeed."""

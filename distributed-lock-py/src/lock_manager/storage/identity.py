@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from lock_manager.storage.commit_counter import read_commit_count
+from lock_manager.storage.errors import CorruptStoreError
 
 SERVICE = "lock_manager"
 
@@ -43,6 +44,11 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             if position_changed or self.owner.node_id != owner.node_id
             else None
         )
+
+    def verify_store_id(self, store_id: str) -> None:
+        """Raise `CorruptStoreError` unless the database with this store ID belongs to this file."""
+        if store_id != self.store_id:
+            raise CorruptStoreError("its store ID does not match identity.json")
 
     def mismatch_message(self, owner: Owner) -> str:
         """Return the error message for a directory that belongs to a node other than `owner`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,16 +14,17 @@ from lock_manager.core.raft import Persist, RestoredState
 from lock_manager.storage import directory, tables
 from lock_manager.storage.commit_counter import CommitCounter, require_commit_count
 from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE, WAL_FILE
-from lock_manager.storage.errors import CorruptStoreError, StoreError
+from lock_manager.storage.errors import BusyStoreError, CorruptStoreError, StoreError
 from lock_manager.storage.identity import Identity
 from lock_manager.vendor.nodekit.formats import checked_json
 from lock_manager.vendor.nodekit.lifecycle.disk.errors import (
     ErrorKind,
     classify_read,
     indicates_damage,
+    is_busy,
 )
 from lock_manager.vendor.nodekit.system import files
-from lock_manager.vendor.nodekit.system.sqlite import connect_read_only
+from lock_manager.vendor.nodekit.system.sqlite import connect_read_only, temporary_copy
 
 HEADER_BYTES = 24
 # These occur when a stored value has the wrong type for its column.
@@ -61,13 +62,21 @@ def connect(file: Path, *, is_new: bool = False) -> sqlite3.Connection:
 
 
 def stage_store(
-    path: Path, identity: Identity, image: RestoredState, peers: Iterable[PeerIdentity] = ()
+    path: Path,
+    identity: Identity,
+    image: RestoredState,
+    peers: Iterable[PeerIdentity] = (),
+    *,
+    commits: int = 0,
 ) -> tables.StoreState:
-    """Write a complete store with the given contents into the staging directory of `path`."""
+    """Write a complete store with the given contents into the staging directory of `path`.
+
+    The commit count continues at `commits`, because peers would take a lower one for a rollback.
+    """
     staging = directory.create_staging(path)
     with closing(connect(staging / DATABASE_FILE, is_new=True)) as connection:
         connection.execute("BEGIN IMMEDIATE")
-        state = tables.create(connection, identity.store_id)
+        state = tables.create(connection, identity.store_id, commits)
         if image != RestoredState():
             write = Persist(
                 seq=0,
@@ -88,15 +97,22 @@ def stage_store(
     return state
 
 
-def load_store(path: Path) -> StoreContents:
+def load_store(path: Path, *, reads_copy: bool = False) -> StoreContents:
     """Load the store in the directory `path`, and verify every row.
+
+    With `reads_copy`, not even SQLite's `-shm` file changes.
 
     Raises:
         CorruptStoreError: A file is missing or damaged, or the database has lost commits.
     """
     _check_files(path)
     commit_count = require_commit_count(path)
-    with closing(connect_read_only(path / DATABASE_FILE, timeout_s=0)) as connection:
+    with (
+        temporary_copy(path / DATABASE_FILE)
+        if reads_copy
+        else nullcontext(path / DATABASE_FILE) as file,
+        closing(connect_read_only(file, timeout_s=0)) as connection,
+    ):
         tables.verify_structure(connection)
         contents = StoreContents(
             tables.load_store_id(connection),
@@ -122,11 +138,7 @@ def _check_header(header: bytes) -> None:
 
 
 def _check_files(path: Path) -> None:
-    """Check that SQLite can open the files, and sync the WAL.
-
-    The previous process may have died during the sync of a commit. SQLite reads such a commit from
-    the page cache. The node then acknowledges its entries, so they must survive a power failure.
-    """
+    """Check that SQLite can open the files."""
     for name in directory.DATA_FILES:
         if os.path.lexists(path / name) and not (path / name).is_file():
             raise CorruptStoreError(f"{name!r} is not a readable file")
@@ -134,6 +146,14 @@ def _check_files(path: Path) -> None:
         raise CorruptStoreError("the file is missing, although this node has run before")
     with (path / DATABASE_FILE).open("r+b") as file:
         _check_header(file.read(HEADER_BYTES))
+
+
+def sync_wal(path: Path) -> None:
+    """Sync the WAL of a closed store.
+
+    The previous process may have died during the sync of a commit. SQLite reads such a commit from
+    the page cache. The node then acknowledges its entries, so they must survive a power failure.
+    """
     if (path / WAL_FILE).exists():
         with (path / WAL_FILE).open("r+b") as wal:  # Windows syncs only writable files.
             files.sync(wal.fileno())
@@ -156,7 +176,7 @@ def startup_errors(path: Path) -> Iterator[None]:
         if kind is ErrorKind.FULL:
             raise StoreError(f"{file}: {text}; is the disk full?") from error
         if kind is ErrorKind.TEMPORARY:
-            raise StoreError(
+            raise (BusyStoreError if is_busy(error) else StoreError)(
                 f"{file}: {text}; check its permissions and its other users"
             ) from error
         raise CorruptStoreError(f"{file} is corrupt: {text}") from error
@@ -164,5 +184,6 @@ def startup_errors(path: Path) -> Iterator[None]:
         # `_check_files` reports missing files. Any other wrong path is a mistake in the settings.
         source = Path(error.filename or file)
         is_damage = os.path.isfile(source) and indicates_damage(error, source)
-        error_type = CorruptStoreError if is_damage else StoreError
+        other_type = BusyStoreError if is_busy(error, source) else StoreError
+        error_type = CorruptStoreError if is_damage else other_type
         raise error_type(f"{source}: {error.strerror or error}") from error

@@ -1,4 +1,4 @@
-"""Opening a data directory at startup, and replacing a store that turns out to be damaged."""
+"""Opening a data directory at startup."""
 
 from __future__ import annotations
 
@@ -14,36 +14,48 @@ from lock_manager.storage import directory
 from lock_manager.storage.database import Database
 from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE
 from lock_manager.storage.disk_reserve import DiskReserve
-from lock_manager.storage.errors import CorruptStoreError, StoreError
+from lock_manager.storage.errors import StoreError
 from lock_manager.storage.identity import SERVICE, Identity, Owner
-from lock_manager.storage.loading import StoreContents, load_store, stage_store, startup_errors
+from lock_manager.storage.inspection import (
+    StoreInspection,
+    check_owner,
+    inspect_store,
+    read_identity,
+)
+from lock_manager.storage.loading import (
+    StoreContents,
+    load_store,
+    stage_store,
+    startup_errors,
+    sync_wal,
+)
 from lock_manager.vendor.nodekit.config.settings import ConfigError
-from lock_manager.vendor.nodekit.system.data_dir import DamagedIdentityError, DataDir
+from lock_manager.vendor.nodekit.system.data_dir import DataDir, is_in_use, locked
 from lock_manager.vendor.nodekit.system.sqlite import require_sqlite
 
 log = logging.getLogger(__name__)
 
 
-def open_database(path: Path, owner: Owner, *, has_peers: bool) -> tuple[Database, StoreContents]:
-    """Open or create the store in the directory `path`. See `Store.open`."""
+def inspect_for(path: Path, owner: Owner) -> StoreInspection:
+    """Inspect the directory for a starting node, after completing an interrupted move of its files.
+
+    Raises:
+        ConfigError: The directory is in use or belongs to another node.
+        StoreError: Access is denied, or the disk is full.
+    """
     require_sqlite(3, 15)  # The oldest version that has been tested.
-    try:
-        return _open(path, owner)
-    except CorruptStoreError as error:
-        if not has_peers:
-            raise CorruptStoreError(f"{error}. {_remedy_without_peers(path, owner)}") from error
-        with startup_errors(path), directory.locked(path):
+    with startup_errors(path):
+        check_owner(path, owner)
+        if is_in_use(path):
+            raise ConfigError(f"{path} is in use by another process")
+        if path.is_dir():
             DiskReserve(path).release_for_startup()
-            damaged_directory = directory.set_aside_store(path)
-        log.error(
-            "%s. The store was moved to %s, and the node will copy the data from its peers",
-            error,
-            damaged_directory,
-        )
-    return _open(path, owner)
+            _install_staged_store(path)
+    return inspect_store(path)
 
 
-def _open(path: Path, owner: Owner) -> tuple[Database, StoreContents]:
+def open_database(path: Path, owner: Owner) -> tuple[Database, StoreContents]:
+    """Open or create the store in the directory `path`. See `Store.open`."""
     with startup_errors(path), ExitStack() as cleanup:
         data_dir = _open_directory(path, owner)
         cleanup.callback(data_dir.close)
@@ -51,8 +63,8 @@ def _open(path: Path, owner: Owner) -> tuple[Database, StoreContents]:
         directory.discard_staging(path)
         identity = data_dir.identity or _create_store(data_dir, owner)
         contents = load_store(path)
-        if identity.store_id != contents.store_id:
-            raise CorruptStoreError(f"its store ID does not match {IDENTITY_FILE}")
+        identity.verify_store_id(contents.store_id)
+        sync_wal(path)
         has_state = contents.restored != RestoredState()
         if has_state and identity.owner.position != owner.position:
             raise ConfigError(f"{path} {identity.mismatch_message(owner)}")
@@ -65,37 +77,37 @@ def _open(path: Path, owner: Owner) -> tuple[Database, StoreContents]:
     return database, contents
 
 
-def _open_directory(path: Path, owner: Owner) -> DataDir[Identity]:
+def _install_staged_store(path: Path) -> None:
     if directory.has_staged_store(path):
-        with directory.locked(path):
+        with locked(path):
             if (damaged_directory := directory.install_staged_store(path)) is not None:
                 log.warning("completed a repair: the damaged files are in %s", damaged_directory)
-    try:
-        return DataDir.open(path, Identity, lambda identity: identity.check_owner(path, owner))
-    except DamagedIdentityError as error:
-        if not directory.has_data_files(path):
-            raise  # The directory may belong to another service.
-        raise CorruptStoreError(str(error)) from error
+
+
+def _open_directory(path: Path, owner: Owner) -> DataDir[Identity]:
+    _install_staged_store(path)
+    read_identity(path)  # This distinguishes a damaged store from an empty directory.
+    return DataDir.open(path, Identity, lambda identity: identity.check_owner(path, owner))
 
 
 def _create_store(data_dir: DataDir[Identity], owner: Owner) -> Identity:
-    if directory.has_data_files(data_dir.path):
-        raise CorruptStoreError(f"the accompanying file {IDENTITY_FILE!r} is missing")
     identity = Identity(SERVICE, owner, secrets.token_hex(16))
     stage_store(data_dir.path, identity, RestoredState())
     directory.install_staged_store(data_dir.path)
     return identity
 
 
-def _remedy_without_peers(path: Path, owner: Owner) -> str:
+def remedy_without_peers(path: Path, owner: Owner) -> str:
     """Return what the operator of a damaged single node can do."""
     try:
-        with startup_errors(path), directory.locked(path):
+        with startup_errors(path):
             store_id = load_store(path).store_id
     except StoreError:
         return (
-            f"--peers lists no other node to copy the data from. Move {path} away, start the node "
-            "with --await_restore, and run `lock-manager restore` or `lock-manager raise-tokens`"
+            f"--peers lists no other node to copy the data from. Put the files back, or run "
+            f"`lock-manager doctor` to see what can be salvaged. Otherwise, move {path} away, "
+            "start the node with --await_restore, and run `lock-manager restore` or "
+            "`lock-manager raise-tokens`"
         )
     identity = msgspec.json.encode(Identity(SERVICE, owner, store_id)).decode()
     return (

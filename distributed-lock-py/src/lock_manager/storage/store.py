@@ -26,16 +26,19 @@ from typing import NamedTuple
 from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, RestoredState
 from lock_manager.storage.database import PAGE_BYTES, Database, payload_bytes
-from lock_manager.storage.directory import DATABASE_FILE, has_damaged_store
+from lock_manager.storage.directory import DATABASE_FILE, SALVAGED_FILE
 from lock_manager.storage.disk_latency import SLOW_S, DiskLatency
 from lock_manager.storage.disk_reserve import DiskFullError
 from lock_manager.storage.errors import CorruptStoreError, StoreFailedError
 from lock_manager.storage.identity import Owner
 from lock_manager.storage.loading import StoreContents
+from lock_manager.storage.salvage import read_token_floor
 from lock_manager.storage.scan import ScanInterruptedError
 from lock_manager.storage.startup import open_database
 from lock_manager.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
 from lock_manager.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
+from lock_manager.vendor.nodekit.lifecycle.set_aside import list_set_aside
+from lock_manager.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
 
@@ -85,6 +88,7 @@ class Store:
         peers: The identity of the node first seen at each position in `--peers`.
         moved: Whether the node's addresses have changed since it joined the cluster.
         replaces_damaged_store: Whether the store is empty, and a damaged one has been set aside.
+        token_floor: After a salvage, a number above every lost fencing token. Otherwise 0.
         backlog_bytes: The size of the payloads that are submitted but not yet durable.
         latency: How long the disk takes.
         damage_count: How often damage was found since startup.
@@ -97,7 +101,9 @@ class Store:
         self.peers = {peer.position: peer for peer in contents.peers}
         self.moved = database.identity.moved
         is_empty = not (self.restored.entries or self.restored.snapshot.index)
-        self.replaces_damaged_store = is_empty and has_damaged_store(database.path)
+        self.replaces_damaged_store = is_empty and bool(list_set_aside(database.path))
+        self.token_floor = read_token_floor(database.path)
+        self.has_moved = database.has_moved
         self.backlog_bytes = 0
         self.latency = DiskLatency()
         self.damage_count = 0
@@ -122,24 +128,31 @@ class Store:
         self._scan = ScanSchedule(database.path, SCAN_PASS_INTERVAL_S)
         self._scan_task: asyncio.Task[None]
         # The result of each step of the scan: whether it completed a pass, or why it failed.
-        self._scan_results = asyncio.Queue[bool | ScanInterruptedError]()
+        self._scan_result: asyncio.Future[bool | ScanInterruptedError]  # Of the current step.
         self._queue: deque[_Item] = deque()
         self._condition = threading.Condition()
         self._stopping = False
         self._thread: threading.Thread | None = None
 
     @classmethod
-    def open(cls, path: Path, owner: Owner, *, has_peers: bool = False) -> Store:
-        """Open or create the store in the directory `path`, and verify every row.
-
-        If the store is damaged and the node `has_peers` to copy the data from, the files are set
-        aside and the result is an empty store with a new ID. This method blocks.
+    def open(cls, path: Path, owner: Owner) -> Store:
+        """Open or create the store in the directory `path`, and verify every row. This blocks.
 
         Raises:
             ConfigError: The directory is in use or belongs to another node. Nothing was written.
-            StoreError: The store cannot be opened, or is damaged and the node has no peers.
+            StoreError: The store is damaged or cannot be opened.
         """
-        return cls(*open_database(path, owner, has_peers=has_peers))
+        return cls(*open_database(path, owner))
+
+    @property
+    def position(self) -> int:
+        """The number of durable commits."""
+        return self._database.durable_commits
+
+    def end_salvage(self) -> None:
+        """Note that the cluster has continued after the salvage of this store."""
+        if files.try_unlink(self._database.path / SALVAGED_FILE):
+            self.token_floor = 0
 
     # Writing
 
@@ -318,13 +331,18 @@ class Store:
 
     async def _run_scan_pass(self) -> AsyncIterator[float]:
         while True:
+            self._scan_result = self._loop.create_future()
             self._send_to_thread(_Task.SCAN)
-            result = await self._scan_results.get()
+            result = await self._scan_result
             if isinstance(result, ScanInterruptedError):
                 raise result
             if result:
                 return
             yield SCAN_STEP_INTERVAL_S
+
+    def _on_scan_step(self, result: bool | ScanInterruptedError) -> None:
+        if not self._scan_result.done():  # Closing the store cancels it.
+            self._scan_result.set_result(result)
 
     def _on_damage(self, error: CorruptStoreError) -> None:
         """Have the thread, which is waiting for this, rewrite the store from the node's memory."""
@@ -470,7 +488,7 @@ class Store:
         finally:
             self.latency.finish(has_synced=False)
             if _Task.SCAN in batch:
-                self._call_on_loop(self._scan_results.put_nowait, scan_result)
+                self._call_on_loop(self._on_scan_step, scan_result)
 
     def _wait_for_rewrite(self, error: CorruptStoreError, batch: Sequence[_Item]) -> None:
         """Report damage, put the batch back, and wait until a `_Rewrite` is queued behind it."""

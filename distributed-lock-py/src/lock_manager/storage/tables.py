@@ -106,7 +106,7 @@ class StoreState:
         )
 
 
-def create(connection: sqlite3.Connection, store_id: str) -> StoreState:
+def create(connection: sqlite3.Connection, store_id: str, commits: int = 0) -> StoreState:
     """Create the tables of an empty store in the caller's transaction, and return its state."""
     for statement in SCHEMA.split(";"):
         connection.execute(statement)
@@ -114,7 +114,7 @@ def create(connection: sqlite3.Connection, store_id: str) -> StoreState:
         "INSERT INTO identity VALUES ('store_id', ?, ?)",
         (store_id, checksum("store_id", store_id)),
     )
-    state = StoreState(HardState(), 1, 0, 0)  # An empty log, and no commits so far.
+    state = StoreState(HardState(), 1, 0, commits)  # An empty log.
     state.save(connection)
     return state
 
@@ -228,7 +228,7 @@ def bind_peer(connection: sqlite3.Connection, peer: PeerIdentity) -> None:
 def load(connection: sqlite3.Connection) -> tuple[RestoredState, StoreState]:
     """Load and verify the Raft state. Raise `CorruptStoreError` if any row is invalid."""
     state = load_state(connection)
-    snapshot = _load_snapshot(connection)
+    snapshot = load_snapshot(connection)
     entries = _load_entries(connection, state)
     _verify_log_start(state, snapshot.index)
     restored = RestoredState(hard_state=state.hard_state, snapshot=snapshot, entries=tuple(entries))
@@ -303,7 +303,8 @@ def _load_snapshot_row(connection: sqlite3.Connection) -> tuple[Any, ...] | None
     return rows[0]
 
 
-def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
+def load_snapshot(connection: sqlite3.Connection) -> Snapshot:
+    """Load and verify the snapshot."""
     row = _load_snapshot_row(connection)
     if row is None:
         return Snapshot()
@@ -348,6 +349,21 @@ def _load_entries(connection: sqlite3.Connection, state: StoreState) -> list[Log
     if expected_index != state.last_index + 1:
         raise CorruptStoreError(f"entry {expected_index} is missing")
     return entries
+
+
+def load_entry(connection: sqlite3.Connection, index: int) -> LogEntry:
+    """Load and verify one entry."""
+    query = "SELECT log_index, term, kind, payload, commits, crc FROM entries WHERE log_index = ?"
+    if (row := connection.execute(query, (index,)).fetchone()) is None:
+        raise CorruptStoreError(f"entry {index} is missing")
+    _verify_entry(row, index)
+    return LogEntry(index, row[1], EntryKind(row[2]), row[3])
+
+
+def load_last_entry(connection: sqlite3.Connection) -> LogEntry:
+    """Load and verify the entry with the highest index."""
+    (index,) = connection.execute("SELECT max(log_index) FROM entries").fetchone()
+    return load_entry(connection, index)
 
 
 # Verifying in steps

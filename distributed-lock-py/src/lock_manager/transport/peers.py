@@ -22,6 +22,7 @@ from lock_manager.core.raft import Message
 from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.http.auth import Tokens, access_digests
 from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, PeerLinks
 
 log = logging.getLogger(__name__)
@@ -50,6 +51,7 @@ class PeerTransport:
         client_ssl: The TLS context for outgoing connections.
         slow_motion: Whether to delay messages for `--classroom`.
         tokens: The client tokens, which are compared with those of the peers.
+        lifecycle: The state of the data directory, which is compared with those of the peers.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class PeerTransport:
         client_ssl: ssl.SSLContext | None = None,
         slow_motion: bool = False,
         tokens: Tokens | None = None,
+        lifecycle: Lifecycle | None = None,
     ) -> None:
         self._me = me
         self._scheme = "https" if client_ssl is not None else "http"
@@ -97,6 +100,7 @@ class PeerTransport:
             schedule_flush=lambda _: None,  # `send` flushes immediately.
             name_of=lambda hello: hello.node_id,
             access_digests=lambda: access_digests(tokens),
+            lifecycle=lifecycle,
         )
         self.peer_warnings = self._links.peer_warnings
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
@@ -131,7 +135,11 @@ class PeerTransport:
         self._links.connect(self._urls)
 
     def revoke_links(self, is_valid: Callable[[Hello], bool]) -> None:
-        """Close each open link whose handshake is no longer valid, and ignore its messages."""
+        """Close each open link whose handshake is no longer valid, and ignore its messages.
+
+        A rejected peer may have become valid at the same time, so the missing links are retried.
+        """
+        self._links.redial()
         for link in (*self._links.outgoing.values(), *self._links.incoming.values()):
             if not is_valid(link.hello):
                 self._revoked_links.add(link)

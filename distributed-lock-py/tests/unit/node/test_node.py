@@ -39,6 +39,7 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.metrics import Metrics
+from lock_manager.node.directory import NodeDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreFailedError
 from lock_manager.vendor.nodekit.http.events import EventHub
@@ -76,8 +77,10 @@ class SingleNode:
             **other_flags,
         }
         config = self.config = parse([f"--{name}={value}" for name, value in flags.items()], {})
-        self.store = Store.open(path, OWNER)
-        self.node = LockNode(config, self.store, Metrics(), EventHub())
+        directory = NodeDirectory(config)
+        directory.lifecycle.load(directory.inspect())
+        self.store = directory.open_store()
+        self.node = LockNode(config, directory, self.store, Metrics(), EventHub())
         self.batches: list[Batch] = []
         apply = self.node._apply
 

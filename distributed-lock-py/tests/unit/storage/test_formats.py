@@ -20,6 +20,9 @@ has released a lock since. Its log revokes a hold of bob.
 `fifth-format.zip` contains a single node whose `identity.json` has a checksum, and whose database
 uses `auto_vacuum`. Its log grants ann the lock `a`.
 
+`sixth-format.zip` contains a salvaged single node with the same lock. It has `salvaged.json`,
+`directory.json` and `sightings.json`.
+
 Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
@@ -245,9 +248,11 @@ async def test_fourth_format_is_readable(tmp_path: Path) -> None:
     assert outcomes.replies == [Renewed(0), Renewed(0, ("revoked",)), LeaseLost(())]
 
 
-async def test_fifth_format_is_readable(tmp_path: Path) -> None:
-    shutil.unpack_archive(FIXTURES / "fifth-format.zip", tmp_path)
+@pytest.mark.parametrize(("name", "token_floor"), [("fifth", 0), ("sixth", 1798617543538786)])
+async def test_latest_formats_are_readable(tmp_path: Path, name: str, token_floor: int) -> None:
+    shutil.unpack_archive(FIXTURES / f"{name}-format.zip", tmp_path)
     store, machine = open_store(tmp_path / "node1"), LockMachine()
+    assert store.token_floor == token_floor
     for index, batch in enumerate(batches(store.restored), 1):
         machine.apply(index, batch)
     await store.close()

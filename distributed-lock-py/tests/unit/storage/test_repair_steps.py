@@ -15,7 +15,9 @@ from unittest import mock
 
 import pytest
 
+from lock_manager.config import parse
 from lock_manager.core.raft import HardState, Persist, RestoredState, Snapshot
+from lock_manager.node.directory import NodeDirectory
 from lock_manager.storage import CorruptStoreError, Store, StoreError, loading
 from lock_manager.storage import store as store_module
 from lock_manager.vendor.nodekit.config.settings import ConfigError
@@ -33,7 +35,17 @@ def open_filled_store(path: Path) -> Store:
 
 
 def reopen(path: Path, *, has_peers: bool = False) -> Store:
-    store = Store.open(path, OWNER, has_peers=has_peers)
+    """Open and close the store. With `has_peers`, do so as a node that may be repaired."""
+    if has_peers:
+        flags = [f"--{name}={OWNER.raft_addr}" for name in ("raft_addr", "peers")]
+        flags += [f"--{name}={OWNER.http_addr}" for name in ("http_addr", "peer_http_addrs")]
+        directory = NodeDirectory(
+            parse([*flags, f"--id={OWNER.node_id}", f"--data_dir={path}"], {})
+        )
+        directory.lifecycle.load(directory.inspect())
+        store = directory.open_store()
+    else:
+        store = Store.open(path, OWNER)
     asyncio.run(store.close())
     return store
 
@@ -100,7 +112,7 @@ def test_interrupted_replacement_continues(tmp_path: Path, name: str) -> None:
 def test_directory_of_another_service_is_not_set_aside(tmp_path: Path) -> None:
     (tmp_path / "identity.json").write_bytes(b'{"service": "message_queue"}')
     with pytest.raises(ConfigError, match=r"identity\.json"):
-        Store.open(tmp_path, OWNER, has_peers=True)
+        reopen(tmp_path, has_peers=True)
     assert [path.name for path in tmp_path.iterdir()] == ["identity.json"]
 
 
@@ -111,7 +123,7 @@ def test_lack_of_permission_is_not_damage(tmp_path: Path) -> None:
         mock.patch.object(loading, "require_commit_count", side_effect=error),
         pytest.raises(StoreError, match="Permission denied"),
     ):
-        Store.open(tmp_path, OWNER, has_peers=True)
+        reopen(tmp_path, has_peers=True)
     assert not list(tmp_path.glob("damaged-*"))
 
 

@@ -416,6 +416,16 @@ class RaftCore:
         return self.state.log.last_index
 
     @property
+    def last_entry(self) -> tuple[int, int]:
+        """The term and the index of the last entry. A higher value is more up to date (§5.4.1)."""
+        return self.entry_term(self.last_index) or 0, self.last_index
+
+    @property
+    def durable_index(self) -> int:
+        """The index of the last entry that is on disk."""
+        return self.state.log.durable_index
+
+    @property
     def snapshot_index(self) -> int:
         """The index of the last entry that the current snapshot includes."""
         return self.state.log.snapshot.index
@@ -486,6 +496,7 @@ class RaftCore:
                 silent_ms=max(0, self.state.now_ms - progress.last_contact_ms),
                 disk_ms=progress.disk_ms,
                 is_disk_full=progress.is_disk_full,
+                is_rolled_back=progress.is_rolled_back,
             )
             for peer, progress in leader_state.peers.items()
         ]

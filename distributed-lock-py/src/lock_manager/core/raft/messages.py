@@ -71,6 +71,11 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         """The IDs of the voting members."""
         return frozenset(member.node_id for member in self.members if member.voter)
 
+    def has_voter(self, node_id: int, store_id: str) -> bool:
+        """Return whether the member with this ID is a voter, and has no other store."""
+        member = self.get(node_id)
+        return member is not None and member.voter and member.store_id in ("", store_id)
+
     def get(self, node_id: int) -> Member | None:
         """Return the member with this ID, or `None`."""
         return next((member for member in self.members if member.node_id == node_id), None)

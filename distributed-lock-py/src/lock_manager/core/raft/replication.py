@@ -216,8 +216,11 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
             )
         )
         return
-    progress.record_contact(state.now_ms)
-    read_index.on_round(state, leader_state, progress, reply.read_round)
+    if reply.success and reply.match_index >= progress.match_index:
+        progress.is_rolled_back = False
+    if not progress.is_rolled_back:
+        progress.record_contact(state.now_ms)
+        read_index.on_round(state, leader_state, progress, reply.read_round)
     if reply.success:
         progress.disk_ms, progress.is_disk_full = reply.disk_ms, reply.is_disk_full
         if progress.record_match(reply.match_index):
@@ -237,7 +240,7 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
     if hint_index < progress.match_index:
         # The peer lacks entries that it acknowledged. An immediate retry would be rejected again in
         # a tight loop, so wait for the next heartbeat.
-        progress.probe_sent = True
+        progress.probe_sent = progress.is_rolled_back = True
         progress.indexes_at_last_send = (state.log.last_index, state.commit_index)
         state.notifications.append(PeerLostEntries(reply.sender, progress.match_index, hint_index))
 

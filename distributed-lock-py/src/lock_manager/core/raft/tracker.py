@@ -39,6 +39,7 @@ class PeerProgress(msgspec.Struct, frozen=True, kw_only=True):
     silent_ms: int  # The time since the peer's last reply.
     disk_ms: int  # See `Progress`.
     is_disk_full: bool
+    is_rolled_back: bool = False
 
 
 class Progress:
@@ -54,6 +55,7 @@ class Progress:
         "inflight",
         "inflight_bytes",
         "is_disk_full",
+        "is_rolled_back",
         "last_contact_ms",
         "last_entries_ms",
         "match_index",
@@ -84,6 +86,9 @@ class Progress:
         # The peer's last report of its disk's recent latency, and of whether the disk is full.
         self.disk_ms = 0
         self.is_disk_full = False
+        # Whether the peer lacks entries that it acknowledged. It accepts no entries from this
+        # leader any more, so its replies do not count as contact.
+        self.is_rolled_back = False
         self.probe_sent = False  # In PROBE, whether a message with entries is awaiting a reply.
         # The leader's last index and commit index at the time of the last message to this peer.
         self.indexes_at_last_send = (0, 0)

@@ -1,0 +1,77 @@
+"""The subcommand that inspects, prepares and salvages a data directory."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+
+from lock_manager.api.backup import choose_token_floor
+from lock_manager.cli.program import main
+from lock_manager.storage import StoreError, directory
+from lock_manager.storage.identity import SERVICE
+from lock_manager.storage.inspection import inspect_store
+from lock_manager.storage.loading import startup_errors
+from lock_manager.storage.salvage import apply_salvage, plan_salvage
+from lock_manager.vendor.nodekit.cli import commands
+from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_manager.vendor.nodekit.lifecycle.doctor import (
+    Findings,
+    data_dir_option,
+    doctor_options,
+    run_doctor,
+)
+from lock_manager.vendor.nodekit.lifecycle.facts import Condition
+
+_NOTHING_LEFT = (
+    "No usable log is left. Put the files back, or start the node beside an intact majority. "
+    "Otherwise, run `lock-manager recover` on an intact node, or restore a backup."
+)
+
+
+@click.command(short_help="Inspect the data directory of a stopped node.")
+@data_dir_option(main)
+@doctor_options
+def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
+    """Inspect the data directory of a stopped node. Exit with 0 if its data is intact."""
+    try:
+        exit_code = run_doctor(
+            data_dir,
+            SERVICE,
+            examine=lambda: _examine(data_dir),
+            salvage=lambda: _salvage(data_dir),
+            prepare=prepare,
+            accept_data_loss=accept_data_loss,
+        )
+    except StoreError as error:
+        commands.fail(str(error), 2)
+    sys.exit(exit_code)
+
+
+def _examine(path: Path) -> Findings:
+    if directory.has_staged_store(path):
+        raise ConfigError(f"{path} has a store that is being moved into place: start the node once")
+    inspection, member, *_ = inspect_store(path, reads_copy=True)
+    if inspection.condition is not Condition.DAMAGED:
+        return Findings(inspection, member)
+    if (salvage := plan_salvage(path)) is None:
+        return Findings(inspection, member, next_step=_NOTHING_LEFT)
+    last_index = salvage.image.snapshot.index + len(salvage.image.entries)
+    loss = (
+        f"keeps the log up to entry {last_index}. Known lost entries: {salvage.lost_entries}. "
+        "Later entries may be missing too."
+    )
+    return Findings(inspection, salvage.identity.owner.node_id, loss)
+
+
+def _salvage(path: Path) -> str:
+    if (salvage := plan_salvage(path)) is None:
+        raise ConfigError(_NOTHING_LEFT)
+    token_floor = choose_token_floor(0, None)
+    with startup_errors(path):
+        old_files = apply_salvage(path, salvage, token_floor)
+    return (
+        f"The old files are in {old_files}. Start all nodes. Fencing tokens continue above "
+        f"{token_floor}. Check the holders with `lock-manager locks`."
+    )

@@ -1,0 +1,69 @@
+"""The lock manager's facts in a directory report, and the rules that use them (guarantee 10)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+import msgspec
+
+
+class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a node reports about its log. Only a leader sets the fields from `stores` on.
+
+    Attributes:
+        term: The node's current term.
+        last_entry: The term and the index of its last entry.
+        token_floor: If its store was salvaged, a number above every token that it has lost.
+        stores: The store ID of each member, by name. It is "" if no store has connected yet.
+        voter_count: The number of voters.
+        active_voters: The voters that are accepting entries, including the leader.
+        rolled_back: The members that lack entries which they have acknowledged.
+    """
+
+    term: int = 0
+    last_entry: tuple[int, int] = (0, 0)
+    token_floor: int = 0
+    stores: Mapping[str, str] = {}
+    voter_count: int = 0
+    active_voters: tuple[str, ...] = ()
+    rolled_back: tuple[str, ...] = ()
+
+    def proves_data_of(self, member: str) -> bool:
+        """Return whether this leader has a majority, and so all commits, without the member."""
+        return 2 * len(set(self.active_voters) - {member}) > self.voter_count
+
+    def find_rollback(
+        self, member: str, store_id: str, term: int, *, is_of_this_cluster: bool
+    ) -> str | None:
+        """Return why this leader cannot use a member's nonempty store, if that is so.
+
+        Args:
+            member: The member's name.
+            store_id: The ID of its store.
+            term: The store's term. A leader of an earlier term may have been replaced.
+            is_of_this_cluster: Whether the member has the same cluster ID as the leader.
+        """
+        expected = self.stores.get(member)
+        if expected == "" and not is_of_this_cluster:
+            return "it contains a log from before this node was added"
+        if not expected or self.term < term:
+            return None
+        if expected != store_id:
+            return f"the leader expects the directory {expected}"
+        return "it lacks entries that it acknowledged" if member in self.rolled_back else None
+
+
+def may_link_after_salvage(
+    me: LogReport, peer: str, reports: Mapping[str, LogReport], other_members: Collection[str]
+) -> bool:
+    """Return whether a node with a salvaged store may exchange messages with a peer.
+
+    The store may lack committed entries, so its vote could elect a leader that discards them on
+    other nodes. The node therefore waits for all members, and helps to elect only the longest log.
+    """
+    if peer in reports and reports[peer].voter_count:
+        return True
+    if not reports.keys() >= {peer, *other_members}:
+        return False
+    longest = max(report.last_entry for report in reports.values())
+    return max(me.last_entry, reports[peer].last_entry) >= longest

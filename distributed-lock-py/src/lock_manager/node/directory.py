@@ -1,0 +1,148 @@
+"""The lock manager's side of the lifecycle of a data directory.
+
+The store ID is the directory ID. A repair always begins with an empty store, so a node that turns
+out to be outdated closes its store and returns to the gate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from lock_manager.config import Config
+from lock_manager.core.log_report import LogReport
+from lock_manager.core.raft import Configuration
+from lock_manager.storage import Owner, Store, startup
+from lock_manager.storage.directory import SALVAGED_FILE, store_paths
+from lock_manager.storage.identity import SERVICE
+from lock_manager.storage.loading import startup_errors
+from lock_manager.vendor.nodekit.client import admin_client
+from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report
+from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from lock_manager.vendor.nodekit.system.data_dir import locked
+
+log = logging.getLogger(__name__)
+
+READINESS_INTERVAL_S = 1.0
+NEEDS_MAJORITY = (
+    "The node is waiting for the leader of an intact majority. Start the other nodes, or put this "
+    "node's latest files back. If a majority has lost its data, run `lock-manager recover` on an "
+    "intact node, or `lock-manager doctor` if there is none"
+)
+_decode_report = msgspec.msgpack.Decoder(LogReport).decode
+
+
+class NodeDirectory:
+    """The data directory of a node process, which outlives the stores that are opened in it.
+
+    Attributes:
+        lifecycle: The state of the directory.
+        log_report: Returns the facts about this node's log.
+        has_leader: Whether a leader exists that sends no reports, because it runs 0.4.0 or earlier.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self.lifecycle = Lifecycle(
+            config.data_dir,
+            SERVICE,
+            config.node_id,
+            find_missing_proof=self._find_missing_proof,
+            may_bootstrap=not config.join,
+            require_prepared=config.require_prepared_dir,
+        )
+        self.lifecycle.find_rollback = self._find_rollback
+        self.lifecycle.detail = lambda: msgspec.msgpack.encode(self.log_report())
+        self.log_report: Callable[[], LogReport] = LogReport
+        self.has_leader = False
+        self._config = config
+        self._owner = Owner(
+            config.node_id,
+            config.position,
+            str(config.public_raft_addr),
+            str(config.public_http_addr),
+        )
+        self._configuration = Configuration()  # From the last inspection.
+        self._remedy = NEEDS_MAJORITY
+
+    def inspect(self) -> Inspection:
+        """Examine the closed store. This method blocks."""
+        path = self._config.data_dir
+        inspection, _, term, self._configuration = startup.inspect_for(path, self._owner)
+        self.log_report = lambda: LogReport(term=term)
+        self.lifecycle.members = lambda: [member.name for member in self._configuration.members]
+        self._remedy = NEEDS_MAJORITY
+        if len(self._config.peers) == 1 and inspection.condition is not Condition.INTACT:
+            self._remedy = startup.remedy_without_peers(path, self._owner)
+        return inspection
+
+    def peer_urls(self) -> set[str]:
+        """Return the Raft URLs of the other nodes, from the flags and from the inspected log."""
+        config = self._config
+        addresses = [
+            *enumerate(map(str, config.peers), 1),
+            *((member.node_id, member.raft_addr) for member in self._configuration.members),
+        ]
+        return {
+            f"{config.scheme}://{address}"
+            for position, address in addresses
+            if address and position != config.position
+        }
+
+    def open_store(self) -> Store:
+        """Open the store, after setting it aside if the gate has allowed a repair."""
+        lifecycle, path = self.lifecycle, self._config.data_dir
+        if lifecycle.condition in (Condition.DAMAGED, Condition.OUTDATED):
+            reason = lifecycle.not_ready_reason
+            with startup_errors(path), locked(path):
+                old_files = lifecycle.set_aside([*store_paths(path), path / SALVAGED_FILE])
+            log.error("%s. The store was moved to %s", reason, old_files)
+        self._remedy = NEEDS_MAJORITY
+        return Store.open(path, self._owner)
+
+    def has_lost_data(self) -> bool:
+        """Return whether the directory is empty, although a peer has seen this node with data."""
+        return self.lifecycle.condition is Condition.EMPTY and any(
+            self._config.node_id in peer.sightings for peer in self.lifecycle.running_peers()
+        )
+
+    def peer_logs(self) -> dict[str, LogReport]:
+        """Return the log reports of this cluster's running nodes, by name."""
+        return {
+            peer.member: _decode_report(peer.detail)
+            for peer in self.lifecycle.running_peers()
+            if not peer.is_foreign_to(self.lifecycle.record.cluster_id)
+        }
+
+    async def follow_earlier_releases(self, tls: ssl.SSLContext | None) -> None:
+        """Set `has_leader` for a damaged node of a partly upgraded cluster, until canceled.
+
+        A node is ready only while it has a leader. That leader's majority cannot include this node,
+        which has no links.
+        """
+        config, lifecycle = self._config, self.lifecycle
+        addresses = enumerate(config.peer_http_addrs, 1)
+        urls = [f"{config.scheme}://{each}" for at, each in addresses if at != config.position]
+        self.has_leader = False
+        while True:
+            await asyncio.sleep(READINESS_INTERVAL_S)
+            if lifecycle.condition is Condition.DAMAGED and not lifecycle.record.cluster_id:
+                checks = (admin_client.not_ready_reason(url, tls) for url in urls)
+                self.has_leader = 2 * (await asyncio.gather(*checks)).count(None) > len(urls) + 1
+
+    def _find_missing_proof(self, peers: Sequence[Report]) -> str | None:
+        me = self._config.node_id
+        has_proof = any(_decode_report(peer.detail).proves_data_of(me) for peer in peers)
+        return None if has_proof or self.has_leader else self._remedy
+
+    def _find_rollback(self, peer: Report) -> str | None:
+        record = self.lifecycle.record
+        return _decode_report(peer.detail).find_rollback(
+            record.member,
+            record.history.directory_id,
+            self.log_report().term,
+            is_of_this_cluster=peer.cluster_id == record.cluster_id,
+        )
