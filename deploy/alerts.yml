@@ -100,6 +100,7 @@ groups:
         expr: >-
           lock_repairing > 0 or queue_partitions_repairing > 0
           or mesi_cache_disk_damaged > 0 or secure_store_disk_damaged > 0
+          or sum without (state) (service_directory_state{state!~"serving|bootstrapping"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -13,6 +13,7 @@ from testkit.rehearsal.steps import (
     drills,
     lock,
     lock_drills,
+    mistakes,
     queue,
     queue_drills,
     store_credentials,
@@ -33,6 +34,7 @@ PROCEDURES: Final = [
     *store_credentials.PROCEDURES,
     *credentials.PROCEDURES,
     *clocks.PROCEDURES,
+    *mistakes.MISTAKES,
 ]
 DRILLS: Final = [*drills.DRILLS, *lock_drills.DRILLS, *queue_drills.DRILLS, *store_drills.DRILLS]
 FAULTS: Final = [fault for faults in FAULTS_BY_KIND.values() for fault in faults]

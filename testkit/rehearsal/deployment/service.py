@@ -154,7 +154,7 @@ class Service(ABC):
         return f"{LAYOUTS[self.name].package.upper()}_{suffix}"
 
     async def run(
-        self, command: str, *, on: Node | None = None, stdin: str = "", exit_code: int = 0
+        self, command: str, *, on: Node | None = None, stdin: str = "", exit_code: int | None = 0
     ) -> str:
         """Run a command as the operator, optionally in a node's directory. Return its output."""
         directory = self.directory if on is None else self.working_directory(on)
@@ -212,6 +212,16 @@ class Service(ABC):
             await self._find_unready(self.all_nodes) or await self.find_missing_redundancy()
         ):
             assert time.monotonic() < deadline_s, f"{self.name} did not recover: {problem}"
+            await asyncio.sleep(POLL_S)
+
+    async def wait_safe_to_stop(self, node: Node) -> None:
+        """Repeat `status --safe_to_stop` until it allows stopping a node."""
+        deadline_s = time.monotonic() + HEALTH_TIMEOUT_S
+        command = f"{self.command} status --json --safe_to_stop {node.url}"
+        while (
+            not (output := await self.run(command, exit_code=None)) or json.loads(output)["reasons"]
+        ):
+            assert time.monotonic() < deadline_s, f"{node.id} is not safe to stop: {output}"
             await asyncio.sleep(POLL_S)
 
     async def _find_unready(self, nodes: Iterable[Node]) -> str | None:

@@ -101,9 +101,12 @@ class Workspace:
         cwd: Path,
         env: Mapping[str, str] | None = None,
         stdin: str = "",
-        exit_code: int = 0,
+        exit_code: int | None = 0,
     ) -> str:
-        """Run a command as the manuals write it, check its exit code, and return its output."""
+        """Run a command as the manuals write it, and return its output.
+
+        The command must end with `exit_code`, unless that is None.
+        """
         self.timeline.note(f"$ {command}")
         result = await asyncio.to_thread(
             subprocess.run,
@@ -117,7 +120,7 @@ class Workspace:
         )
         with (self.root / "commands.log").open("a") as log:
             log.write(f"$ {command}\n{result.stderr}")
-        assert result.returncode == exit_code, (
+        assert exit_code in (None, result.returncode), (
             f"`{command}` exited with code {result.returncode}:\n{result.stdout}{result.stderr}"
         )
         return str(result.stdout)

@@ -65,6 +65,7 @@ async def replace_node(production: Production, rng: Random) -> None:
 async def move_node(production: Production, rng: Random) -> None:
     """Start a node with its data at another address."""
     lock, node = production.lock, rng.choice(production.lock.nodes)
+    await lock.wait_safe_to_stop(node)
     await lock.stop(node)
     node.move()
     lock.start(node)

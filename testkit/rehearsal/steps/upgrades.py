@@ -26,6 +26,7 @@ async def upgrade(name: str, production: Production, rng: Random) -> None:
                 await production.prometheus.wait_for(
                     {(shortened("VersionsDiffer"), service.command)}
                 )
+        await service.wait_safe_to_stop(node)
         node.release = ROOT
         await service.restart(node)
         await production.traffic.wait_for_success()
