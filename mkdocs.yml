@@ -118,6 +118,7 @@ nav:
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
           - Proxies: deploy/proxies.md
+          - Data directories: docs/data-directories.md
           - Clocks: docs/clocks.md
       - Testing your program: testkit/README.md
       - Rehearsing production: testkit/rehearsal/README.md
