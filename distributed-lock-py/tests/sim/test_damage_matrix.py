@@ -58,7 +58,8 @@ def damage_file(
 def assert_nothing_destroyed(machine: Machine, files: dict[str, bytes]) -> None:
     """Check that a store that was set aside is exactly what the node found at startup."""
     for damaged_directory in machine.directory.glob("damaged-*"):
-        for name in files.keys() & STORE_FILES:
+        is_stray_wal = [path.name for path in damaged_directory.iterdir()] == ["raft.sqlite3-wal"]
+        for name in ["raft.sqlite3-wal"] if is_stray_wal else files.keys() & STORE_FILES:
             assert (damaged_directory / name).read_bytes() == files[name], name
 
 

@@ -57,10 +57,9 @@ def _examine(path: Path) -> Findings:
         return Findings(inspection, member)
     if (salvage := plan_salvage(path)) is None:
         return Findings(inspection, member, next_step=_NOTHING_LEFT)
-    last_index = salvage.image.snapshot.index + len(salvage.image.entries)
     loss = (
-        f"keeps the log up to entry {last_index}. Known lost entries: {salvage.lost_entries}. "
-        "Later entries may be missing too."
+        f"keeps the log up to entry {salvage.last_index}. Known lost entries: "
+        f"{salvage.lost_entries}. Later entries may be missing too."
     )
     return Findings(inspection, salvage.identity.owner.node_id, loss)
 

@@ -17,12 +17,13 @@ from lock_manager.config import Config
 from lock_manager.core.log_report import LogReport
 from lock_manager.core.raft import Configuration
 from lock_manager.storage import Owner, Store, startup
-from lock_manager.storage.directory import SALVAGED_FILE, store_paths
+from lock_manager.storage.directory import SALVAGED_FILE, WAL_FILE, store_paths
 from lock_manager.storage.identity import SERVICE
 from lock_manager.storage.loading import startup_errors
 from lock_manager.vendor.nodekit.client import admin_client
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from lock_manager.vendor.nodekit.lifecycle.set_aside import set_aside
 from lock_manager.vendor.nodekit.system.data_dir import locked
 
 log = logging.getLogger(__name__)
@@ -66,12 +67,14 @@ class NodeDirectory:
             str(config.public_http_addr),
         )
         self._configuration = Configuration()  # From the last inspection.
+        self._has_stray_wal = False
         self._remedy = NEEDS_MAJORITY
 
     def inspect(self) -> Inspection:
         """Examine the closed store. This method blocks."""
         path = self._config.data_dir
-        inspection, _, term, self._configuration = startup.inspect_for(path, self._owner)
+        result = startup.inspect_for(path, self._owner)
+        inspection, _, term, self._configuration, self._has_stray_wal = result
         self.log_report = lambda: LogReport(term=term)
         self.lifecycle.members = lambda: [member.name for member in self._configuration.members]
         self._remedy = NEEDS_MAJORITY
@@ -100,6 +103,10 @@ class NodeDirectory:
             with startup_errors(path), locked(path):
                 old_files = lifecycle.set_aside([*store_paths(path), path / SALVAGED_FILE])
             log.error("%s. The store was moved to %s", reason, old_files)
+        elif self._has_stray_wal:
+            with startup_errors(path), locked(path):
+                old_files = set_aside(path, [path / WAL_FILE])
+            log.warning("%s does not belong to the database, and is now in %s", WAL_FILE, old_files)
         self._remedy = NEEDS_MAJORITY
         return Store.open(path, self._owner)
 

@@ -9,7 +9,7 @@ from lock_manager.core.raft import Configuration, RestoredState
 from lock_manager.core.raft.membership import ConfigurationHistory
 from lock_manager.storage import directory
 from lock_manager.storage.commit_counter import read_commit_count
-from lock_manager.storage.directory import IDENTITY_FILE
+from lock_manager.storage.directory import IDENTITY_FILE, WAL_FILE
 from lock_manager.storage.errors import BusyStoreError, CorruptStoreError
 from lock_manager.storage.identity import Identity, Owner
 from lock_manager.storage.loading import load_store, startup_errors
@@ -25,6 +25,7 @@ class StoreInspection(NamedTuple):
     member: str = ""
     term: int = 0
     configuration: Configuration = Configuration()
+    has_stray_wal: bool = False  # The store is intact only once its WAL has been set aside.
 
 
 def inspect_store(path: Path, *, reads_copy: bool = False) -> StoreInspection:
@@ -34,13 +35,24 @@ def inspect_store(path: Path, *, reads_copy: bool = False) -> StoreInspection:
         ConfigError: The directory belongs to another service.
         StoreError: Access is denied, or the disk is too full even to read the store.
     """
+    result = _inspect(path, reads_copy=reads_copy)
+    if result.inspection.condition is Condition.DAMAGED and (path / WAL_FILE).is_file():
+        # SQLite applies any WAL, even one that an operator has put back beside a later database.
+        without_wal = _inspect(path, reads_copy=True, omits_wal=True)
+        condition, position = without_wal.inspection.condition, without_wal.inspection.position
+        if condition.is_current and position == read_commit_count(path):
+            return without_wal
+    return result
+
+
+def _inspect(path: Path, *, reads_copy: bool, omits_wal: bool = False) -> StoreInspection:
     member = ""
     try:
         with startup_errors(path):
             if (identity := read_identity(path)) is None:
                 return StoreInspection(Inspection(Condition.EMPTY))
             member = identity.owner.node_id
-            contents = load_store(path, reads_copy=reads_copy)
+            contents = load_store(path, reads_copy=reads_copy, omits_wal=omits_wal)
             identity.verify_store_id(contents.store_id)
     except (CorruptStoreError, BusyStoreError) as error:
         condition = Condition.UNREADABLE if isinstance(error, BusyStoreError) else Condition.DAMAGED
@@ -54,7 +66,9 @@ def inspect_store(path: Path, *, reads_copy: bool = False) -> StoreInspection:
     else:
         condition = Condition.INCOMPLETE
     inspection = Inspection(condition, contents.state.commits, directory_id=contents.store_id)
-    return StoreInspection(inspection, member, contents.restored.hard_state.term, configuration)
+    return StoreInspection(
+        inspection, member, contents.restored.hard_state.term, configuration, omits_wal
+    )
 
 
 def read_identity(path: Path) -> Identity | None:

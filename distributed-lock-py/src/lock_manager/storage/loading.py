@@ -97,10 +97,10 @@ def stage_store(
     return state
 
 
-def load_store(path: Path, *, reads_copy: bool = False) -> StoreContents:
+def load_store(path: Path, *, reads_copy: bool = False, omits_wal: bool = False) -> StoreContents:
     """Load the store in the directory `path`, and verify every row.
 
-    With `reads_copy`, not even SQLite's `-shm` file changes.
+    With `reads_copy`, not even SQLite's `-shm` file changes. The copy can omit the WAL.
 
     Raises:
         CorruptStoreError: A file is missing or damaged, or the database has lost commits.
@@ -108,7 +108,7 @@ def load_store(path: Path, *, reads_copy: bool = False) -> StoreContents:
     _check_files(path)
     commit_count = require_commit_count(path)
     with (
-        temporary_copy(path / DATABASE_FILE)
+        temporary_copy(path / DATABASE_FILE, omits_wal=omits_wal)
         if reads_copy
         else nullcontext(path / DATABASE_FILE) as file,
         closing(connect_read_only(file, timeout_s=0)) as connection,

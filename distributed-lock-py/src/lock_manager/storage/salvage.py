@@ -43,14 +43,25 @@ class Salvage(NamedTuple):
     image: RestoredState
     lost_entries: int
 
+    @property
+    def last_index(self) -> int:
+        """The index of the last entry that is kept."""
+        return self.image.snapshot.index + len(self.image.entries)
+
 
 def plan_salvage(path: Path) -> Salvage | None:
     """Read the intact rows without changing the directory. Return `None` if they form no store."""
     if not (path / DATABASE_FILE).is_file():
         return None
+    # The WAL may belong to an earlier state of the database, and would then hide later rows.
+    plans = filter(None, (_plan(path, omits_wal=omits_wal) for omits_wal in (False, True)))
+    return max(plans, key=lambda plan: plan.last_index, default=None)
+
+
+def _plan(path: Path, *, omits_wal: bool) -> Salvage | None:
     with (
         suppress(*_DAMAGE),
-        temporary_copy(path / DATABASE_FILE) as copy,
+        temporary_copy(path / DATABASE_FILE, omits_wal=omits_wal) as copy,
         closing(sqlite3.connect(copy)) as connection,
     ):
         image, lost_entries = _read_log(connection, tables.load_snapshot(connection))
