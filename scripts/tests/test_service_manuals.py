@@ -206,10 +206,8 @@ async def test_store_operations_manual(tmp_path):
         assert "--audit_keys" in help_text
         assert "Examples:" in help_text
         await set_up_pair(machine_a, machine_b)
-        assert (
-            await machine_a.run_examples("secure-app-py/docs/operating.md", "Check health")
-            == "ok\n"
-        )
+        report = await machine_a.run_examples("secure-app-py/docs/operating.md", "Check health")
+        assert report.endswith("intact\nok\n")
         await machine_a.run_examples("secure-app-py/docs/operating.md", "Rotate the keys")
         await machine_a.run("mv master.key.old ..")
         await archive_audit_segment(machine_a)

@@ -18,6 +18,7 @@ from secure_store.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     LOG_LEVEL,
     LOG_LEVEL_HELP,
+    REQUIRE_PREPARED_HELP,
     existing_file,
     one_of,
     path,
@@ -148,6 +149,7 @@ class Config:
     data_dir: Path = setting(
         path, "Directory for this node's data.", default=None, default_text="data/<id>"
     )
+    require_prepared_dir: bool = setting(yes_or_no, REQUIRE_PREPARED_HELP, default=False)
     audit_files: tuple[Path, ...] = setting(
         path,
         "Path of the audit log. Repeat the flag to write several copies.",

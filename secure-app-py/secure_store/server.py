@@ -27,19 +27,21 @@ from secure_store.config import Config, ConfigError, command_line, parse
 from secure_store.core import machine
 from secure_store.core.changes import Genesis, encode_changes
 from secure_store.core.cluster_clock import ConservativeClock
-from secure_store.core.effects import Effects
+from secure_store.core.effects import Effects, Standing
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.pair import PairState
 from secure_store.core.records import Record
 from secure_store.metrics import Metrics
 from secure_store.node import lost_files, status
+from secure_store.node.audit_checkpoints import derive_log_id
+from secure_store.node.directory import Directory
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.node import StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
-from secure_store.storage import commit_marker, repair
+from secure_store.node.startup import Startup, check_files
+from secure_store.storage import commit_marker
 from secure_store.storage.access_digests import AccessDigests
-from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
 from secure_store.storage.data_dir import Identity, is_copy, mark_original, open_data_dir
@@ -55,6 +57,7 @@ from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.scan import scan_database
 from secure_store.storage.static_access import DEMO_TOKENS, AccessFiles
 from secure_store.storage.writer import Writer
+from secure_store.transport.inquiries import create_inquiries, inquire_periodically
 from secure_store.transport.link import PEER_PATH, ReplicationLinks
 from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener
 from secure_store.transport.tls import (
@@ -105,6 +108,8 @@ def run(config: Config) -> int:
         if config.cert.exists() and config.key.exists():
             Tls(config)  # Raises ConfigError if the files are unusable.
             load_witness_tls(config)
+        with reporting_file_errors(config):
+            check_files(config)
         data_dir = open_data_dir(config.data_dir, Identity("secure_store", config.node_id))
         try:
             generated_cert = ensure_certificate(config)
@@ -134,25 +139,10 @@ def load_witness_tls(config: Config) -> Tls | None:
 def load_keyring(config: Config) -> Keyring:
     """Open the node's keyring, and generate a master key at the first start.
 
-    Keys are never generated for existing data, because new keys could not decrypt it.
+    Call `check_files` first, because new keys could not decrypt existing data.
     """
     path = config.master_key_path
-    keyring_path, database_path = config.data_dir / "keyring.json", config.data_dir / "store.db"
-    if database_path.exists() and not keyring_path.exists():
-        raise ConfigError(
-            f"keyring missing: restore {keyring_path}, which contains the keys for "
-            f"{database_path}, or see 'Recover from damaged files' in docs/operating.md"
-        )
-    if (
-        keyring_path.exists()
-        and not database_path.exists()
-        and commit_marker.read_marker(config.data_dir) is None  # See `repair.check_or_repair`.
-        and any(map(segments, config.audit_files))
-    ):
-        raise ConfigError(
-            f"database missing: {database_path} does not exist, but the audit log does; put the "
-            "file back, or restore a backup into an empty directory"
-        )
+    keyring_path = config.data_dir / "keyring.json"
     if config.master_key_file is None and not (path.exists() or keyring_path.exists()):
         make_master_key(path)
         log.warning(
@@ -164,9 +154,9 @@ def load_keyring(config: Config) -> Keyring:
 
 
 def load_state(
-    config: Config, database: Database, keyring: Keyring, *, is_copy: bool = False
+    config: Config, database: Database, keyring: Keyring, standing: Standing
 ) -> tuple[PairState, Effects, tuple[Record, ...], int]:
-    """Restore the state machine from a database that `repair.check_or_repair` has verified.
+    """Restore the state machine from a database that `Startup` has verified.
 
     Returns:
         The state, its startup effects, the records that are not applied yet, and the stored
@@ -180,10 +170,7 @@ def load_state(
         agreed_ms = database.agreed_ms(wall_ms())
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62) or ()  # No limits.
         if rollback := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
-            raise ConfigError(
-                f"{database.path}: {rollback}; "
-                "see 'Recover from damaged files' in docs/operating.md"
-            )
+            raise ConfigError(f"{database.path}: {rollback}; see docs/data-directories.md")
         state, effects = machine.start(
             node_id=config.node_id,
             url=config.url,
@@ -197,7 +184,9 @@ def load_state(
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
             now_ms=monotonic_ms(),
             has_witness=config.witness is not None,
-            is_copy=is_copy,
+            is_copy=is_copy(config.data_dir),
+            initial_standing=standing,
+            log_id=derive_log_id(keyring),
         )
     # UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
     except (CorruptDataError, sqlite3.Error, UnicodeDecodeError) as e:
@@ -215,19 +204,23 @@ async def serve(
 ) -> int:
     """Serve until a signal or a fault, and repair a damaged database. Return the exit code."""
     stop = process.create_stop_event()
-    with reporting_file_errors(config):
-        repair.check_or_repair(config.data_dir, keyring)
+    directory, outcome = Directory(config), Outcome()
     # A repair assembles the node again, usually before the next scrape. The counters must outlive
     # it, or no alert would report the damaged read that caused it.
     metrics = Metrics()
     with ExitStack() as locks:
         while True:
+            startup = Startup(config, directory, keyring, Tls(config), outcome.damage)
             outcome = Outcome()
+            with reporting_file_errors(config):
+                if not await startup.run(listening_socket, load_witness_tls(config), stop):
+                    break
             await run_node(
                 config,
                 listening_socket,
                 keyring,
                 access_files,
+                directory=directory,
                 stop=stop,
                 outcome=outcome,
                 locks=locks,
@@ -237,11 +230,7 @@ async def serve(
             marker, generated_cert = outcome.marker, False
             if outcome.faults or marker is None:
                 break
-            if outcome.damage and marker.peer_has_all_writes:
-                with reporting_file_errors(config):
-                    repair.start_repair(config.data_dir, keyring, marker, outcome.damage)
-                outcome.damage = ""
-            if outcome.damage or stop.is_set():
+            if stop.is_set() or (outcome.damage and not marker.peer_has_all_writes):
                 break
     faults = [*outcome.faults, *filter(None, [outcome.damage])]
     for fault in faults:
@@ -267,6 +256,7 @@ async def run_node(
     keyring: Keyring,
     access_files: AccessFiles,
     *,
+    directory: Directory,
     stop: asyncio.Event,
     outcome: Outcome,
     locks: ExitStack,
@@ -279,7 +269,7 @@ async def run_node(
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
     state, effects, recovered, agreed_ms = load_state(
-        config, database, keyring, is_copy=is_copy(config.data_dir)
+        config, database, keyring, directory.standing()
     )
     conservative_clock = ConservativeClock(agreed_ms, monotonic_ms())
     clock = ClusterClock(
@@ -288,11 +278,14 @@ async def run_node(
         not_before_ms=agreed_ms,
         is_preferred=config.replica is not None,
     )
+    lifecycle = directory.lifecycle
+    inquiries = create_inquiries(lifecycle, tls)
     node = StoreNode(
         config,
         state,
         database,
         tls,
+        directory=directory,
         clock=clock,
         metrics=metrics,
         witness_tls=witness_tls,
@@ -315,6 +308,7 @@ async def run_node(
             quarantine_dir=config.data_dir,
             now_ms=lambda: conservative_clock.latest_ms,
         )
+    node.disk.files.add_unlocked(config.data_dir / commit_marker.FILE_NAME)
     links = ReplicationLinks(
         tls,
         engine.link_monitor,
@@ -325,6 +319,8 @@ async def run_node(
         is_slow=node.disk.rejects_links,
         clock=clock,
         access_digests=AccessDigests(access_files).current,
+        lifecycle=lifecycle,
+        suspension=lambda: state.standing.suspension,
     )
     peer_route = Route(
         "GET",
@@ -352,11 +348,16 @@ async def run_node(
         audit.check_files()
 
     install_sighup_handler(stop, reload_files)
+    await lifecycle.start(lambda: state.visible_seq, lambda: bool(node.disk.files.find_lost()))
     tasks = [
         # A node that cannot reload these files would keep accepting a removed token.
         start_critical("tokens and policies files", partial(poll_access_files, node), on_fatal),
         start_restarting("certificates", partial(reload_certificates, tls)),
         start_restarting("origin", node.disk.mark_original_when_verified),
+        start_restarting("keys", partial(lost_files.watch_keys, config, keyring, node.disk.files)),
+        start_critical(
+            "inquiries", partial(inquire_periodically, inquiries, directory.inquiry_urls), on_fatal
+        ),
         start_restarting("clock", partial(run_clock, clock, config.data_dir)),
         start_restarting("disk scan", partial(node.disk.scan_forever, keyring, database.row_index)),
     ]
@@ -370,6 +371,7 @@ async def run_node(
             config, node, audit, generated_cert=generated_cert, recovered_entries=recovered_entries
         )
         engine.start(writer, links, recovered, effects)
+        directory.attach(engine)
         node.start_background_tasks(conservative_clock)
         await http_server.listen(listening_socket, None, listener.accept)
         process.tune_garbage_collector()
@@ -385,6 +387,7 @@ async def run_node(
                 stream_hub.close()
             await links.stop()
             await http_server.stop(DRAIN_TIMEOUT_S)  # Let requests in flight finish and be audited.
+            await directory.detach()
             await node.stop()
         node.close()
         marker = writer.marker_file.marker
@@ -398,10 +401,13 @@ async def run_node(
             for task in tasks:
                 task.cancel()
             outcome.damage = await lost_files.restore_directory(
-                config, database, marker, stop, locks
+                config, database, marker, lifecycle.record, stop=stop, locks=locks
             )
             if not state.is_unverified_copy:
                 mark_original(config.data_dir)
+        elif not outcome.faults:
+            with reporting_file_errors(config):
+                lost_files.restore_keys(config, keyring)
         node.disk.files.close()
         database.close()
         outcome.marker = marker
@@ -448,7 +454,7 @@ def report_startup(
             "this node has no data, and its first write will start a new cluster: if it is meant "
             "to be a replica, restart it with --primary"
         )
-    if node.engine.state.is_unverified_copy:
+    if node.engine.state.is_unverified_copy and not node.engine.state.standing.is_outdated:
         log.warning(
             "%s is a copy, which may be outdated, so this node serves no data until it has reached "
             "%s. If that node is lost, run %s",

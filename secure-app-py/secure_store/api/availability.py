@@ -7,6 +7,7 @@ takes a 404 to mean that nothing is deployed. It responds with 503, as a sealed 
 from __future__ import annotations
 
 from secure_store.api import access
+from secure_store.api.error_mapping import RETRY_HEADERS
 from secure_store.api.forwarding import is_always_forwarded
 from secure_store.api.openapi import Route
 from secure_store.api.request import RequestContext
@@ -60,6 +61,8 @@ def admit(route: Route, context: RequestContext) -> None:
         return
     if route.is_write or read_from == "primary":
         access.require_primary(context.service)
+    if availability is Availability.CONFLICT and route.is_write:
+        raise ApiError(503, context.service.routing.conflict(), headers=RETRY_HEADERS)
     raise not_ready(availability.value)
 
 

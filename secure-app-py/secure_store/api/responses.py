@@ -18,6 +18,7 @@ from secure_store.api.service import Listing as Listing
 from secure_store.api.service import VersionInfo
 from secure_store.core.messages import Mode, Role
 from secure_store.core.policy import Rule, Verb
+from secure_store.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 Count = Annotated[int, Meta(ge=0)]
 Ok = Literal["ok"]
@@ -476,6 +477,7 @@ class Status(Replication, frozen=True, kw_only=True):
         audit: The state of the audit log.
         disk_problem: What is wrong with this node's disk or how far its repair is, or null.
             Example: null
+        directory: The state of the data directory.
         data_key: The ID of the data key that encrypts new rows. Example: 1
         data_keys: The IDs of all data keys in the keyring. Example: [1]
         resealing: Whether rows are being re-encrypted after a key rotation. Example: false
@@ -486,6 +488,7 @@ class Status(Replication, frozen=True, kw_only=True):
     url: str
     audit: AuditState
     disk_problem: str | None
+    directory: DirectoryStatus
     data_key: Count
     data_keys: Annotated[tuple[Count, ...], Meta(min_length=1)]
     resealing: bool

@@ -76,6 +76,7 @@ class Availability(Enum):
     WAITING = "waiting for the primary to connect"
     CATCHING_UP = "catching up with the primary"
     NO_LEASE = NO_LEASE  # The replica may have taken over.
+    CONFLICT = "the data directory conflicts with that of another node: see /readyz"
     UNVERIFIED = (
         "the data directory is a copy, and the replica has not confirmed that it is current"
     )
@@ -276,6 +277,9 @@ class Routing(Protocol):
 
     def availability(self) -> Availability:
         """Return whether this node's data can be served."""
+
+    def conflict(self) -> str:
+        """Return the error for writes while the availability is `CONFLICT`."""
 
     def is_degraded(self) -> bool:
         """Return whether this is a primary whose replica is disconnected or still catching up."""

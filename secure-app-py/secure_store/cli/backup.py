@@ -24,7 +24,7 @@ from secure_store.config import ConfigError, command_line, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity
 from secure_store.storage.keyring import read_master_key
-from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
+from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 
 
 @click.command(

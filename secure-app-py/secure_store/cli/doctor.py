@@ -1,6 +1,6 @@
 """The `doctor` command, which checks a node's stored data and its production readiness.
 
-The command only reads, so it is safe to use while the node is running. Each check returns a list of
+The checks only read, so they are safe to use while the node is running. Each returns a list of
 problems, which is empty if the check passes.
 """
 
@@ -11,6 +11,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from secure_store.cli.common import (
     retry_on_key_rotation,
     warn,
 )
+from secure_store.cli.directory import DirectoryDoctor, private_copy
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Callback, Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
@@ -50,8 +52,11 @@ from secure_store.storage.static_access import describe_unusable_file, read_toke
 from secure_store.transport.link import PEER_NAME
 from secure_store.transport.public_url import covers
 from secure_store.transport.tls import certificate_hosts, certificate_problems, key_problems
+from secure_store.vendor.nodekit.lifecycle.doctor import doctor_options
+from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 from secure_store.vendor.nodekit.peers.access_comparison import describe_difference
-from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
+from secure_store.vendor.nodekit.system.data_dir import is_in_use
+from secure_store.witness.record_file import has_record
 
 MAX_BACKUP_AGE_DAYS = 8
 MIN_FREE_BYTES = 1 << 30
@@ -106,14 +111,16 @@ class DoctorContext:
 
 def _check_database(context: DoctorContext) -> list[str]:
     """Check that every row decrypts and none is missing. Load the state that other checks use."""
-    return retry_on_key_rotation(context.data_dir, lambda: _inspect_database(context), bool)
+    data_dir = context.data_dir
+    with nullcontext(data_dir) if is_in_use(data_dir) else private_copy(data_dir) as source:
+        return retry_on_key_rotation(data_dir, lambda: _inspect_database(context, source), bool)
 
 
-def _inspect_database(context: DoctorContext) -> list[str]:
+def _inspect_database(context: DoctorContext, source: Path) -> list[str]:
     _, context.keyring = context.node.open()
     path = context.data_dir / "store.db"
     marker = read_marker(context.data_dir)  # Read it first, because the node may be running.
-    database = Database(path, context.keyring)
+    database = Database(source / path.name, context.keyring)
     problems: list[str] = []
     try:
         if lost_commits := describe_lost_commits(marker, database):
@@ -380,10 +387,11 @@ CHECKS: dict[str, Callable[[DoctorContext], list[str]]] = {
 def _ignore_node_flags(callback: Callback) -> Callback:
     for flag in _IGNORED_NODE_FLAGS:
         callback = click.option(flag, hidden=True, expose_value=False)(callback)
-    # The value of --classroom is optional.
-    return click.option(
-        "--classroom", is_flag=False, flag_value="true", hidden=True, expose_value=False
-    )(callback)
+    for flag in ("--classroom", "--require_prepared_dir"):  # Their values are optional.
+        callback = click.option(
+            flag, is_flag=False, flag_value="true", hidden=True, expose_value=False
+        )(callback)
+    return callback
 
 
 @click.command(
@@ -427,12 +435,15 @@ def _ignore_node_flags(callback: Callback) -> Callback:
 @click.option(
     "--url", metavar="URL", help=f"URL of the running node. Requires a token in ${TOKEN_VARIABLE}."
 )
+@doctor_options
 @_ignore_node_flags
 def doctor_command(
     node: NodeOptions,
     production: bool,
     only: tuple[str, ...],
     audit_file: tuple[str, ...],
+    prepare: str | None,
+    accept_data_loss: bool,
     **options: Any,
 ) -> int:
     """Check a node's stored data and configuration.
@@ -440,7 +451,15 @@ def doctor_command(
     By default, this command decrypts all stored data and verifies the audit log and certificates.
     With --production, it runs the production checklist instead. Pass the same flags that the node
     uses. The exit code is 1 if there is any problem.
+
+    The directory's cluster, member, position and next step are printed to standard error. For
+    --prepare, the witness's ID is `.witness`.
     """
+    directory = DirectoryDoctor(node)
+    if prepare is not None or accept_data_loss or has_record(node.resolve_data_dir()):
+        return directory.run(prepare=prepare, accept_data_loss=accept_data_loss)
+    if not (production or only) and node.resolve_data_dir().is_dir():
+        directory.describe()
     data_dir, keyring = node.open()
     if not (data_dir / "store.db").exists():
         raise ConfigError(f"{data_dir / 'store.db'} does not exist")

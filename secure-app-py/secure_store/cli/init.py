@@ -21,9 +21,11 @@ from secure_store.cli.parsing import Command
 from secure_store.cli.remote import CERT_VARIABLE, URL_VARIABLE
 from secure_store.config import Address, ConfigError
 from secure_store.core.tokens import TOKEN_PREFIX
+from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.storage.keyring import make_master_key
 from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.config.addresses import parse_advertised_address
+from secure_store.vendor.nodekit.lifecycle.record import prepare_directory
 from secure_store.vendor.nodekit.system import files, process
 
 DEFAULT_PORT = 8000
@@ -205,6 +207,8 @@ def _write_files(root: Path, layout: Layout) -> None:
     certificates = {}
     for name, address in layout.addresses.items():
         files.create_private_directory(root / name)
+        member = WITNESS_MEMBER if name == WITNESS else name
+        prepare_directory(root / name / "data" / name, SERVICE, member)
         hosts = (address.host, *(() if name == WITNESS else layout.aliases))
         make_certificate(root / name / "node.crt", root / name / "node.key", hosts)
         certificates[name] = (root / name / "node.crt").read_bytes()
@@ -255,6 +259,9 @@ def _format_instructions(layout: Layout, directory: Path) -> str:
         "",
         "3. Keep a copy of both master.key files in a safe place. The data cannot be read without",
         "   them. Do not leave the hosts' directories on this machine.",
+        "",
+        "4. In production, move each data/ directory onto its volume, and add the flag",
+        "   --require_prepared_dir. A process then refuses to start if its volume is missing.",
     ]
     if WITNESS not in layout.addresses:
         lines += ["", "This pair has no witness, so you must promote the replica yourself."]

@@ -25,9 +25,9 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.storage.commit_marker import read_marker
 from secure_store.storage.data_dir import open_data_dir, stored_identity
 from secure_store.storage.database import Database
+from secure_store.storage.inspection import find_unusable_data
 from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
 from secure_store.storage.reencryption import ReencryptionJob
-from secure_store.storage.repair import find_unusable_data
 from secure_store.transport.tls import make_certificate
 
 POLL_INTERVAL_S = 0.2

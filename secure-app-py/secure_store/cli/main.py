@@ -6,8 +6,8 @@ import sys
 
 import click
 
-from secure_store.cli import admin, remote, run, script, secrets, transfer
-from secure_store.cli.program import client_options, exit_on_error, main
+from secure_store.cli import admin, quorums, remote, run, script, secrets, transfer
+from secure_store.cli.program import client_options, exit_on_error, main, run_or_exit
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.vendor.nodekit.cli import commands
 
@@ -18,13 +18,21 @@ for _command in (*secrets.COMMANDS, run.run, transfer.import_, transfer.export, 
 
 
 @main.command(short_help="Show whether each node is ready.")
+@commands.safe_to_stop_option
 @commands.as_json
 @client_options
-def status(as_json: bool, connection: ConnectionOptions) -> None:
+def status(safe_to_stop: str | None, as_json: bool, connection: ConnectionOptions) -> None:
     """Show whether each node is ready, and its problems. Exit with 0 if all are ready.
 
-    No token is sent. The nodes' certificates are verified only if --cert, --ca or --pin is given.
+    Only --safe_to_stop sends a token, and its NODE can also be `witness`. Without that option, the
+    nodes' certificates are verified only if --cert, --ca or --pin is given.
     """
+    if safe_to_stop is not None:
+        members = run_or_exit(
+            connection,
+            lambda client: quorums.fetch_members(client, remote.resolve_urls(connection)),
+        )
+        commands.report_safe_to_stop(safe_to_stop, members, quorums.find_quorums, as_json=as_json)
     has_trust_option = connection.cert or connection.ca or connection.pin
     with exit_on_error():
         trust = remote.resolve_trust(connection) if has_trust_option else None

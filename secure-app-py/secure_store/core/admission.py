@@ -35,7 +35,7 @@ def drain_held(state: PairState, effects: Effects, now_ms: int) -> None:
     """Admit or reject held writes where possible, and keep holding the rest."""
     if not state.held:
         return
-    if state.handing_over or state.conflict_reason:
+    if state.handing_over or state.conflict_reason or state.standing.suspension:
         reject_held(state, effects, rejection_reason(state, now_ms), not_primary=False)
         return
     if can_admit(state, now_ms):
@@ -76,6 +76,8 @@ def can_admit(state: PairState, now_ms: int) -> bool:
 
 def rejection_reason(state: PairState, now_ms: int) -> str:
     """Return the reason why a new write would be rejected, or "" if it would be admitted."""
+    if state.standing.suspension:
+        return state.standing.suspension
     if state.conflict_reason or state.handing_over:
         return state.conflict_reason or "The primary is handing over"
     if not holds_lease(state, now_ms):

@@ -68,6 +68,8 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     # replica dials this URL.
     peer_url: str = ""
     peer_id: str = ""
+    # On a primary with a witness: the replica's `PairState.log_id`, or "" if that is unknown.
+    peer_log_id: str = ""
     # On a replica that joined with an empty log: the record that completes its first copy of the
     # data. The replica serves no reads until that record is visible, and then resets this to 0.
     first_copy_seq: int = 0
@@ -135,6 +137,17 @@ class DiskCondition(msgspec.Struct, frozen=True):
         The limit ends the wait if this disk hangs, because `sync_delay_ms` then keeps growing.
         """
         return min(2 * self.commit_grace_ms, MAX_PROMOTION_GRACE_MS)
+
+
+class Standing(msgspec.Struct, frozen=True):
+    """What the reports of the peer and the witness show about this node's data directory."""
+
+    # Why the node must not use the directory, or "". Writes fail with this reason.
+    suspension: str = ""
+    # Whether this member has had later data. Unless the node is suspended, the peer has that data.
+    is_outdated: bool = False
+    # Whether no cluster is known, so that an empty node may bootstrap one.
+    is_new: bool = True
 
 
 # Persist operations
@@ -242,6 +255,12 @@ class DiskChanged(msgspec.Struct, frozen=True):
     condition: DiskCondition
 
 
+class StandingChanged(msgspec.Struct, frozen=True):
+    """The state of the node's data directory has changed."""
+
+    standing: Standing
+
+
 class Fetched(msgspec.Struct, frozen=True):
     """The result of a `Fetch`. `records` is None if they have been trimmed from the log."""
 
@@ -293,6 +312,7 @@ Event = (
     | VerdictReceived
     | Tick
     | DiskChanged
+    | StandingChanged
     | Fetched
     | LookedUp
     | SnapshotSent

@@ -65,6 +65,8 @@ def contact_witness(state: PairState, effects: Effects, now_ms: int) -> None:
 
 def _build_request(state: PairState, now_ms: int) -> WitnessRequest:
     durable = state.durable
+    if state.standing.suspension:
+        return Inquire(now_ms)
     if _replica_may_claim(state, now_ms) or _primary_may_claim(state, now_ms):
         return Claim(
             now_ms,
@@ -103,14 +105,15 @@ def _update_report(state: PairState, effects: Effects, now_ms: int) -> None:
     if desired.witness_pending or desired.peer_id == state.node_id:
         return
     witness_id = _usable_witness_id(state, now_ms)
+    do_both_reach_it = bool(witness_id) and witness_id == failover.replica_witness_id
     if witness_id == desired.witness_id:
         if witness_id and (revision := _forgotten_revision(state)):
             save_state(state, effects, witness_revision=revision + 1)
-        elif witness_id and desired.witness_replica != desired.peer_id:
+        elif do_both_reach_it and desired.witness_replica != desired.peer_id:
+            # The witness has now seen this replica's directory, and recognizes any earlier one.
             lease.report_replica(state, effects, desired.peer_id, failover_armed=True)
         return
     # A primary without --witness proposes to use none. A witness that is merely unreachable stays.
-    do_both_reach_it = bool(witness_id) and witness_id == failover.replica_witness_id
     if do_both_reach_it or not failover.has_witness:
         failover.witness_lease_until_ms = 0
         lease.report_replica(
@@ -156,10 +159,12 @@ def on_verdict(state: PairState, effects: Effects, verdict: Verdict, now_ms: int
     """Handle a response from the witness."""
     state.failover.verdict = verdict
     record, desired = verdict.record, state.desired
+    if state.standing.suspension:
+        return
     if desired.role is Role.UNJOINED:
         # If the witness already serves a cluster, this node has lost its data and must join that
         # cluster as a replica.
-        if state.wants_replica and not record.cluster_id:
+        if state.wants_replica and state.standing.is_new and not record.cluster_id:
             primary.bootstrap(state, effects)
     elif (record.witness_id, record.cluster_id) != (desired.witness_id, desired.cluster_id):
         return

@@ -12,7 +12,7 @@ from __future__ import annotations
 from secure_store.core.effects import Effects, LookUp
 from secure_store.core.lease import request_replica_lease, withdraw_replica
 from secure_store.core.log_shipping import start_catchup, start_snapshot
-from secure_store.core.messages import Hello, Mode, TailRequest, Welcome
+from secure_store.core.messages import FOREIGN_CLUSTER, Hello, Mode, TailRequest, Welcome
 from secure_store.core.pair import (
     PairState,
     Phase,
@@ -56,21 +56,24 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
         end_session(state, effects, "the peer is of a higher epoch")
         return
     if message.cluster_id not in ("", state.desired.cluster_id):
-        mark_incompatible(state, effects, "Replica belongs to another cluster")
+        mark_incompatible(state, effects, FOREIGN_CLUSTER)
         return
-    if state.desired.failover_armed and message.node_id != state.desired.peer_id:
+    if state.desired.failover_armed and _is_another_replica(state, message):
         # The previous replica could still take over, and would lack what only this one receives.
         withdraw_replica(state, effects)
         end_session(state, effects, "the witness has not withdrawn the previous replica yet")
         return
     # This request precedes all records, so the replica knows the witness before it stores any.
     request_replica_lease(state, effects, now_ms)
+    state.failover.replica_witness_id = ""
     session.peer_last = message.last
     changes: dict[str, object] = {}
     if message.url and message.url != state.desired.peer_url:
         changes["peer_url"] = message.url
     if message.node_id != state.desired.peer_id:
         changes["peer_id"] = message.node_id
+    if state.uses_witness and message.log_id != state.desired.peer_log_id:
+        changes["peer_log_id"] = message.log_id
     if state.desired.mode is not requested_mode(state):
         changes["mode"] = requested_mode(state)  # The replica has already stored this mode.
     if changes:
@@ -96,6 +99,12 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
     else:
         session.phase = Phase.LOOKING
         effects.look_up.append(LookUp(session.link, replica_last.seq))
+
+
+def _is_another_replica(state: PairState, message: Welcome) -> bool:
+    """Return whether the sender is not the previous replica, or runs on another directory."""
+    desired = state.desired
+    return message.node_id != desired.peer_id or desired.peer_log_id not in ("", message.log_id)
 
 
 def mark_incompatible(state: PairState, effects: Effects, reason: str) -> None:

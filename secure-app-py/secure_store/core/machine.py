@@ -17,6 +17,7 @@ from secure_store.core import (
     log_shipping,
     primary,
     replica,
+    standing,
     step_down,
     unverified_copy,
 )
@@ -37,12 +38,15 @@ from secure_store.core.effects import (
     Rejected,
     Shutdown,
     SnapshotSent,
+    Standing,
+    StandingChanged,
     Tick,
     VerdictReceived,
     WritesArrived,
     WritesPlanned,
 )
 from secure_store.core.messages import (
+    FOREIGN_CLUSTER,
     Ack,
     HandoverAck,
     HandoverReady,
@@ -83,6 +87,7 @@ from secure_store.core.pair import (
     demote,
     discard_session,
     end_session,
+    reject_held,
     save_state,
     send,
     send_after,
@@ -106,6 +111,8 @@ def start(
     now_ms: int,
     has_witness: bool = False,
     is_copy: bool = False,
+    initial_standing: Standing | None = None,
+    log_id: str = "",
 ) -> tuple[PairState, Effects]:
     """Build a node's initial state from its stored data, and return it with the startup effects.
 
@@ -125,6 +132,7 @@ def start(
         last=last,
         durable_seq=last.seq,
         visible_seq=visible_seq,
+        log_id=log_id,
         recent_from=last.seq + 1,
         # The previous run may have granted a lease a moment ago.
         failover=FailoverState(
@@ -134,11 +142,9 @@ def start(
     effects = Effects()
     if durable.role is not Role.UNJOINED:
         _restore_visibility(state)
-        if is_copy:
+        if is_copy and durable.peer_id:
             unverified_copy.start(state, effects)
-    elif has_replica_flag and not has_witness:
-        # With a witness, the node bootstraps only after the witness has reported no cluster.
-        primary.bootstrap(state, effects)
+    standing.on_change(state, effects, initial_standing or Standing())
     if durable.role is Role.PRIMARY and requested_mode is Mode.STRICT:
         # The mode must be durable before the replica learns of it.
         save_state(state, effects, mode=Mode.STRICT)
@@ -185,6 +191,8 @@ def step(state: PairState, event: Event) -> Effects:
             _on_tick(state, effects, now_ms)
         case DiskChanged(condition):
             state.disk = condition
+        case StandingChanged():
+            standing.on_change(state, effects, event.standing)
         case Fetched(link, after_seq, records, now_ms):
             if _is_current_link(state, link):
                 if state.desired.role is Role.PRIMARY:
@@ -217,7 +225,7 @@ def _on_writes_arrived(
     state: PairState, effects: Effects, requests: tuple[int, ...], now_ms: int
 ) -> None:
     if state.desired.role is Role.REPLICA or (
-        state.desired.role is Role.UNJOINED and not state.may_bootstrap
+        state.desired.role is Role.UNJOINED and not state.can_bootstrap
     ):
         effects.reject += [Rejected(r, "Not the primary", not_primary=True) for r in requests]
         return
@@ -263,6 +271,9 @@ def _send_deferred(state: PairState, effects: Effects, number: int, now_ms: int)
 def _on_link_up(state: PairState, effects: Effects, link: int, dialed: bool, now_ms: int) -> None:
     if not dialed:
         return  # The dialing node sends Hello, which determines whether this link is used.
+    if state.standing.suspension:
+        effects.close.append((link, state.standing.suspension))
+        return
     if state.desired.is_resigning:
         step_down.send_resignation(state, effects, link)
         return
@@ -306,7 +317,9 @@ def _on_tick(state: PairState, effects: Effects, now_ms: int) -> None:
     ):
         _retry_promotion(state, effects, now_ms)
     if state.desired.role is Role.UNJOINED:
-        if state.has_overdue_held_write(now_ms):
+        if not state.can_bootstrap:
+            reject_held(state, effects, "Not the primary", not_primary=True)
+        elif state.has_overdue_held_write(now_ms):
             primary.bootstrap(state, effects)
     elif state.desired.role is Role.PRIMARY:
         primary.tick(state, effects, now_ms)
@@ -324,6 +337,9 @@ def _retry_promotion(state: PairState, effects: Effects, now_ms: int) -> None:
 def _on_message(
     state: PairState, effects: Effects, link: int, message: Message, now_ms: int
 ) -> None:
+    if state.standing.suspension:
+        effects.close.append((link, state.standing.suspension))
+        return
     if isinstance(message, Hello):
         replica.on_hello(state, effects, link, message, now_ms)
         return
@@ -351,7 +367,7 @@ def _on_message_as_primary(
         case Welcome():
             handshake.on_welcome(state, effects, message, now_ms)
         case Reject(reason, epoch):
-            if epoch > state.desired.epoch:
+            if epoch > state.desired.epoch and reason != FOREIGN_CLUSTER:
                 demote(state, effects, epoch)
                 end_session(state, effects, "replaced")
             else:

@@ -16,6 +16,7 @@ from secure_store.core.records import Position, Record
 
 DISK_FULL = "Disk full"  # The error sent to clients, and by a replica to its primary.
 DISK_SLOW = "Disk slow or hung"  # Sent to the other node.
+FOREIGN_CLUSTER = "Replica belongs to another cluster"  # Sent to the other node and to clients.
 
 Seq = Annotated[int, Meta(ge=0, le=1 << 62)]
 Name = Annotated[str, Meta(max_length=256)]
@@ -56,6 +57,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     epoch: Seq
     last: Position
     url: Annotated[str, Meta(max_length=512)]
+    log_id: Name = ""  # See `PairState.log_id`. Earlier releases omit it.
 
 
 class Reject(msgspec.Struct, frozen=True, tag="refuse"):

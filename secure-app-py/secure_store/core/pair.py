@@ -43,6 +43,7 @@ from secure_store.core.effects import (
     Rejected,
     SaveState,
     StageRows,
+    Standing,
 )
 from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
@@ -299,6 +300,11 @@ class PairState:
     # Whether the data directory is a copy that the other node has not confirmed yet. A primary
     # then starts with `confirmed` false, whatever its flag is. See `unverified_copy.py`.
     is_unverified_copy: bool = False
+    # The latest state of the data directory. See `standing.py`.
+    standing: Standing = field(default_factory=Standing)
+    # The ID of this node's audit log. It distinguishes two directories that have had the same node
+    # name, and unlike the directory's ID, it stays the same through a repair.
+    log_id: str = ""
 
     # On the primary
 
@@ -377,6 +383,11 @@ class PairState:
     def is_primary(self) -> bool:
         """Whether the primary role is durable and no role change is in flight."""
         return self.durable.role is Role.PRIMARY and self.desired.role is Role.PRIMARY
+
+    @property
+    def can_bootstrap(self) -> bool:
+        """Whether the first write to this empty node would start a cluster."""
+        return self.may_bootstrap and self.standing.is_new
 
     @property
     def in_step(self) -> bool:

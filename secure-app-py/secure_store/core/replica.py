@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from secure_store.core.effects import Effects, InstallSnapshot, PromotionResult, StageRows
 from secure_store.core.messages import (
+    FOREIGN_CLUSTER,
     Ack,
     HandoverAck,
     HandoverReady,
@@ -60,7 +61,7 @@ def on_hello(state: PairState, effects: Effects, link: int, hello: Hello, now_ms
         effects.close.append((link, "busy changing roles"))  # The peer reconnects shortly.
         return
     if desired.cluster_id not in ("", hello.cluster_id) or not hello.cluster_id:
-        reject_hello(state, effects, link, "Replica belongs to another cluster")
+        reject_hello(state, effects, link, FOREIGN_CLUSTER)
     elif hello.epoch < desired.epoch:
         reject_hello(state, effects, link, "Another primary has taken over")
     elif desired.role is Role.PRIMARY and hello.epoch == desired.epoch:
@@ -128,7 +129,9 @@ def send_welcome(state: PairState, effects: Effects, now_ms: int) -> None:
         return
     session.phase = Phase.FOLLOWING
     desired = state.desired
-    message = Welcome(state.node_id, desired.cluster_id, desired.epoch, state.last, state.url)
+    message = Welcome(
+        state.node_id, desired.cluster_id, desired.epoch, state.last, state.url, state.log_id
+    )
     send(state, effects, message, now_ms)
 
 
@@ -291,6 +294,8 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
         reason = "This node has never had a primary"
     elif state.desired.repair is not None:
         reason = "This node is being repaired"
+    elif state.standing.suspension and not force:
+        reason = state.standing.suspension
     if reason is not None:
         effects.promotions.append(
             build_promotion_result(state, request, False, reason, now_ms, forced=force)

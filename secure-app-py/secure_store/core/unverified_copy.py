@@ -2,7 +2,8 @@
 
 Such a node serves no data and starts no epoch by itself until it has compared its log with the
 other node's, and has fetched the records that it lacks. A forced promotion ends that wait too. Two
-nodes that have both been moved confirm each other.
+nodes that have both been moved confirm each other. The same rules let a directory catch up that is
+known to be outdated (see `standing.py`).
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from secure_store.core.effects import Effects
 from secure_store.core.messages import Role
 from secure_store.core.pair import PairState, Phase, save_state
 
+OUTDATED = "The data directory is outdated"
+
 
 def start(state: PairState, effects: Effects) -> None:
-    """Stop relying on the stored state, unless the node has never had a peer."""
-    if not state.durable.peer_id:
-        return
+    """Stop relying on the stored state."""
     state.is_unverified_copy = True
     if state.durable.role is Role.PRIMARY:
         state.confirmed = False

@@ -17,6 +17,7 @@ from secure_store.core.effects import DiskCondition
 from secure_store.core.messages import DISK_FULL, DISK_SLOW, Mode, Role
 from secure_store.core.pair import Phase
 from secure_store.node.engine import TICK_INTERVAL_S, Engine
+from secure_store.node.proof import find_peer, read_facts
 from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.damage import is_damage_error
@@ -28,7 +29,8 @@ from secure_store.storage.scan import Scan, is_unreadable
 from secure_store.vendor.nodekit.lifecycle.disk.condition import DiskReport
 from secure_store.vendor.nodekit.lifecycle.disk.latency import RecentLatency, StallTimer
 from secure_store.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
-from secure_store.vendor.nodekit.system.files import SET_ASIDE_PREFIX
+from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +63,7 @@ class DiskMonitor:
         self,
         config: Config,
         engine: Engine,
+        lifecycle: Lifecycle,
         writes: WriteGate,
         audit: AuditLog,
         request_repair: Callable[[str], None],
@@ -68,6 +71,7 @@ class DiskMonitor:
     ) -> None:
         self._path = config.data_dir / "store.db"
         self._engine = engine
+        self._lifecycle = lifecycle
         self._writes = writes
         self._audit = audit
         self._request_repair = request_repair
@@ -110,11 +114,16 @@ class DiskMonitor:
         writer.release_space(is_space_low=not has_spare_space)
         # Until a primary has shown that it has all of this node's records, the damaged copy is
         # better than none.
-        if self.damage and state.session is not None and state.session.primary_durable_seq:
+        if self.damage and self._follows_intact_primary():
             self._request_repair(self.damage)
         return DiskCondition(
             self._fault(), self._latency.peak_ms, has_spare_space, bool(self.damage)
         )
+
+    def _follows_intact_primary(self) -> bool:
+        session, peer = self._engine.state.session, find_peer(self._lifecycle.running_peers())
+        is_peer_damaged = peer is not None and read_facts(peer).has_damaged_rows
+        return session is not None and session.primary_durable_seq > 0 and not is_peer_damaged
 
     def _check_files(self, now_ms: int) -> None:
         """Stop the node if a file of its database is lost, after a handover if one is possible."""
@@ -201,17 +210,13 @@ class DiskMonitor:
         peer_id = self._engine.state.desired.peer_id
         if peer_id:
             return f"This node repairs itself as soon as {peer_id} is connected and has every write"
-        return (
-            f"Run {command_line('doctor')}, and see "
-            "'Recover from damaged files' in docs/operating.md"
-        )
+        return f"Run {command_line('doctor')}, and see docs/data-directories.md"
 
     async def scan_forever(self, keyring: Keyring, row_index: RowIndex | None) -> None:
-        """Verify the keyring and all stored rows slowly and repeatedly, until canceled."""
+        """Verify all stored rows slowly and repeatedly, until canceled."""
         await self._scans.run(partial(self._scan, keyring, row_index), ConfigError)
 
     async def _scan(self, keyring: Keyring, row_index: RowIndex | None) -> AsyncIterator[float]:
-        await asyncio.to_thread(keyring.restore_file)
         scan, previous_damage = Scan(self._path, keyring, row_index), self.damage
         await asyncio.to_thread(scan.run_batch)
         while not scan.is_finished:
@@ -235,7 +240,7 @@ class DiskMonitor:
             if state.session is None:
                 return (
                     f"Repairing store.db: waiting for {peer_id}. If that node is lost or is being "
-                    "repaired too, see 'Recover from damaged files' in docs/operating.md."
+                    "repaired too, see docs/data-directories.md."
                 )
             if state.session.phase is Phase.INSTALLING:
                 return (

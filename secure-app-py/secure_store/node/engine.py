@@ -191,6 +191,9 @@ class Engine:
             self._loop, lambda: len(self._new_requests), self._submit_arrivals
         )
         self.last_checkpoint_s = 0.0
+        # Called after the stored state, the link's phase or the verification of a copy has changed.
+        self.on_state_change: Callable[[], None] = lambda: None
+        self.on_log_replaced: Callable[[], None] = lambda: None  # Called after a snapshot.
 
     def start(
         self, writer: Writer, links: ReplicationLinks, recovered: Iterable[Record], effects: Effects
@@ -361,12 +364,18 @@ class Engine:
         self.links.flush()
         state = self.state
         phase = state.session.phase if state.session is not None else None
-        if (
-            link_state := (state.desired, state.durable, state.wants_replica, phase)
-        ) != self._link_state:
+        link_state = (
+            state.desired,
+            state.durable,
+            state.wants_replica,
+            state.is_unverified_copy,
+            phase,
+        )
+        if link_state != self._link_state:
             self._link_state = link_state
             self._update_dial_target()
             self._update_commit_marker(phase)
+            self.on_state_change()
 
     def _halt(self) -> None:
         self._is_halted = True
@@ -511,6 +520,7 @@ class Engine:
         """Rebuild the view after a snapshot has replaced the tables."""
         self.view.reset()
         self._node.on_reset(self.state.visible_seq)
+        self.on_log_replaced()
         self._head_seq = self.state.visible_seq
         for record, changes in self._undecided:
             self._apply_to_head(record, changes)

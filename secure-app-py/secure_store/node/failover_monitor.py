@@ -28,7 +28,8 @@ class FailoverMonitor:
         """Return why the loss of the primary would not cause a failover, or "" if it would."""
         if self._state.failover.recent_verdict(now_ms) is None and self._link.failure:
             return f"cannot reach the witness {self._link.url}: {self._link.failure}"
-        return unready_reason(self._state, now_ms)
+        reason = unready_reason(self._state, now_ms)
+        return reason or ("" if self._link.is_connected else "the witness does not respond")
 
     def readiness_warnings(self, now_ms: int) -> list[str]:
         """Return the warning for `GET /readyz`. That route needs no token, so it omits details."""

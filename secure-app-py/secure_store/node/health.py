@@ -11,6 +11,7 @@ from secure_store.core.messages import DISK_FULL, DISK_SLOW
 from secure_store.metrics import Metrics
 from secure_store.node import quota_monitor, status
 from secure_store.node.audit_checkpoints import CheckpointExchange
+from secure_store.node.directory import Directory
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms
 from secure_store.node.failover_monitor import FailoverMonitor
@@ -41,6 +42,7 @@ class Health:
         routing: Routing,
         writes: WriteGate,
         disk: DiskMonitor,
+        directory: Directory,
         rotation: KeyRotation,
         keyring: Keyring,
         audit: AuditLog,
@@ -58,6 +60,7 @@ class Health:
         self._routing = routing
         self._writes = writes
         self._disk = disk
+        self._directory = directory
         self._rotation = rotation
         self._keyring = keyring
         self._audit = audit
@@ -72,6 +75,7 @@ class Health:
             __version__,
             [config.data_dir, *(path.parent for path in config.audit_files)],
             partial(_certificate_expiry, tls, witness_tls),
+            lambda: directory.lifecycle.state,
         )
         self._quota_monitor = quota_monitor.QuotaMonitor()
         self._failover_monitor: FailoverMonitor | None = None  # None without a witness.
@@ -95,7 +99,9 @@ class Health:
             return DISK_SLOW
         if self._engine.state.desired.repair is not None or self._disk.is_unreadable(self._keyring):
             return self._disk.problem()
-        reason = status.not_ready_reason(self._engine.state, self._audit.unavailable_reason())
+        reason = self._directory.not_ready_reason() or status.not_ready_reason(
+            self._engine.state, self._audit.unavailable_reason()
+        )
         return reason or (DISK_FULL if self._writes.is_disk_full() else None)
 
     def rejects_links(self) -> bool:
@@ -105,7 +111,7 @@ class Health:
     def readiness_warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports although the node is ready."""
         witness_link, monitor = self._engine.witness_link, self._failover_monitor
-        return [
+        warnings = [
             *filter(None, (self._disk.problem(), self._checkpoints.readiness_warning())),
             *status.readiness_warnings(
                 self._engine.state, self._config, monotonic_ms(), rejects_links=self.rejects_links()
@@ -118,6 +124,7 @@ class Health:
             *self._engine.links.peer_warnings(),
             *(witness_link.peer_warnings() if witness_link is not None else ()),
         ]
+        return list(dict.fromkeys(warnings))  # Both links report a peer of another cluster.
 
     def replication(self) -> dict[str, object]:
         """Return the body of `GET /replication`."""
@@ -141,6 +148,7 @@ class Health:
                 "peer_anchor_seq": anchor.seq if anchor is not None else None,
             },
             "disk_problem": self._disk.problem(),
+            "directory": self._directory.lifecycle.status(),
             "data_key": self._keyring.active_key,
             "data_keys": self._keyring.key_ids,
             "resealing": self._rotation.is_reencrypting,

@@ -42,6 +42,7 @@ from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.authenticator import Authenticator
 from secure_store.node.authorizer import Authorizer
 from secure_store.node.dashboard_feed import DashboardFeed
+from secure_store.node.directory import Directory
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.node.expiry import ExpirySweeper
@@ -71,7 +72,7 @@ log = logging.getLogger(__name__)
 # replica.
 WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
-) | {"failover", "failover_unready", "repairing", "repaired"}
+) | {"failover", "failover_unready", "outdated", "repairing", "repaired"}
 _PEER_EVENTS = frozenset({"apart", "linked", "went_alone", "failover"})
 _ACCESS_CHANGES = (RevokeToken, PutToken, PutPolicy)  # A renewal or an adoption is a `PutToken`.
 
@@ -93,6 +94,7 @@ class StoreNode:
         database: Database,
         tls: Tls,
         *,
+        directory: Directory,
         clock: ClusterClock,
         metrics: Metrics,
         witness_tls: Tls | None,
@@ -147,7 +149,9 @@ class StoreNode:
             slow_motion=config.classroom,
         )
         if config.witness is not None and witness_tls is not None:
-            engine.witness_link = WitnessLink(config.witness, witness_tls, engine.on_verdict)
+            engine.witness_link = WitnessLink(
+                config.witness, witness_tls, directory.lifecycle, engine.on_verdict
+            )
         self.routing = Routing(config, state, tls)
         self.forwarder = Forwarder(tls, self.routing.connected_primary_url)
         self.peer_proxy = PeerProxy(tls, self.routing.peer_url)
@@ -158,7 +162,9 @@ class StoreNode:
         )
         self.reader = KeyReader(state, view, clock, self.authorizer)
         self.writes = WriteGate(config.data_dir, engine, self.routing, audit, self.metrics)
-        self.disk = DiskMonitor(config, engine, self.writes, audit, request_repair, request_rescue)
+        self.disk = DiskMonitor(
+            config, engine, directory.lifecycle, self.writes, audit, request_repair, request_rescue
+        )
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
         self._role_monitor = RoleMonitor(self, access_files)
         self._master_key_monitor = MasterKeyMonitor(config.master_key_path, keyring)
@@ -168,6 +174,7 @@ class StoreNode:
             routing=self.routing,
             writes=self.writes,
             disk=self.disk,
+            directory=directory,
             rotation=self.rotation,
             keyring=keyring,
             audit=audit,
@@ -289,7 +296,7 @@ class StoreNode:
     def on_tick(self, now_ms: int) -> None:
         """End the requests and streams that this node can no longer serve."""
         self.forwarder.abort_if_disconnected()
-        if self.routing.availability() is Availability.NO_LEASE:
+        if self.routing.availability() in (Availability.NO_LEASE, Availability.CONFLICT):
             self.watches.end_streams(only_if_primary_needed=False)
         elif not self.routing.accepts_writes():
             self.watches.end_streams(only_if_primary_needed=True)

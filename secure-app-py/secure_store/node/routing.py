@@ -38,11 +38,15 @@ class Routing:
         """Return whether this node is the primary, or is new and may become one."""
         state = self._state
         role = state.desired.role
-        return role is Role.PRIMARY or (role is Role.UNJOINED and state.may_bootstrap)
+        return role is Role.PRIMARY or (role is Role.UNJOINED and state.can_bootstrap)
 
     def availability(self) -> Availability:
         """Return whether this node's data can be served."""
         return status.availability(self._state, monotonic_ms())
+
+    def conflict(self) -> str:
+        """Return the error for writes while the availability is `CONFLICT`."""
+        return self._state.standing.suspension or self._state.conflict_reason
 
     def is_degraded(self) -> bool:
         """Return whether this is a primary whose replica is not in step."""

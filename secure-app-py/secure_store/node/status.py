@@ -19,6 +19,8 @@ MISSING_REPLICA_FLAG = (
 
 def availability(state: PairState, now_ms: int) -> Availability:
     """Return whether the node's data can be served."""
+    if state.standing.suspension or state.conflict_reason:
+        return Availability.CONFLICT
     role = state.desired.role
     if role is Role.PRIMARY:
         if state.is_unverified_copy:
@@ -28,7 +30,7 @@ def availability(state: PairState, now_ms: int) -> Availability:
         return Availability.SERVING if holds_lease(state, now_ms) else Availability.NO_LEASE
     if role is Role.REPLICA:
         return Availability.CATCHING_UP if state.is_catching_up() else Availability.SERVING
-    return Availability.EMPTY if state.may_bootstrap else Availability.WAITING
+    return Availability.EMPTY if state.can_bootstrap else Availability.WAITING
 
 
 def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
@@ -50,9 +52,11 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
             return "no data has been received from the primary yet"
         case Role.REPLICA if state.is_catching_up():
             return Availability.CATCHING_UP.value
-        case Role.UNJOINED if state.wants_replica and state.failover.verdict is None:
+        case Role.UNJOINED if (
+            state.wants_replica and state.uses_witness and not state.failover.verdict
+        ):
             return "waiting for the witness, which must confirm that the cluster is new"
-        case Role.UNJOINED if not state.may_bootstrap:
+        case Role.UNJOINED if not state.can_bootstrap:
             return Availability.WAITING.value
     return None
 
@@ -73,6 +77,13 @@ def readiness_warnings(
         ]
     if state.degraded and not rejection_reason(state, now_ms):
         return ["The replica is not in step, so new writes are stored on one disk only."]
+    verdict, desired = state.failover.recent_verdict(now_ms), state.desired
+    is_witness_replaced = verdict is not None and verdict.record.witness_id != desired.witness_id
+    if state.degraded and desired.failover_armed and is_witness_replaced:
+        return [
+            "This primary needs its previous replica or its previous witness. If both of their "
+            "directories are lost, run `promote --force` on this node."
+        ]
     if lacks_replica_flag(state, config):
         return [MISSING_REPLICA_FLAG]
     return []
@@ -107,7 +118,7 @@ def replication(state: PairState, config: Config, disconnect_reason: str) -> dic
             None if last_contact_ms is None else time.monotonic_ns() // 1_000_000 - last_contact_ms
         ),
         "peer": {"id": desired.peer_id, "url": desired.peer_url or config.replica or ""},
-        "refused": state.conflict_reason or None,
+        "refused": state.standing.suspension or state.conflict_reason or None,
         "apart": disconnect_reason or None,
         "sealed": state.handing_over or desired.handover_position is not None,
     }

@@ -42,6 +42,7 @@ from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.salvage import salvage
 from secure_store.vendor.nodekit.formats import checked_json
+from secure_store.vendor.nodekit.lifecycle.record import RECORD_FILE, SIGHTINGS_FILE, read_record
 from secure_store.vendor.nodekit.system.files import (
     create_directory,
     make_private,
@@ -350,7 +351,7 @@ def restore(
         OSError: A file cannot be read or written.
     """
     dir_exists = data_dir.exists()
-    if dir_exists and any(entry.name != "lost+found" for entry in data_dir.iterdir()):
+    if dir_exists and not _is_unused(data_dir):
         raise BackupError(f"{data_dir} is not empty and will not be overwritten")
     create_directory(data_dir.parent)
     temp_path = (
@@ -379,6 +380,14 @@ def restore(
         if temp_path.exists():
             shutil.rmtree(temp_path)
     return manifest
+
+
+def _is_unused(data_dir: Path) -> bool:
+    """Return whether a directory is empty, or has only been prepared for a node."""
+    names, record = {entry.name for entry in data_dir.iterdir()}, read_record(data_dir)
+    if record is not None and not record.history.runs:
+        names -= {RECORD_FILE, SIGHTINGS_FILE}
+    return names <= {"lost+found"}
 
 
 def _move_into_data_dir(temp_path: Path, data_dir: Path) -> None:

@@ -155,10 +155,6 @@ class MarkerFile:
         sync(self._file.fileno())
         self.is_synced = True
 
-    def fileno(self) -> int:
-        """Return the file's descriptor."""
-        return self._file.fileno()
-
     def close(self) -> None:
         """Close the file."""
         self._file.close()

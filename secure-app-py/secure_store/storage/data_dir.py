@@ -14,6 +14,8 @@ from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError, Da
 
 log = logging.getLogger(__name__)
 
+SERVICE = "secure_store"
+WITNESS_MEMBER = ".witness"  # The witness's name in reports. No node's name starts with a dot.
 ORIGIN_FILE = "origin"
 RESTORE_TEMP_DIR = ".restoring"  # Exists inside a data directory while a restore is in progress.
 

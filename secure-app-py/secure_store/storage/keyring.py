@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import errno
 import glob
 import hmac
 import itertools
@@ -43,10 +42,11 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from secure_store.config import ConfigError
 from secure_store.core.kv import CorruptDataError
 from secure_store.vendor.nodekit.formats.encoding import read_stripped
+from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
+from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
 from secure_store.vendor.nodekit.system.files import (
     is_private,
     replace,
-    set_aside,
     sync_directory,
     unlink,
     write_durably,
@@ -62,8 +62,7 @@ NONCE_POOL_SIZE = 256  # How many nonces to fetch from the OS at once.
 _NONCE_POOL = struct.Struct(f"{NONCE_BYTES}s" * NONCE_POOL_SIZE)
 TAG_BYTES = 16
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + TAG_BYTES
-_ERRORS_WITHOUT_DAMAGE = frozenset({errno.EACCES, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-_REMEDY = "put the correct file back, or see 'Recover from damaged files' in docs/operating.md"
+_REMEDY = "put the correct file back, or see docs/data-directories.md"
 
 
 class _KeyringFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -199,16 +198,19 @@ class Keyring:
             "`key rotate --master` on this node to switch to the key in that file"
         )
 
+    def matches_file(self) -> bool:
+        """Return whether the file is intact and has the keys that are in memory."""
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=_KeyringFile) == self._file
+        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as e:
+            if isinstance(e, OSError) and not indicates_damage(e, self._path):
+                raise
+            return False
+
     def restore_file(self) -> None:
         """Write the file again from memory if it is missing or has changed."""
         with self._lock:
-            try:
-                stored = msgspec.json.decode(self._path.read_bytes(), type=_KeyringFile)
-            except (OSError, msgspec.DecodeError, UnicodeDecodeError) as e:
-                if getattr(e, "errno", None) in _ERRORS_WITHOUT_DAMAGE:
-                    raise
-                stored = None
-            if stored != self._file:
+            if not self.matches_file():
                 # A crash between the two steps leaves no keyring, but the old one was unusable.
                 remains = ""
                 if os.path.lexists(self._path):

@@ -19,7 +19,8 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.storage import commit_marker
 from secure_store.storage.commit_marker import CommitMarker
 from secure_store.storage.database import Database
-from secure_store.storage.repair import DATABASE_FILES, set_database_aside
+from secure_store.storage.inspection import DATABASE_FILES
+from secure_store.storage.repair import set_database_aside
 from secure_store.vendor.nodekit.lifecycle.disk.file_watch import FileWatch, is_lost
 from secure_store.vendor.nodekit.system.files import replace, sync_directory
 

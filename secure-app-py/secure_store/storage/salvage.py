@@ -6,12 +6,15 @@ has no tokens and no secret IDs, because a revocation may be among the lost chan
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import secrets
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
+from secure_store.core.effects import DurableState
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import Position
 from secure_store.core.tokens import TokenSet
@@ -21,20 +24,35 @@ from secure_store.storage.database import Database
 from secure_store.storage.state_tables import SnapshotRow
 from secure_store.vendor.nodekit.system.files import write_private
 
+T = TypeVar("T")
 
-def salvage(source: Database, path: Path) -> list[str]:
+
+def salvage(source: Database, path: Path, *, known_state: DurableState | None = None) -> list[str]:
     """Write the readable data of `source` to a new database, and describe each known loss.
+
+    With a `known_state` to fall back on, nothing in `source` has to be readable.
 
     Raises:
         CorruptDataError: The replication state or a policy is unreadable.
         sqlite3.Error: The same, or `path` cannot be written.
     """
     losses: list[str] = []
+
+    def read(load: Callable[[], T], loss: str) -> T | None:
+        try:
+            return load()
+        except DATABASE_ERRORS:
+            if known_state is None:
+                raise
+            losses.append(loss)
+            return None
+
     write_private(path, b"")
     with closing(Database(path, source.keyring, writable=True)) as target, target.transaction():
-        if (token_key := source.token_key()) is not None:
-            target.install_row(SnapshotRow("token_key", "", 0, token_key))
-        for policy in source.load_policies():
+        token_key = read(source.token_key, "the token key is unreadable, and is replaced")
+        target.install_row(SnapshotRow("token_key", "", 0, token_key or secrets.token_bytes(32)))
+        loss = "the stored policies are unreadable, so the policies file applies to all roles"
+        for policy in read(source.load_policies, loss) or ():
             target.install_row(SnapshotRow("policies", policy.role, 0, encode(policy)))
         for key in sorted(set(_key_names(source, losses))):
             try:
@@ -44,9 +62,13 @@ def salvage(source: Database, path: Path) -> list[str]:
             else:
                 for row in rows:
                     target.install_row(row)
-        position = _replay_log(source, target, losses)
-        target.drop_log(position)
-        target.save_state(msgspec.structs.replace(source.load_state(), visible_limit=None))
+        applied = read(source.applied, "the log is unreadable")
+        target.drop_log(_replay_log(source, target, applied, losses) if applied else Position())
+        if known_state is not None and known_state.cluster_id:
+            state = known_state
+        else:
+            state = read(source.load_state, "the node's role is unreadable") or DurableState()
+        target.save_state(msgspec.structs.replace(state, visible_limit=None))
         target.drop_tokens()
     return losses
 
@@ -84,9 +106,11 @@ def _read_key(source: Database, key: str, losses: list[str]) -> list[SnapshotRow
     return [SnapshotRow("keys", key, 0, encode(state)), *rows]
 
 
-def _replay_log(source: Database, target: Database, losses: list[str]) -> Position:
+def _replay_log(
+    source: Database, target: Database, position: Position, losses: list[str]
+) -> Position:
     """Apply the records that the tables lack, up to an unreadable one. Return the last position."""
-    position, tokens = source.applied(), TokenSet()
+    tokens = TokenSet()
     while True:
         try:
             records = source.read_log(position.seq, 1, 0)

@@ -22,6 +22,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import aiohttp
 import msgspec
@@ -43,12 +44,14 @@ from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 log = logging.getLogger(__name__)
 
 PEER_NAME = "the peer"  # In warnings.
+PEER_SERVICE = "secure-store"
 PEER_PATH = "/peer/stream"
 LEASE_VERSION = 2  # The protocol version that added `LeaseRequest` and `LeaseGrant`.
 STEP_DOWN_VERSION = 3  # The protocol version that added `TakeoverOffer` and `Resign`.
@@ -117,7 +120,8 @@ class ReplicationLinks:
     """The links to the peer. Use it only on the event loop.
 
     While `is_full()` returns True, this node rejects its primary and reports a full disk. While
-    `is_slow()` does, it keeps an open link but rejects new ones.
+    `is_slow()` does, it keeps an open link but rejects new ones. So does a reason from
+    `suspension()`.
     """
 
     def __init__(
@@ -132,7 +136,10 @@ class ReplicationLinks:
         is_slow: Callable[[], bool] = lambda: False,
         clock: ClusterClock | None = None,
         access_digests: Callable[[], dict[str, bytes]] = dict,
+        lifecycle: Lifecycle | None = None,
+        suspension: Callable[[], str] = str,
     ) -> None:
+        self._suspension = suspension
         self._is_slow = is_slow
         self._is_full = is_full
         self._tls = tls
@@ -143,7 +150,7 @@ class ReplicationLinks:
         self._on_frame = on_frame
         self._links: connections.PeerLinks[str | None, _Incarnation, WireMessage | _Closing] = (
             connections.PeerLinks(
-                "secure-store",
+                PEER_SERVICE,
                 self._incarnation,
                 path=PEER_PATH,
                 message_type=WireMessage | _Closing,
@@ -158,6 +165,8 @@ class ReplicationLinks:
                 name_of=lambda _: PEER_NAME,
                 cluster_clock=clock,
                 access_digests=access_digests,
+                lifecycle=lifecycle,
+                authenticate=partial(check_pin, tls),
             )
         )
         self.flush = self._links.flush
@@ -246,10 +255,8 @@ class ReplicationLinks:
             if is_upgraded:
                 on_ended()
 
-    def _admit(self, incarnation: _Incarnation, certificate: bytes | None) -> str | None:
+    def _admit(self, incarnation: _Incarnation, _: bytes | None) -> str | None:
         """Return the reason for rejecting a peer, or None to accept it."""
-        if not self._tls.is_peer(certificate):
-            return CONNECTION_BROKEN if certificate is None else NOT_PINNED
         if incarnation.name == self._incarnation.name:
             return SELF_CONNECTION
         self.peer_sync_delay_ms = incarnation.sync_delay_ms
@@ -257,7 +264,7 @@ class ReplicationLinks:
             reason = DISK_FULL if self._is_full() else DISK_SLOW
             self._monitor.set_reason(reason)
             return reason
-        return None
+        return self._suspension() or None
 
     def _on_link_up(self, link: _Link) -> None:
         peer = link.stream.transport and link.stream.transport.get_extra_info("peername")
@@ -354,6 +361,13 @@ class ReplicationLinks:
         if len(self._certificate_errors) >= MAX_REJECTED_HOSTS:
             self._certificate_errors.clear()
         self._certificate_errors[host] = reason
+
+
+def check_pin(tls: Tls, certificate: bytes | None) -> str | None:
+    """Return the reason for rejecting a certificate, or None if it is pinned."""
+    if tls.is_peer(certificate):
+        return None
+    return CONNECTION_BROKEN if certificate is None else NOT_PINNED
 
 
 def _send_alert(url: str, context: ssl.SSLContext) -> None:

@@ -17,6 +17,7 @@ from secure_store.core.pair import LINK_TIMEOUT_MS
 from secure_store.core.witness import Verdict, WitnessRequest
 from secure_store.transport.link import describe_connection_error
 from secure_store.transport.tls import Tls
+from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 
 WITNESS_PATH = "/witness/stream"
@@ -36,6 +37,7 @@ WitnessConnection = connections.Link[str | None, _Endpoint, WitnessMessage]
 
 def create_links(
     tls: Tls,
+    lifecycle: Lifecycle,
     on_batch: Callable[[WitnessConnection, Sequence[WitnessMessage]], None],
     diagnose: Callable[[str, Exception], Awaitable[None]] | None = None,
     peer_name: str = "a node",
@@ -47,7 +49,9 @@ def create_links(
         path=WITNESS_PATH,
         message_type=WitnessMessage,
         key_of=lambda endpoint: endpoint.name,
-        admit=lambda _, certificate: None if tls.is_peer(certificate) else _NOT_PINNED,
+        admit=lambda *_: None,
+        lifecycle=lifecycle,
+        authenticate=lambda certificate: None if tls.is_peer(certificate) else _NOT_PINNED,
         client_ssl=lambda: tls.client,
         on_batch=on_batch,
         diagnose=diagnose,
@@ -62,13 +66,21 @@ class WitnessLink:
         failure: Why the latest connection attempt failed, or "" if the witness has responded since.
     """
 
-    def __init__(self, url: str, tls: Tls, on_verdict: Callable[[Verdict], None]) -> None:
+    def __init__(
+        self, url: str, tls: Tls, lifecycle: Lifecycle, on_verdict: Callable[[Verdict], None]
+    ) -> None:
         self.url = url
         self.failure = ""
         self._on_verdict = on_verdict
         self._waiting_since_s: float | None = None  # When the oldest unanswered request was sent.
-        self._links = create_links(tls, self._on_batch, self._diagnose, "the witness")
+        self._verdict_link: WitnessConnection | None = None
+        self._links = create_links(tls, lifecycle, self._on_batch, self._diagnose, "the witness")
         self.peer_warnings = self._links.peer_warnings
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the connection that delivered the latest verdict is still open."""
+        return self._verdict_link in self._links.outgoing.values()
 
     def start(self) -> None:
         """Connect, and keep reconnecting until `stop` is called."""
@@ -97,8 +109,9 @@ class WitnessLink:
         """Close the link."""
         await self._links.stop()
 
-    def _on_batch(self, _: WitnessConnection, messages: Sequence[WitnessMessage]) -> None:
+    def _on_batch(self, link: WitnessConnection, messages: Sequence[WitnessMessage]) -> None:
         self._waiting_since_s, self.failure = None, ""
+        self._verdict_link = link
         for message in messages:
             if isinstance(message, Verdict):
                 self._on_verdict(message)

@@ -9,7 +9,14 @@ from pathlib import Path
 
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, Address, ConfigError
 from secure_store.vendor.nodekit.config import addresses, settings
-from secure_store.vendor.nodekit.config.settings import LOG_LEVEL, one_of, path, setting
+from secure_store.vendor.nodekit.config.settings import (
+    LOG_LEVEL,
+    REQUIRE_PREPARED_HELP,
+    one_of,
+    path,
+    setting,
+    yes_or_no,
+)
 
 ENV_PREFIX = "SECURE_STORE_WITNESS"
 ABOUT = (
@@ -35,6 +42,7 @@ class WitnessConfig:
     data_dir: Path = setting(
         path, "Directory for the witness's record.", default=Path("data", "witness")
     )
+    require_prepared_dir: bool = setting(yes_or_no, REQUIRE_PREPARED_HELP, default=False)
     cert: Path = setting(
         path,
         "PEM certificate. On a loopback address, the default file is generated if it is missing.",

@@ -17,7 +17,8 @@ from secure_store.config import ConfigError
 from secure_store.core.witness import WitnessRecord
 from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
-from secure_store.vendor.nodekit.system.files import set_aside, unlink, write_durably
+from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
+from secure_store.vendor.nodekit.system.files import unlink, write_durably
 
 log = logging.getLogger(__name__)
 
@@ -71,3 +72,17 @@ def probe_disk(data_dir: Path, record: WitnessRecord) -> None:
     """Write the record to a temporary file and remove that file, or raise `OSError`."""
     write_durably(data_dir / PROBE_NAME, checked_json.encode(record))
     unlink(data_dir / PROBE_NAME, missing_ok=True)
+
+
+def has_record(data_dir: Path) -> bool:
+    """Return whether either file exists."""
+    return any((data_dir / name).exists() for name in (FILE_NAME, COPY_NAME))
+
+
+def replace_record(data_dir: Path) -> WitnessRecord:
+    """Set an outdated record aside, and store and return one with a new ID, or raise `OSError`."""
+    directory = set_aside(data_dir, [data_dir / FILE_NAME, data_dir / COPY_NAME])
+    log.warning("a node has seen a later record than this one, which was moved to %s", directory)
+    record = WitnessRecord(secrets.token_hex(8))
+    save_record(data_dir, record)
+    return record

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from copy import copy
 from functools import partial
-from pathlib import Path
 
 import msgspec
 from aiohttp import web
@@ -42,11 +41,22 @@ from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.invariants import InvariantViolation
+from secure_store.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
+from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
+from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.observability.health_log import HealthLog
 from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.system.data_dir import MOVED_MESSAGE
 from secure_store.witness.config import WitnessConfig, parse
-from secure_store.witness.record_file import load_record, probe_disk, save_record
+from secure_store.witness.directory import create_lifecycle, describe_record, has_forgotten_promises
+from secure_store.witness.record_file import (
+    has_record,
+    load_record,
+    probe_disk,
+    replace_record,
+    save_record,
+)
 from secure_store.witness.relay import Relay
 
 log = logging.getLogger(__name__)
@@ -60,16 +70,24 @@ class WitnessServer:
     """The handler of the nodes' requests. `on_fatal` is called if a safety rule is broken."""
 
     def __init__(
-        self, data_dir: Path, tls: Tls, relay: Relay, on_fatal: Callable[[], None]
+        self,
+        lifecycle: Lifecycle,
+        tls: Tls,
+        relay: Relay,
+        on_fatal: Callable[[], None],
+        has_moved: Callable[[], bool],
     ) -> None:
-        self._data_dir = data_dir
+        self._data_dir = data_dir = lifecycle.directory
+        self._lifecycle = lifecycle
+        self._has_moved = has_moved
         self._tls = tls
         self._relay = relay
         self._on_fatal = on_fatal
         self._state = witness.start(load_record(data_dir), monotonic_ms())
         self._disk_failure = ""  # Why a write has failed, or "" once the record is stored again.
         self.has_failed = False
-        self.links = create_links(tls, self._on_requests)
+        self.links = create_links(tls, lifecycle, self._on_requests)
+        lifecycle.load(describe_record(self._state.record))
         self._announce(self._state.record)
 
     def routes(self) -> list[Route]:
@@ -79,13 +97,17 @@ class WitnessServer:
             request.respond(b'{"status":"alive"}')
 
         def readyz(request: Request) -> None:
-            respond_with_readiness(request, None, self.warnings())
+            respond_with_readiness(request, self.not_ready_reason(), self.warnings())
 
         return [
             Route("GET", WITNESS_PATH, self._accept, "Connect as a node", None, streams=True),
             Route("GET", "/healthz", healthz, "Liveness check", None),
             Route("GET", "/readyz", readyz, "Readiness check", None),
         ]
+
+    def not_ready_reason(self) -> str | None:
+        """Return why the directory is refused, or None. An empty witness is ready."""
+        return self._lifecycle.not_ready_reason if self._lifecycle.state is State.REFUSED else None
 
     def warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports. None of them affects the relay."""
@@ -113,6 +135,26 @@ class WitnessServer:
             finally:
                 timer.cancel()
 
+    async def watch_files(self) -> None:
+        """Store a deleted record again, and stop if the directory is moved or unmounted."""
+        while not self._has_moved():
+            if self._data_dir.is_dir() and not has_record(self._data_dir):
+                self._save(self._state.record)
+            await asyncio.sleep(WATCH_INTERVAL_S)
+        self._halt(MOVED_MESSAGE.format(self._data_dir))
+
+    def _halt(self, reason: str) -> None:
+        log.critical("halted: %s", reason, extra={"event": "halted"})
+        self.has_failed = True
+        self._on_fatal()
+
+    def _repair(self) -> None:
+        """Make an outdated directory the current one, or raise `OSError`."""
+        if has_forgotten_promises(self._lifecycle, self._state.record):
+            self._state = witness.start(replace_record(self._data_dir), monotonic_ms())
+        self._lifecycle.renew(describe_record(self._state.record))
+        self._announce(self._state.record)
+
     def _on_disk_error(self, error: OSError) -> None:
         self._disk_failure = error.strerror or str(error)
 
@@ -130,12 +172,19 @@ class WitnessServer:
             try:
                 link.send(self._respond(request))
             except InvariantViolation as e:
-                log.critical("halted: %s", e, extra={"event": "halted"})
-                self.has_failed = True
-                self._on_fatal()
+                self._halt(str(e))
 
     def _respond(self, request: WitnessRequest) -> Verdict:
         """Apply a request, or reject it if the record that results cannot be stored."""
+        if self._lifecycle.state is State.REFUSED:
+            reason = "The witness's data directory is refused"
+            return Verdict(request.sent_ms, Outcome.REJECTED, self._state.record, reason)
+        if self._lifecycle.condition is Condition.OUTDATED:
+            try:
+                self._repair()
+            except OSError as e:
+                self._on_disk_error(e)
+                return Verdict(request.sent_ms, Outcome.REJECTED, self._state.record, UNWRITABLE)
         previous, state = self._state.record, copy(self._state)
         verdict = witness.respond(state, request, monotonic_ms())
         if verdict.record != previous:
@@ -156,6 +205,8 @@ class WitnessServer:
         This blocks the event loop on purpose: no verdict may be sent until the record is durable.
         A retry is safe even after a failed sync, because each attempt writes new files.
         """
+        if self._has_moved():
+            return False
         try:
             save_record(self._data_dir, record)
         except OSError as e:
@@ -166,6 +217,7 @@ class WitnessServer:
 
     def _announce(self, record: WitnessRecord) -> None:
         log.info("%s", _describe(record))
+        self._lifecycle.update(describe_record(record))
         self._relay.set_primary(record.primary_id)
 
 
@@ -184,6 +236,12 @@ def _describe(record: WitnessRecord) -> str:
     return f"epoch {record.epoch}: the primary is {record.primary_id}, and {failover}"
 
 
+def require_prepared(config: WitnessConfig) -> None:
+    """Enforce `--require_prepared_dir` before any file is created."""
+    if not has_record(config.data_dir):
+        create_lifecycle(config).load(Inspection(Condition.EMPTY))
+
+
 def main(argv: Sequence[str]) -> int:
     """Run a witness. Return 0 after a clean stop, 1 after a fault, or 2 if it cannot start."""
 
@@ -198,10 +256,13 @@ def main(argv: Sequence[str]) -> int:
             if ensure_certificate(config):
                 log.warning("generated the certificate %s and its key %s", config.cert, config.key)
             tls = Tls(config)
+            require_prepared(config)
             data_dir = open_data_dir(config.data_dir, Identity("secure_store_witness", "witness"))
             try:
                 with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-                    return runner.run(serve(config, listening_socket, relay_socket, tls))
+                    return runner.run(
+                        serve(config, listening_socket, relay_socket, tls, data_dir.has_moved)
+                    )
             finally:
                 data_dir.close()
 
@@ -213,6 +274,7 @@ async def serve(
     listening_socket: socket.socket,
     relay_socket: socket.socket | None,
     tls: Tls,
+    has_moved: Callable[[], bool] = lambda: False,
 ) -> int:
     """Serve until a signal or a fault, and return the exit code."""
     stop = process.create_stop_event()
@@ -220,7 +282,9 @@ async def serve(
     # gets the other half, and needs two for each connection.
     max_connections = process.raise_descriptor_limit() // 4
     relay = Relay(dict(config.nodes), max_connections)
-    server = WitnessServer(config.data_dir, tls, relay, stop.set)
+    lifecycle = create_lifecycle(config)
+    server = WitnessServer(lifecycle, tls, relay, stop.set, has_moved)
+    await lifecycle.start(lambda: lifecycle.inspection.position, has_moved)
     http_server = HttpServer(WITNESS_SERVICE, max_connections)
     http_server.serve(
         Api(WITNESS_SERVICE, server.routes(), Metrics(), fallback_error=_not_a_node_error)
@@ -229,6 +293,7 @@ async def serve(
     listener = Listener(lambda: tls.server, lambda *_: None, max_connections)
     reload_task = start_restarting("certificates", partial(reload_certificates, tls))
     disk_task = start_restarting("disk", server.monitor_disk)
+    watch_task = start_restarting("files", server.watch_files)
     install_sighup_handler(stop, lambda: log.info("SIGHUP: checking the certificates"))
     try:
         await http_server.listen(listening_socket, None, listener.accept)
@@ -236,14 +301,16 @@ async def serve(
         if relay_socket is not None:
             await relay.start(relay_socket)
             log.info("relaying https://%s to the primary", config.relay_addr)
-        health_log = HealthLog(lambda: None, server.warnings)
+        health_log = HealthLog(server.not_ready_reason, server.warnings)
         await stop.wait()
         health_log.stop()
         await relay.stop()
         await server.links.stop()
         await http_server.stop(DRAIN_TIMEOUT_S)
+        await lifecycle.stop()
     finally:
         reload_task.cancel()
         disk_task.cancel()
+        watch_task.cancel()
     log.info("stopped", extra={"event": "stopped"})
     return 1 if server.has_failed else 0

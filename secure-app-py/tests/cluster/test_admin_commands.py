@@ -346,14 +346,17 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
         restored = await run(tmp_path, "restore", *flags)
         assert restored.returncode == 0, restored.stderr
         shutil.copy2(master_key_path, tmp_path / "data" / "nodeA" / "master.key")
-        # The old replica and the restored primary reject each other.
         cluster.start(0)
-        cluster.start(1)
-        await cluster.nodes[0].wait_log("Replica belongs to another cluster")
+        await cluster.ready(0)
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=kept")).json["value"] == "before"
             audit_path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
             await eventually(lambda: _evaluate(lambda: "restored" in audit_path.read_text()))
+            # The old replica and the restored primary reject each other.
+            cluster.start(1)
+            await cluster.nodes[0].wait_log("Replica belongs to another cluster")
+            assert (await http_get(admin, "/get?key=kept")).status == 503
+        await cluster.ready(1)
         async with cluster.client(1) as old_replica:
             assert (await http_get(old_replica, "/get?key=kept")).json["value"] == "after"
         # An empty node can join, even though nothing has been written since the restore.

@@ -42,7 +42,7 @@ async def test_failed_task_is_logged_and_restarted_with_backoff(
     pair.expected_errors.append("RuntimeError: injected")
     pair.a.start()
     await asyncio.sleep(3.1)
-    assert start_times_s == pytest.approx([0, 1, 3])
+    assert [time_s - start_times_s[0] for time_s in start_times_s] == pytest.approx([0, 1, 3])
     assert sum("injected" in message for _, message in pair.a.log) == 2
     assert (await pair.get(pair.a, "/healthz")).status == 200
 

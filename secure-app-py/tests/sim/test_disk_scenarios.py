@@ -293,15 +293,16 @@ async def test_replica_that_lost_commits_never_takes_over(pair: SimulatedPair) -
     b.kill()
     flip_bit_in_last_frame(b)
     damaged_log = (b.directory / "store.db-wal").read_bytes()
-    for _ in range(2):  # A restart does not end the repair.
+    for _ in range(2):  # A restart does not end the wait.
         b.kill()
         b.start()
         await asyncio.sleep(3)
-        await until_problem(pair, b, "waiting for a")
-        assert (await pair.promote(b, force=True)).status == 409
+        assert "waiting for a" in (await pair.get(b, "/readyz")).json["reason"]
+        assert (await pair.promote(b, force=True)).status == 503
         assert (await pair.get(b, "/get?key=k9")).status == 503
-    assert (b.directory / "damaged-1" / "store.db-wal").read_bytes() == damaged_log
+    assert (b.directory / "store.db-wal").read_bytes() == damaged_log
     assert await pair.start() is a
+    assert (b.directory / "damaged-1" / "store.db-wal").read_bytes() == damaged_log
     assert await pair.read(b, "k9") == 9
     assert b.has_logged("repaired: ")
 
@@ -337,8 +338,11 @@ async def test_only_copy_stays_in_place_and_can_be_salvaged(pair: SimulatedPair)
     flip_bit_in_last_frame(a)
     files = {path.name: path.read_bytes() for path in a.directory.glob("store.db*")}
     a.start()
-    await pair.until_stopped(a)
-    assert "store.db is damaged" in a.refusal
+    b.start()
+    await pair.until(lambda: a.has_logged("store.db is damaged"))
+    await asyncio.sleep(2)
+    assert (await pair.get(a, "/get?key=k0")).status == 503
+    await pair.stop(a)
     assert "has lost commits" in pair.run_command(a, "doctor").stdout
     assert pair.run_command(a, "key", "rotate").returncode != 0
     for name in ("store.db", "store.db-wal"):
@@ -357,11 +361,12 @@ async def test_set_aside_database_can_be_salvaged_if_the_peer_is_lost(pair: Simu
     b = pair.b
     pair.expected_errors.append("has lost commits")
     await write_secrets(pair)
-    pair.a.erase()
     b.kill()
     flip_bit_in_last_frame(b)
+    pair.a.node.engine.links.dial(None)  # The primary proves its data, but sends none.
     b.start()
     await pair.until(lambda: b.has_logged("repairing: "))
+    pair.a.erase()
     assert "being repaired" in pair.run_command(b, "backup", "--out=backup").stderr
     flags = f"--data_dir={b.directory / 'damaged-1'}", "--id=b", "--master_key_file=master.key"
     assert run_command(b.files, "backup", "--out=backup", *flags).returncode == 0
@@ -374,7 +379,7 @@ async def test_set_aside_database_can_be_salvaged_if_the_peer_is_lost(pair: Simu
 
 
 @simulated()
-async def test_two_repairing_nodes_can_be_salvaged(pair: SimulatedPair) -> None:
+async def test_two_damaged_nodes_can_be_salvaged(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     pair.expected_errors.append("store.db is damaged")
     await write_secrets(pair)
@@ -387,8 +392,15 @@ async def test_two_repairing_nodes_can_be_salvaged(pair: SimulatedPair) -> None:
         with closing(sqlite3.connect(node.directory / "store.db", isolation_level=None)) as db:
             db.execute("UPDATE keys SET key = 'j3' WHERE key = 'k3'")
         node.start()
+    await asyncio.sleep(2)
     for node in pair.nodes:
-        await until_problem(pair, node, "is being repaired too")
+        assert "--accept_data_loss" in (await pair.get(node, "/readyz")).json["reason"]
+        assert not list(node.directory.glob("damaged-*"))
+    await pair.stop(b)
+    assert "'k3' is unreadable" in pair.run_command(b, "doctor", "--accept_data_loss").stdout
+    assert await pair.start() is b
+    assert [await pair.read(a, key) for key in ("k4", "unapplied")] == [4, 1]
+
     flags = f"--data_dir={b.directory / 'damaged-1'}", "--master_key_file=master.key"
     result = run_command(b.files, "backup", "--out=backup", *flags)
     assert "the key 'k3' is unreadable" in result.stderr

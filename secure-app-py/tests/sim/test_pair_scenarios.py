@@ -182,19 +182,6 @@ async def test_lasting_disconnection_is_reported_with_its_reason(pair: Simulated
 
 
 @simulated()
-async def test_wiped_primary_is_rejected_by_replica(pair: SimulatedPair) -> None:
-    a, b = pair.nodes
-    await pair.set(a, "k", 1)
-    a.erase()
-    pair.remove_anchors(b)
-    a.start()
-    await pair.until(lambda: a.has_logged("Replica belongs to another cluster"), TICK_S)
-    reply = await pair.set(a, "k", 2)
-    assert (reply.status, reply.json["error"]) == (503, "Replica belongs to another cluster")
-    assert await pair.read(b, "k") == 1
-
-
-@simulated()
 async def test_replacement_node_is_unavailable_until_it_has_data(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     await pair.set(a, "db", "x")

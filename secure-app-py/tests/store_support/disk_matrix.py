@@ -3,7 +3,7 @@
 Each case writes some secrets, stops one host or all of them, damages one file, and starts the hosts
 again. Until the pair has healed, no read may return anything but the last acknowledged value or an
 error. A node may refuse to start only where a repair would be unsafe, and the case then follows the
-remedy in docs/operating.md. Finally, the node that was damaged must serve every secret by itself.
+remedy in the manual. Finally, the node that was damaged must serve every secret by itself.
 """
 
 from __future__ import annotations
@@ -190,6 +190,10 @@ class MatrixRun:
         await asyncio.sleep(2 * SCAN_INTERVAL_S)
         await self.check_reads()
         outcome = "served"
+        reason = (await pair.get(victim, "/readyz")).json.get("reason", "")
+        if "store.db" in reason and "--accept_data_loss" in reason:  # It waits for the operator.
+            await pair.stop(victim)
+            victim.refusal = reason
         if victim.refusal:
             await self.follow_remedy(intact_content)
             outcome = "refused"

@@ -12,6 +12,7 @@ import logging
 import pkgutil
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from importlib import import_module
@@ -23,7 +24,7 @@ from unittest import mock
 
 from secure_store import cli, server
 from secure_store.node.node import StoreNode
-from secure_store.storage import audit_log, connection, data_dir
+from secure_store.storage import audit_log, connection
 from secure_store.storage.audit_files import Sink
 from secure_store.transport import link
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
@@ -80,11 +81,9 @@ class Host(Machine):
 
     def kill(self, *, loses_power: bool = False) -> None:
         """End the process. The copy on which the next one starts counts as the same directory."""
-        was_copy = data_dir.is_copy(self.directory)
+        original = self.directory
         super().kill(loses_power=loses_power)
-        if not was_copy and data_dir.is_copy(self.directory):
-            identity = file_identity(self.directory / data_dir.ORIGIN_FILE)
-            (self.directory / "origin.id").write_bytes(identity)
+        keep_origin(original, self.directory)
 
     def pause(self) -> None:
         """Send SIGSTOP."""
@@ -104,6 +103,13 @@ class Host(Machine):
     def bind(self, port: int) -> socket.socket:
         """Return the part of a bound socket that the simulated network uses."""
         return cast(socket.socket, SimpleNamespace(getsockname=lambda: (self.address, port)))
+
+
+def keep_origin(original: Path, copy: Path) -> None:
+    """Make a copy of a data directory pass as the original, unless that is a copy itself."""
+    anchor, record = original / "origin", original / "origin.id"
+    if anchor.is_file() and record.is_file() and record.read_bytes() == file_identity(anchor):
+        (copy / record.name).write_bytes(file_identity(copy / anchor.name))
 
 
 class ManualClocks(HostClocks):
@@ -195,6 +201,8 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
         logger.setLevel(logging.INFO)
         logger.addHandler(collector)
         hooks = {"Listener": _Listener, "install_sighup_handler": _install_sighup_handler}
+        if startup := sys.modules.get("secure_store.node.startup"):  # Release 0.4.0 lacks it.
+            stack.enter_context(mock.patch.multiple(startup, **hooks))
         for patch in (
             simulated_system(loop, rng, "secure_store", THREADED_MODULES, syncs_files=True),
             mock.patch.multiple(server, StoreNode=_create_node, **hooks),

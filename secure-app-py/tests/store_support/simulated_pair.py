@@ -11,8 +11,8 @@ import functools
 import hashlib
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import ExitStack, closing
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
 from operator import itemgetter
 from pathlib import Path
 from random import Random
@@ -76,6 +76,7 @@ class SimulatedPair:
         self.hosts = (*self.nodes, self.witness) if has_witness else self.nodes
         self.urls = [self.url(node) for node in self.nodes]
         self._stack = stack
+        self._clone_count = 0
         self._notes: list[tuple[float, str]] = []
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False))
         for host in self.hosts:
@@ -96,6 +97,20 @@ class SimulatedPair:
     def other(self, node: Host) -> Host:
         """Return the other node."""
         return self.b if node is self.a else self.a
+
+    def create_clone(self, host: Host) -> Host:
+        """Return a stopped machine with the same configuration and another address."""
+        self._clone_count += 1
+        main = self._run_witness if host is self.witness else self._run_node
+        number = self._clone_count
+        clone = Host(self.loop, f"clone{number}", f"10.0.1.{number}", self.root, main)
+        clone.files, clone.flags = host.files, dict(host.flags)
+        if host in self.nodes:
+            clone.flags |= {
+                "id": host.name,
+                "peer_cert": str(self.other(host).files / "pinned.crt"),
+            }
+        return clone
 
     # Configuration
 
@@ -163,25 +178,39 @@ class SimulatedPair:
             policies_file=node.files / "policies.json",
         )
         settings = config.parse(flags, {})
-        node.refusal = ""
-        try:
-            directory = open_data_dir(settings.data_dir, Identity("secure_store", node.name))
+        with self._recording_refusal(node):
+            if hasattr(server, "check_files"):  # `testkit.mistakes` also runs release 0.4.0.
+                server.check_files(settings)
+            directory = open_data_dir(settings.data_dir, Identity("secure_store", settings.node_id))
             self._stack.enter_context(closing(directory))
             keyring, files = server.load_keyring(settings), AccessFiles(settings)
             sock = node.bind(PORT)
             return await server.serve(settings, sock, keyring, files, generated_cert=False)
-        except config.ConfigError as error:
-            if not self.expects_refusals:
-                raise
-            node.refusal = str(error)
-            self.note(f"{node} refuses to start: {error}")
-            return 2
+        return 2
 
     async def _run_witness(self, host: Host) -> int:
         pins = [f"--peer_cert={node.files / 'pinned.crt'}" for node in self.nodes]
         settings = witness_config.parse([*self._flags(host), *pins], {})
-        settings.data_dir.mkdir(exist_ok=True)
-        return await witness_server.serve(settings, host.bind(PORT), None, Tls(settings))
+        with self._recording_refusal(host):
+            if "require_prepared_dir" in host.flags:
+                witness_server.require_prepared(settings)
+            directory = open_data_dir(
+                settings.data_dir, Identity("secure_store_witness", "witness")
+            )
+            self._stack.enter_context(closing(directory))
+            return await witness_server.serve(settings, host.bind(PORT), None, Tls(settings))
+        return 2
+
+    @contextmanager
+    def _recording_refusal(self, host: Host) -> Iterator[None]:
+        host.refusal = ""
+        try:
+            yield
+        except config.ConfigError as error:
+            if not self.expects_refusals:
+                raise
+            host.refusal = str(error)
+            self.note(f"{host} refuses to start: {error}")
 
     async def start(self) -> Host:
         """Start the machines that are down. Return the primary once the pair is ready."""

@@ -49,7 +49,9 @@ async def renew_certificates(production: Production, rng: Random) -> None:
         await store.run(f"secure-store cert {hosts} --cert new.crt --key new.key", on=node)
         await _install_certificate(production, node)
     # Open connections would hide a client or a peer that does not trust a new certificate.
-    await store.restart(await store.main_node())
+    primary = await store.main_node()
+    await store.wait_safe_to_stop(primary)
+    await store.restart(primary)
 
 
 async def use_certificate_authority(production: Production, rng: Random) -> None:
@@ -77,6 +79,7 @@ async def use_certificate_authority(production: Production, rng: Random) -> None
     )
     await _install_certificate(production, node)
     # Make the peers and the clients open new connections to the node.
+    await store.wait_safe_to_stop(node)
     await store.restart(node)
     await store.wait_healthy()
     if await store.main_node() is not node:

@@ -74,6 +74,7 @@ async def move_node(production: Production, rng: Random) -> None:
     """Move the replica to another address, and restart the primary with that address."""
     store = production.store
     primary, replica = await store.roles()
+    await store.wait_safe_to_stop(replica)
     await store.stop(replica)
     replica.move()
     store.configured_primary = primary
@@ -96,6 +97,7 @@ async def remove_and_add_witness(production: Production, rng: Random) -> None:
     store = production.store
     for store.uses_witness in (False, True):
         primary, replica = await store.roles()
+        await store.wait_safe_to_stop(replica)
         await store.restart(replica)
         await store.main_node()
         # No failover is possible while only one of the nodes has the witness.
@@ -143,6 +145,7 @@ async def repair_small_files(production: Production, rng: Random) -> None:
     """Damage each small file without which a node refuses to start, and apply its remedy."""
     store = production.store
     node, peer = rng.sample(store.nodes, 2)
+    await store.wait_safe_to_stop(node)
     await store.stop(node)
     await store.run(f"cp {node.data_dir}/keyring.json saved.json")
     remedies = {
@@ -169,6 +172,7 @@ async def move_audit_log(production: Production, rng: Random) -> None:
     old_file = store.audit_files.get(node, node.data_dir / "audit/audit.log")
     directory = store.directory / f"audit-{rng.getrandbits(32):x}"
     store.workspace.mount_disk(directory)
+    await store.wait_safe_to_stop(node)
     await store.stop(node)
     for path in list(old_file.parent.glob("audit.log*")):
         shutil.move(path, directory)
@@ -228,6 +232,7 @@ async def add_relay(production: Production, rng: Random) -> None:
     """Restart the witness with its relay, and write through it before and after a promotion."""
     store = production.store
     store.relay_address = f"{store.machines.hosts[store.witness.machine]}:8200"
+    await store.wait_safe_to_stop(store.witness)
     await store.restart(store.witness)
     await store.wait_healthy()
     command = f"secure-store set relayed --url https://{store.relay_address}"

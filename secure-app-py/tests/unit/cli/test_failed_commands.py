@@ -157,9 +157,9 @@ def test_missing_keys_are_not_regenerated(tmp_path: Path) -> None:
 def _load_keyring(directory: Path) -> None:
     from secure_store import config, server
 
-    server.load_keyring(
-        config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={directory}"])
-    )
+    settings = config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={directory}"])
+    server.check_files(settings)
+    server.load_keyring(settings)
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="requires POSIX owners and modes")

@@ -1,0 +1,178 @@
+"""The store's part of the lifecycle of a node's data directory, for the life of the process."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from secure_store.config import Config, command_line
+from secure_store.core.effects import DurableState, Standing, StandingChanged
+from secure_store.core.messages import FOREIGN_CLUSTER, Role
+from secure_store.core.unverified_copy import OUTDATED
+from secure_store.node.engine import Engine
+from secure_store.node.proof import LogFacts, find_gap, find_peer
+from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
+from secure_store.storage.inspection import StoredData, describe_log
+from secure_store.vendor.nodekit.lifecycle.decision import find_duplicate
+from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report, State
+from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+
+DUPLICATE = "Another process runs as this node"
+
+
+class Directory:
+    """The connection between the lifecycle and the node's data.
+
+    Until `attach`, the facts come from the latest inspection. Afterward they come from the state
+    machine, which receives the lifecycle's decisions in return.
+
+    Attributes:
+        lifecycle: The directory's state.
+        stored: The latest inspection.
+        has_earlier_peer: Whether the peer runs release 0.4.0, which sends no reports.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self.lifecycle = Lifecycle(
+            config.data_dir,
+            SERVICE,
+            config.node_id,
+            find_missing_proof=self._find_missing_proof,
+            may_bootstrap=config.primary is None,
+            require_prepared=config.require_prepared_dir,
+            chooses_cluster_id=False,
+        )
+        self.lifecycle.detail = self._encode_facts
+        self.lifecycle.members = self._list_members
+        self.lifecycle.on_change = self._report_standing
+        self.stored = StoredData(Inspection(Condition.UNREADABLE))
+        self.has_earlier_peer = False
+        self._has_met_peer = False
+        self._config = config
+        self._engine: Engine | None = None
+        # The last decided record with which any process has seen this node while it is not intact.
+        self._sighted_seq = 0
+
+    @property
+    def _state(self) -> DurableState:
+        return self.stored.marker.state if self._engine is None else self._engine.state.durable
+
+    def peer_urls(self) -> list[str]:
+        """Return the other node's URL, if that is known."""
+        url = self._config.replica or self._state.peer_url or self._config.primary
+        return [url] if url else []
+
+    def standing(self) -> Standing:
+        """Return what the lifecycle's state means for the state machine."""
+        lifecycle, suspension = self.lifecycle, ""
+        is_outdated = lifecycle.condition is Condition.OUTDATED
+        if lifecycle.state is State.REFUSED:
+            duplicate = find_duplicate(lifecycle.report(), lifecycle.running_peers())
+            suspension = DUPLICATE if duplicate else FOREIGN_CLUSTER
+        elif is_outdated and lifecycle.state is State.WAITING:
+            suspension = OUTDATED
+        return Standing(suspension, is_outdated, is_new=lifecycle.state is State.BOOTSTRAPPING)
+
+    def not_ready_reason(self) -> str | None:
+        """Return the lifecycle's reason, unless the node only waits for its first primary."""
+        lifecycle = self.lifecycle
+        is_new = lifecycle.condition is Condition.EMPTY and lifecycle.state is State.WAITING
+        if is_new and not any(peer.cluster_id for peer in lifecycle.running_peers()):
+            return None
+        return lifecycle.not_ready_reason
+
+    # A running node
+
+    def attach(self, engine: Engine) -> None:
+        """Follow an engine that has started."""
+        self._engine = engine
+        engine.on_state_change = self._on_state_change
+        engine.on_log_replaced = self._renew
+        self._report_standing()
+        self._on_state_change()
+
+    async def detach(self) -> None:
+        """Save the directory's record, and stop following the engine."""
+        await self.lifecycle.stop()
+        self._engine = None
+
+    def inquiry_urls(self) -> list[str]:
+        """Return the peer's URL while no link would bring the report that this node needs."""
+        if self._engine is None or self._engine.state.needs_link or self._engine.state.session:
+            return []
+        self._has_met_peer |= find_peer(self.lifecycle.running_peers()) is not None
+        is_settled = self._has_met_peer or self._engine.state.last_contact_ms is not None
+        is_waiting = self.lifecycle.condition is Condition.EMPTY or self.standing().suspension
+        return self.peer_urls() if is_waiting or not is_settled else []
+
+    def _report_standing(self) -> None:
+        if self._engine is not None:
+            self._engine.feed(StandingChanged(self.standing()))
+
+    def _on_state_change(self) -> None:
+        if self._engine is None:
+            return
+        state = self._engine.state
+        if state.standing.is_outdated and not state.is_unverified_copy:
+            self._renew()  # The node has caught up, or an operator has forced its promotion.
+        else:
+            self.lifecycle.update(describe_log(state.durable, state.durable_seq))
+
+    def _renew(self) -> None:
+        if self._engine is not None:
+            self._sighted_seq = 0
+            self.lifecycle.renew(describe_log(self._state, self._engine.state.durable_seq))
+
+    # Reports and proof
+
+    def _list_members(self) -> list[str]:
+        witness = [WITNESS_MEMBER] if self._config.witness else []
+        return [self._config.node_id, self._state.peer_id, *witness]
+
+    def _encode_facts(self) -> bytes:
+        state, last_seq, is_damaged = self._state, self.stored.inspection.position, False
+        if self._engine is not None:
+            last_seq, is_damaged = (
+                self._engine.state.durable_seq,
+                self._engine.state.disk.is_damaged,
+            )
+        facts = LogFacts(state.role, state.epoch, last_seq, state.confirmed_in_step, is_damaged)
+        return msgspec.msgpack.encode(facts)
+
+    def _find_missing_proof(self, reports: Sequence[Report]) -> str | None:
+        state, condition, peer = self._state, self.lifecycle.condition, find_peer(reports)
+        is_damaged, marker = condition is Condition.DAMAGED, self.stored.marker
+        for report in reports:
+            if (sighting := report.sightings.get(self._config.node_id)) is not None:
+                self._sighted_seq = max(self._sighted_seq, sighting.position)
+        if peer is not None:
+            # A former primary may have been seen with records that a forced promotion gave up.
+            sighted_seq = self._sighted_seq if state.role is Role.PRIMARY else 0
+            gap = find_gap(
+                condition,
+                state,
+                peer,
+                required_seq=max(sighted_seq, self.stored.acknowledged_seq),
+                is_replicated=is_damaged and marker.is_replicated,
+            )
+        elif self.has_earlier_peer and is_damaged and marker.peer_has_all_writes:
+            gap = None
+        elif self.peer_urls():
+            gap = f"The node is waiting for {state.peer_id or 'the other node'}"
+        else:
+            gap = "No other node is known"
+        return gap and f"{gap}. {_describe_remedy(condition, peer)}"
+
+
+def _describe_remedy(condition: Condition, peer: Report | None) -> str:
+    if peer is not None and peer.condition is Condition.INTACT:
+        last_resort = f"run `{command_line('promote --force')}` on {peer.member}"
+        if condition in (Condition.DAMAGED, Condition.OUTDATED):
+            last_resort += f", or `{command_line('doctor --accept_data_loss')}` on this node"
+    else:
+        last_resort = (
+            f"restore a backup, or run `{command_line('doctor --accept_data_loss')}` on the node "
+            "with the most data"
+        )
+    return f"Put the latest files back, and start all nodes. If the files are lost, {last_resort}"

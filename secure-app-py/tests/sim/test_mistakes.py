@@ -1,0 +1,270 @@
+"""Operators' mistakes with data directories, and the tools for them, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sqlite3
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from secure_store.cli.quorums import fetch_members, find_quorums
+from secure_store.storage.database import Database
+from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
+from store_support.mistakes import StoreAdapter
+from store_support.simulated_host import Host, keep_origin
+from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulated
+from testkit.file_systems import placeholder_inodes, sqlite_error
+from testkit.mistakes.runner import run_seed
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_generated_mistakes_can_be_undone(tmp_path: Path, seed: int) -> None:
+    run_seed(StoreAdapter, seed, tmp_path)
+
+
+def take_snapshot(host: Host) -> Path:
+    snapshot = shutil.copytree(host.directory, f"{host.directory}-snapshot")
+    keep_origin(host.directory, Path(snapshot))
+    return Path(snapshot)
+
+
+def mount(host: Host, volume: Path | None) -> Path:
+    """Kill a process, give it another directory or none, and return its previous one."""
+    host.kill()
+    previous = host.directory.rename(f"{host.directory}-unmounted")
+    if volume is not None:
+        volume.rename(host.directory)
+    return previous
+
+
+def read_files(host: Host) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in host.directory.rglob("*") if path.is_file()}
+
+
+def zero_first_block(node: Host) -> None:
+    for path in node.directory.glob("store.db*"):
+        with path.open("r+b") as file:
+            file.write(bytes(4096))
+
+
+async def check_unavailable(pair: SimulatedPair, node: Host) -> None:
+    for path in ("/readyz", "/get?key=k", "/v1/secret/data/k", "/terraform/prod"):
+        assert (await pair.get(node, path)).status == 503, path
+    assert (await pair.request(node, "GET", "/get?key=k", token="issued")).status == 503
+    assert (await pair.set(node, "k", "lost")).status in (421, 503)
+
+
+# Missing volumes and outdated directories
+
+
+@simulated(has_witness=True)
+async def test_restarted_witness_does_not_elect_a_superseded_directory(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("audit checkpoint")
+    await pair.set(a, "k", "old")
+    volume = mount(b, None)
+    await pair.start()
+    await pair.until_written(a, "k", "new")
+    for host in pair.hosts:
+        host.kill(loses_power=True)
+    mount(b, volume)
+    pair.witness.start()
+    b.start()
+    await asyncio.sleep(5)
+    await check_unavailable(pair, b)
+    assert await pair.start() is a
+    assert await pair.read(b, "k") == "new"
+
+
+@simulated(has_witness=True)
+async def test_witness_lists_no_directory_that_it_has_not_seen(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("audit checkpoint")
+    volume = mount(b, None)
+    pair.partition(b, pair.witness)
+    b.start()
+    await asyncio.sleep(2)
+    await pair.until_written(a, "k", "new")
+    for host in pair.hosts:
+        host.kill()
+    pair.loop.net.heal()
+    mount(b, volume)
+    pair.witness.start()
+    b.start()
+    await asyncio.sleep(4)
+    assert (await pair.get(b, "/get?key=k", FROM_PRIMARY)).status == 421
+
+
+@pytest.mark.parametrize("has_bootstrapped", [False, True])
+@pytest.mark.parametrize("is_promoted", [False, True])
+@simulated()
+async def test_first_node_without_its_volume_reports_nothing_as_absent(
+    pair: SimulatedPair, is_promoted: bool, has_bootstrapped: bool
+) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("audit checkpoint")
+    await pair.set(a, "k", 1)
+    if is_promoted:
+        await pair.promote(b)
+        await pair.until_ready()
+    volume = mount(a, None)
+    if has_bootstrapped:
+        pair.partition(a)
+    a.start()
+    await asyncio.sleep(2)
+    pair.loop.net.heal()
+    await asyncio.sleep(1)
+    if is_promoted and not has_bootstrapped:
+        assert await pair.read(a, "k") == 1
+    else:
+        await check_unavailable(pair, a)
+    assert (await pair.get(b, "/readyz")).status == 200
+    assert (await pair.set(b, "other", 2)).status == (200 if is_promoted else 421)
+    mount(a, volume)
+    await pair.start()
+    assert await pair.read(a, "k") == 1
+
+
+@pytest.mark.parametrize("pause_s", [0, 2])
+@simulated(has_witness=True)
+async def test_reverted_replica_is_no_source_of_a_repair(pair: SimulatedPair, pause_s: int) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("store.db is damaged")
+    await pair.set(a, "k", "old")
+    snapshot = take_snapshot(b)
+    await pair.set(a, "k", "new")
+    await asyncio.sleep(pause_s)
+    a.kill()
+    if not pause_s:  # Only the primary's audit log knows about the last write.
+        pair.witness.kill()
+    volume = mount(b, snapshot)
+    zero_first_block(a)
+    b.start()
+    a.start()
+    await asyncio.sleep(4)
+    await check_unavailable(pair, a)
+    assert (await pair.get(b, "/get?key=k", FROM_PRIMARY)).status == 421
+    assert not list(a.directory.glob("damaged-*"))
+    mount(b, volume)
+    await pair.start()
+    assert await pair.read(a, "k") == "new"
+
+
+@simulated(has_witness=True)
+async def test_outdated_node_can_be_promoted_only_by_force(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    await pair.set(a, "k", "old")
+    snapshot = take_snapshot(b)
+    await pair.set(a, "k", "new")
+    await asyncio.sleep(2)
+    a.kill()
+    mount(b, snapshot)
+    b.start()
+    await pair.until_listening(b)
+    assert (await pair.status(b))["directory"]["state"] == "waiting"
+    assert (await pair.promote(b)).status == 409
+    assert (await pair.promote(b, force=True)).status == 200
+    assert await pair.read(b, "k") == "old"
+
+
+# Files and errors under a running node
+
+
+@pytest.mark.parametrize("name", ["keyring.json", "commits"])
+@simulated()
+async def test_deleted_file_is_restored_in_a_second(pair: SimulatedPair, name: str) -> None:
+    pair.expected_errors.append(name)
+    (pair.b.directory / name).unlink()
+    await pair.until((pair.b.directory / name).exists, 1)
+    pair.b.kill()
+    await pair.start()
+
+
+@simulated()
+async def test_exceeded_quota_counts_as_a_full_disk(pair: SimulatedPair) -> None:
+    pair.expected_errors.append("the disk is full")
+    error = sqlite_error(sqlite3.SQLITE_IOERR_WRITE)
+    with mock.patch.object(Database, "commit", side_effect=error):
+        assert (await pair.set(pair.a, "k", 1)).json["error"] == "Disk full"
+    await asyncio.sleep(2)
+    await pair.until_written(await pair.until_ready(), "k", 2)
+
+
+@simulated(is_started=False)
+async def test_changing_inode_numbers_raise_no_alarm(pair: SimulatedPair) -> None:
+    with placeholder_inodes():
+        for value in range(2):
+            await pair.until_written(await pair.start(), "k", value)
+            await pair.stop(pair.b, pair.a)
+    assert not any(node.has_logged("is a copy") for node in pair.nodes)
+
+
+# Tools
+
+
+@simulated(is_started=False)
+async def test_doctor_changes_nothing_until_the_loss_is_accepted(pair: SimulatedPair) -> None:
+    a, pair.expects_refusals = pair.a, True
+    del a.flags["replica"]
+    a.start()
+    await pair.until_written(a, "k", 1)
+    token = (await pair.request(a, "POST", "/tokens", {"roles": ["user"]})).json["token"]
+    cluster_id = (await pair.status(a))["cluster_id"]
+    await pair.stop(a)
+    zero_first_block(a)
+    a.start()
+    await pair.until_stopped(a)
+    assert "--accept_data_loss" in a.refusal
+    files = read_files(a)
+    result = pair.run_command(a, "doctor")
+    assert (result.returncode, cluster_id in result.stderr, read_files(a)) == (1, True, files)
+
+    assert pair.run_command(a, "doctor", "--accept_data_loss").returncode == 0
+    assert (a.directory / "damaged-1/store.db").read_bytes() == files[a.directory / "store.db"]
+    a.start()
+    await pair.until_written(a, "other", 2)
+    assert await pair.read(a, "k") == 1
+    assert (await pair.request(a, "GET", "/get?key=k", token=token)).status == 401
+    assert pair.run_command(a, "doctor", "--accept_data_loss").returncode == 2
+
+
+@simulated(has_witness=True, is_started=False)
+async def test_unprepared_directories_are_refused(pair: SimulatedPair) -> None:
+    pair.expects_refusals = True
+    for host, member in zip(pair.hosts, ("a", "b", ".witness"), strict=True):
+        host.flags["require_prepared_dir"] = "true"
+        host.start()
+        await pair.until_stopped(host)
+        assert f"--prepare {member}" in host.refusal
+        assert not host.directory.exists()
+        assert pair.run_command(host, "doctor", "--prepare", member).returncode == 0
+    await pair.start()
+
+
+async def list_safe_to_stop(pair: SimulatedPair) -> list[Host]:
+    async with pair.client() as client:
+        members = await fetch_members(client, pair.urls[:1])
+    return [host for host in pair.hosts if not find_obstacles(host.name, members, find_quorums)]
+
+
+@simulated(has_witness=True)
+async def test_one_of_three_processes_is_safe_to_stop(pair: SimulatedPair) -> None:
+    for host in (pair.b, pair.witness):
+        await pair.start()
+        assert await list_safe_to_stop(pair) == list(pair.hosts)
+        await pair.stop(host)
+        await asyncio.sleep(1)  # A primary is not ready while it expects its replica to connect.
+        assert await list_safe_to_stop(pair) == [host]
+
+
+@pytest.mark.parametrize("mode", ["available", "strict"])
+@simulated(is_started=False)
+async def test_primary_without_witness_is_not_safe_to_stop(pair: SimulatedPair, mode: str) -> None:
+    pair.a.flags["replication"] = mode
+    await pair.start()
+    assert await list_safe_to_stop(pair) == ([pair.b] if mode == "available" else [])
