@@ -10,9 +10,9 @@ import asyncio
 import logging
 import socket
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast, get_args
 
 from message_queue import __version__
@@ -23,8 +23,11 @@ from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
 from message_queue.node import bootstrap
 from message_queue.node.declarations import Declarations, DeclaringService
+from message_queue.node.directory import NodeDirectory
 from message_queue.node.memory_budget import retain_freed_memory
 from message_queue.node.node import AnyMessage, QueueNode
+from message_queue.node.repair import RepairSupervisor
+from message_queue.node.startup import Startup
 from message_queue.sqs.dispatch import Dispatcher
 from message_queue.sqs.http_api import SqsApi, StartingApi
 from message_queue.storage.data_dir import open_data_dir
@@ -35,8 +38,12 @@ from message_queue.vendor.nodekit.config.reloading import accept_reload_signal
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.config.tls import TlsContexts
 from message_queue.vendor.nodekit.http.auth import Right, Tokens
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.health import not_ready
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
+from message_queue.vendor.nodekit.lifecycle import gate
+from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.observability import logs
 from message_queue.vendor.nodekit.observability.common_metrics import CommonMetrics
 from message_queue.vendor.nodekit.observability.health_log import HealthLog
@@ -96,46 +103,83 @@ async def start_node(
     http_server = HttpServer(NAME, process.raise_descriptor_limit())
     client_ssl = tls.client if tls else None
 
-    async def report_unavailable(reason: str) -> None:
-        http_server.serve_not_ready(reason, StartingApi)
+    # Until the first call, a signal ends the process immediately, even while it reads a long log.
+    get_stop_event = cache(process.create_stop_event)
+    directory = NodeDirectory(config)
+    lifecycle, startup = directory.lifecycle, Startup(config, directory, client_ssl)
+    activity = "reading its log"
+
+    def starting_error() -> ApiError:
+        is_at_gate = lifecycle.not_ready_reason != "starting" and not gate.can_open(lifecycle)
+        return gate.waiting_error(lifecycle) if is_at_gate else not_ready(activity)
+
+    async def listen(delay_s: float = 0) -> None:
+        await asyncio.sleep(delay_s)
         await http_server.listen(listener, tls.server if tls else None)
 
-    free_space_for_startup(config.data_dir / "log")
-    try:
-        repair_metadata(config.data_dir)
-    except OSError as error:
-        raise _storage_error(config, error) from error
-    assignment = bootstrap.initial_assignment(config)
-    if assignment is None:
-        log.info("requesting admission to the ring")
-        await report_unavailable("waiting to be admitted to the ring")
-        assignment = await bootstrap.wait_for_admission(
-            config, client_ssl, process.create_stop_event()
-        )
-        if assignment is None:
-            await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
-            return 0
-    # A node that has joined before takes its position from the stored ring, even with --join.
-    config = replace(config, position=assignment.position)
-    with closing(
-        open_data_dir(config.data_dir, bootstrap.identity(config, assignment))
-    ) as data_dir:
-        metrics, events = Metrics(), ScopedEventHub(Access(tokens))
+    routes = (
+        *gate.waiting_routes(_create_common_metrics(config, tls, lifecycle)),
+        Route("GET", LINK_PATH, startup.inquiries.accept, "", None, streams=True),
+    )
+    http_server.serve(
+        StartingApi(NAME, routes, http_server, tokens=tokens, fallback_error=starting_error)
+    )
+    with ExitStack() as stack:
+        stack.callback(asyncio.create_task(listen(SLOW_START_S)).cancel)
         try:
+            assignment = None
+            if await startup.wait_until_usable(get_stop_event, listen):
+                free_space_for_startup(config.data_dir / "log")
+                repair_metadata(config.data_dir)
+                if (assignment := bootstrap.initial_assignment(config)) is None:
+                    log.info("requesting admission to the ring")
+                    activity = "waiting to be admitted to the ring"
+                    await listen()
+                    assignment = await bootstrap.wait_for_admission(
+                        config, client_ssl, get_stop_event()
+                    )
+            if assignment is None:
+                await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
+                return 0
+            # A node that has joined before takes its position from the stored ring.
+            config = replace(config, position=assignment.position)
+            data_dir = open_data_dir(config.data_dir, bootstrap.identity(config, assignment))
+            stack.callback(data_dir.close)
             bootstrap.save_ring(config.data_dir, assignment.ring)
-            opening = asyncio.ensure_future(
-                QueueNode.open(config, assignment, metrics, events, data_dir)
+            recovered = await asyncio.to_thread(startup.take_log)
+            events = ScopedEventHub(Access(tokens))
+            node = await QueueNode.open(
+                config, assignment, Metrics(), events, data_dir, lifecycle, recovered
             )
-            # The first item of the result is the set of finished tasks.
-            if not (await asyncio.wait({opening}, timeout=SLOW_START_S))[0]:
-                await report_unavailable("reading its log")
-            node = await opening
+            repair = RepairSupervisor(node, directory, data_dir)
+            await repair.start()
         except OSError as error:
             await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
             raise _storage_error(config, error) from error
         return await serve(
-            node, assignment.cluster, http_server, listener, tls, tokens, declarations
+            node,
+            assignment.cluster,
+            http_server,
+            listener,
+            tls,
+            tokens,
+            declarations,
+            repair,
+            get_stop_event(),
         )
+
+
+def _create_common_metrics(
+    config: Config, tls: TlsContexts | None, lifecycle: Lifecycle
+) -> CommonMetrics:
+    return CommonMetrics(
+        NAME,
+        config.node_id,
+        __version__,
+        [config.data_dir],
+        tls.certificate_expiry if tls else dict,
+        directory_state=lambda: lifecycle.state,
+    )
 
 
 def _storage_error(config: Config, error: OSError) -> ConfigError:
@@ -150,6 +194,8 @@ async def serve(
     tls: TlsContexts | None,
     tokens: Tokens | None,
     declarations: Declarations,
+    repair: RepairSupervisor,
+    stop_event: asyncio.Event,
 ) -> int:
     """Connect to peers and serve clients until the node stops or halts. Return the exit code."""
     config, client_ssl = node.config, tls.client if tls else None
@@ -175,6 +221,7 @@ async def serve(
         scheduler=node.scheduler,
         slow_motion=config.classroom,
         tokens=tokens,
+        lifecycle=node.lifecycle,
     )
     node.attach(links)
     service = DeclaringService(node, declarations)
@@ -195,7 +242,7 @@ async def serve(
         }
 
     def current_warnings() -> list[str]:
-        return [*node.disk.warnings(), *node.links.peer_warnings()]
+        return [*repair.warnings(), *node.disk.warnings(), *node.links.peer_warnings()]
 
     peer_proxy = PeerProxy(peer_urls, client_ssl)
     http_server.serve(
@@ -210,17 +257,11 @@ async def serve(
             peer_proxy,
             partial(SqsApi, Dispatcher(service, config.scheme, tokens)),
             current_warnings,
-            CommonMetrics(
-                NAME,
-                config.node_id,
-                __version__,
-                [config.data_dir],
-                tls.certificate_expiry if tls else dict,
-            ),
+            _create_common_metrics(config, tls, node.lifecycle),
         )
     )
     await http_server.listen(listener, tls.server if tls else None)
-    stop = asyncio.ensure_future(process.create_stop_event().wait())
+    stop = asyncio.ensure_future(stop_event.wait())
     process.tune_garbage_collector()
     retain_freed_memory()
     node.start()
@@ -241,6 +282,7 @@ async def serve(
     try:
         async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
             await node.stop()
+            await node.lifecycle.stop()
             node.events.close()
             await peer_proxy.close()
             # Close the peer connections first, because the HTTP server waits for their handlers.

@@ -84,7 +84,7 @@ def sweep(arguments: argparse.Namespace) -> int:
             failed_seeds.append(seed)
             if arguments.shrink:
                 failure = shrink(adapter_class, scenario, failure)
-            limit = 0 if isinstance(failure, AssertionError) else None
+            limit = 0 if isinstance(failure, AssertionError) and failure.args else None
             report = "".join(traceback.format_exception(failure, limit=limit))
             print(f"seed {seed}: {report}", flush=True)
         seed += 1

@@ -45,6 +45,8 @@ class Adapter(ABC):
         special_steps: The names that `apply_special` accepts.
         keys: The keys to write. There must be enough for every node to store some.
         overwrites: Whether a write replaces the key's value. Otherwise it adds a value.
+        has_independent_files: Whether a compressed file can be put back although the node has
+            replaced others.
         min_salvaged_share: How many of the values that are still in corrupted files must be
             readable after the loss has been accepted.
         machines: The members. A node that refuses to start must exit instead of raising.
@@ -55,6 +57,7 @@ class Adapter(ABC):
     special_steps: ClassVar[Sequence[str]] = ()
     keys: ClassVar[Sequence[str]] = tuple(f"key{number}" for number in range(8))
     overwrites: ClassVar[bool] = True
+    has_independent_files: ClassVar[bool] = False
     min_salvaged_share: ClassVar[float] = 0.5
 
     def __init__(self, scenario: Scenario, machines: Sequence[Machine]) -> None:

@@ -159,9 +159,11 @@ class Directories:
         A mixture, such as an old WAL next to a new database, would be a further mistake.
         """
         archives = {path.with_suffix(""): path for path in self._path(node).rglob("*.gz")}
-        if not any(path.exists() and path.stat().st_size for path in archives):
-            for path, archive in archives.items():
-                path.write_bytes(gzip.decompress(archive.read_bytes()))
+        replaced = {path for path in archives if path.exists() and path.stat().st_size}
+        if not replaced or self._adapter.has_independent_files:
+            for path in archives.keys() - replaced:
+                path.write_bytes(gzip.decompress(archives[path].read_bytes()))
+        if not replaced:
             self._truth.mounted[node].harms.discard(Harm.COMPRESS)
         for archive in archives.values():
             archive.unlink()

@@ -1,4 +1,4 @@
-"""What has really happened to each directory, and what the nodes therefore cannot get right.
+"""The true history of each directory, and the limits of what the nodes can detect.
 
 The checker makes no exceptions other than these limits:
 
@@ -9,7 +9,7 @@ The checker makes no exceptions other than these limits:
 3. A rollback goes unnoticed if enough nodes run to serve, and none of them knows better. A node
    knows about a write once it has been ready for `NOTICE_S` after that write.
 4. A substitute directory that was repaired is the member's real data, so the original is outdated.
-   If too many originals return at once, the operator may have to return to the substitutes.
+   If too many originals return together, the operator may have to return to the substitutes.
 5. If as many directories are impaired as a write has copies, the nodes may wait for the operator.
    If files were destroyed, the write may be lost, but only after that was accepted or reported.
 """
@@ -25,7 +25,7 @@ from testkit.mistakes.steps import Harm
 
 
 class Content(Enum):
-    """Whose data a directory holds."""
+    """The owner of the data in a directory."""
 
     OWN = auto()
     EMPTY = auto()  # It stays so until its node has been seen ready.

@@ -279,7 +279,7 @@ class Runner:
                 self._truth.mounted[node].known_values |= values
 
     async def _pause(self, pause_s: float) -> None:
-        """Wait, and then check the responses. Without a pause, the next step follows at once."""
+        """Wait, and then check the responses. A pause of 0 skips the check."""
         if pause_s:
             await asyncio.sleep(pause_s)
             await self._read_all()

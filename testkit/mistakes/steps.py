@@ -22,7 +22,7 @@ class _Choice(Enum):
 
 
 class Source(_Choice):
-    """What a node finds in place of its data directory."""
+    """A substitute for a node's data directory."""
 
     EMPTY = "the empty mount point of a missing volume"
     WRONG_PATH = "no directory"
@@ -33,7 +33,7 @@ class Source(_Choice):
 
 
 class Harm(_Choice):
-    """What happens to files. Only `COMPRESS` can be undone."""
+    """A kind of harm to files. Only `COMPRESS` can be undone."""
 
     COMPRESS = "gzip replaces the files"
     DELETE = "the files are deleted"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from message_queue.vendor.nodekit.lifecycle.facts import DirectoryStatus
+
 
 class StorageStatus(Struct):
     """Statistics of a node's log, since its start.
@@ -48,6 +50,8 @@ class NodeStatus(Struct):
         message_memory_bytes: The memory that counts toward `--memory_bytes`. Example: 65536
         disk: `ok`, `Disk full`, `Disk failing` or `Disk stalled`. Example: "ok"
         storage: Statistics of the node's log.
+        directory: The state of the node's data directory.
+        lagging: The positions of the nodes that this node knows to be catching up. Example: [2]
     """
 
     id: str
@@ -65,6 +69,8 @@ class NodeStatus(Struct):
     message_memory_bytes: int
     disk: str
     storage: StorageStatus
+    directory: DirectoryStatus
+    lagging: list[int]
 
 
 class NodeMetrics(Struct):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from math import isfinite
 from pathlib import Path
@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import click
 
+from message_queue.cli.quorums import find_quorums
 from message_queue.client import (
     OutcomeUnknown,
     QueueError,
@@ -24,6 +25,7 @@ from message_queue.vendor.nodekit.cli import commands, dev_cluster, token_comman
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.http.auth import Right
+from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
 F = TypeVar("F", bound=Callable[..., Any])
 POLL_INTERVAL_S = 0.2
@@ -47,6 +49,11 @@ def _dev_cluster_nodes(port: int, count: int, directory: Path) -> list[dev_clust
     ]
 
 
+def _find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
+    options = click.get_current_context().params
+    return find_quorums(call(options["url"], options["token"], "GET", "/ring"), statuses)
+
+
 main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="message_queue",
@@ -54,6 +61,7 @@ main = commands.create_program(
         example_command="message-queue send jobs hello && message-queue receive jobs",
     ),
     "A replicated, durable message queue.",
+    _find_quorums,
 )
 token_commands.add_to(main, supports_names=True, sqs=True, rights=get_args(Right))
 

@@ -260,7 +260,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     relays: tuple[PartitionId, ...] = ()
     log_end: Count = 0  # A number that grows with the sender's log.
     # The last `log_end` of the receiver's previous incarnation. If the receiver started with less,
-    # its disk was rolled back.
+    # its disk was rolled back. A cluster that has an ID uses the directories' sightings instead.
     peer_log_end: Count = 0
     disk: DiskState = DiskState.HEALTHY  # The sender's disk. Earlier releases omit and ignore it.
 
@@ -539,6 +539,7 @@ class WithdrawRecord(Struct, frozen=True, array_like=True, tag=5):
 
     partition: PartitionId
     lost: Spans
+    is_complete: bool = False  # The new value of `PartitionState.is_complete`.
 
 
 @final
@@ -563,6 +564,7 @@ class CheckpointRecord(Struct, frozen=True, array_like=True, tag=7):
     status: ReplicaStatus
     summary: Summary
     copied: Chunks  # Puts fetched for a pending seal.
+    is_complete: bool = False  # Earlier releases omit it. A voter is always complete.
 
 
 class ReleaseRecord(Struct, frozen=True, array_like=True, tag=8):

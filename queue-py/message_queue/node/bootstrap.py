@@ -75,7 +75,7 @@ _request_decoder = msgspec.json.Decoder(JoinRequest)
 def fingerprint(config: Config) -> str:
     """Return a hash of the settings that determine where data is placed.
 
-    The hash identifies the cluster, because initial members with different settings would place
+    Peers must have the same hash, because initial members with different settings would place
     data on different nodes. It excludes addresses, which are only used for connecting and may
     differ from node to node.
     """
@@ -94,7 +94,14 @@ def initial_assignment(config: Config) -> RingAssignment | None:
         ConfigError: The stored state is unreadable, or the node has left the cluster.
     """
     stored = stored_identity(config.data_dir, Identity)
-    ring = read_ring(config.data_dir) if stored is not None else None
+    ring = ring_file.read_ring(config.data_dir) if stored is not None else None
+    return choose_assignment(config, stored, ring)
+
+
+def choose_assignment(
+    config: Config, stored: Identity | None, ring: Membership | None
+) -> RingAssignment | None:
+    """Return the result of `initial_assignment`, given the stored identity and ring."""
     if stored is not None and ring is not None:
         if has_departed(ring, stored.position):
             raise ConfigError(
@@ -116,24 +123,6 @@ def initial_assignment(config: Config) -> RingAssignment | None:
 def identity(config: Config, assignment: RingAssignment) -> Identity:
     """Return the identity that the data directory is bound to."""
     return Identity("queue", config.node_id, assignment.position, assignment.cluster)
-
-
-def read_ring(data_dir: Path) -> Membership | None:
-    """Return the stored ring, or None if the ring has never changed.
-
-    Raises:
-        ConfigError: The file is unreadable or invalid.
-    """
-    path = data_dir / ring_file.FILE_NAME
-    try:
-        ring = ring_file.decode(path.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (msgspec.MsgspecError, OSError) as error:
-        raise ConfigError(f"cannot read {path}: {error}") from error
-    if not is_valid_ring(ring):
-        raise ConfigError(f"{path} does not contain a valid ring")
-    return ring
 
 
 def save_ring(data_dir: Path, ring: Membership) -> None:

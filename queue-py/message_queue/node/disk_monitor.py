@@ -10,6 +10,7 @@ from message_queue.metrics import Metrics
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.lifecycle.disk.latency import RecentLatency, StallTimer
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +21,6 @@ RECOVERY_MS: Final = 5_000
 PROBE_INTERVAL_MS: Final = 500
 MAX_TICK_MS: Final = 250
 """The most that one tick adds to a write's duration, so that a paused process blames no disk."""
-REPAIR_LOG_INTERVAL_MS: Final = 5_000
 
 _PROBLEMS: Final = {
     DiskState.STALLED: "Disk stalled",
@@ -30,23 +30,8 @@ _PROBLEMS: Final = {
 }
 
 
-class _OperationTimer:
-    """The duration of the oldest unfinished operation in a numbered series."""
-
-    def __init__(self) -> None:
-        self._operation: int | None = None
-        self._duration_ms = 0
-
-    def advance(self, operation: int | None, elapsed_ms: int) -> int:
-        """Return how long `operation` has been unfinished. None means that there is none."""
-        is_same = operation is not None and operation == self._operation
-        self._operation = operation
-        self._duration_ms = self._duration_ms + elapsed_ms if is_same else 0
-        return self._duration_ms
-
-
 class DiskMonitor:
-    """The source of the node's `DiskState`, which also reports the progress of a repair."""
+    """The source of the node's `DiskState`."""
 
     def __init__(self, store: Store, metrics: Metrics, events: EventHub) -> None:
         self.state = DiskState.HEALTHY
@@ -55,8 +40,9 @@ class DiskMonitor:
         self._events = events
         self._speed = DiskState.HEALTHY
         """HEALTHY, SLOW or STALLED: the worst result since writes were last fast for a while."""
-        self._write_timer, self._read_timer = _OperationTimer(), _OperationTimer()
-        self._last_tick_ms = self._last_slow_ms = self._probe_due_ms = self._repair_log_due_ms = 0
+        self._write_timer, self._read_timer = StallTimer(MAX_TICK_MS), StallTimer(MAX_TICK_MS)
+        self._latency = RecentLatency(SLOW_MS, RECOVERY_MS)
+        self._probe_due_ms = 0
 
     @property
     def problem(self) -> str | None:
@@ -68,15 +54,12 @@ class DiskMonitor:
         segment_log = self._store.log
         batch = segment_log.batches + 1 if segment_log.queued_bytes else None
         read = segment_log.finished_reads + 1 if segment_log.pending_reads else None
-        elapsed_ms, self._last_tick_ms = min(now_ms - self._last_tick_ms, MAX_TICK_MS), now_ms
-        pending_ms = max(
-            self._write_timer.advance(batch, elapsed_ms), self._read_timer.advance(read, elapsed_ms)
-        )
+        pending_ms = max(self._write_timer.tick(now_ms, batch), self._read_timer.tick(now_ms, read))
         if pending_ms >= SLOW_MS:
-            speed = DiskState.STALLED if pending_ms >= STALLED_MS else DiskState.SLOW
-            self._speed, self._last_slow_ms = max(self._speed, speed), now_ms
             segment_log.prefer_thread()
-        elif now_ms - self._last_slow_ms >= RECOVERY_MS:
+        if peak_ms := self._latency.record(now_ms, pending_ms):
+            self._speed = DiskState.STALLED if peak_ms >= STALLED_MS else DiskState.SLOW
+        else:
             self._speed = DiskState.HEALTHY
         # A stalled node receives no records, so it needs writes of its own to notice a change.
         if self._speed is DiskState.STALLED and batch is None and now_ms >= self._probe_due_ms:
@@ -112,25 +95,11 @@ class DiskMonitor:
                 storable.append(message)
         return storable
 
-    def report_repair(self, remaining: int, now_ms: int) -> None:
-        """Record how many partitions the node has yet to copy from its peers."""
-        previous, self._metrics.partitions_repairing = self._metrics.partitions_repairing, remaining
-        if remaining and (not previous or now_ms >= self._repair_log_due_ms):
-            self._repair_log_due_ms = now_ms + REPAIR_LOG_INTERVAL_MS
-            log.info("repairing: %d partitions left to copy from the other replicas", remaining)
-        elif previous and not remaining:
-            log.info("repair finished: all partitions are copied")
-
     def warnings(self) -> list[str]:
         """Return the warnings for `/readyz` and the dashboard."""
         warnings = [self._describe_problem()] if self.problem is not None else []
         if self.problem is None and self._store.log.space.is_low:
             warnings.append(f"Disk almost full: free some space for {self._store.directory}.")
-        if remaining := self._metrics.partitions_repairing:
-            warnings.append(
-                f"This node is repairing its data. Partitions left to copy: {remaining}. The "
-                "repair needs all other replicas to be running."
-            )
         return warnings
 
     def _describe_problem(self) -> str:

@@ -74,6 +74,7 @@ class HaltingReplicator(Replicator):
     on_durable = _guard(Replicator.on_durable)
     on_bodies_read = _guard(Replicator.on_bodies_read)
     on_damage = _guard(Replicator.on_damage)
+    withdraw_all = _guard(Replicator.withdraw_all)
     on_disk_changed = _guard(Replicator.on_disk_changed)
     on_paused = _guard(Replicator.on_paused)
     transfer_all = _guard(Replicator.transfer_all)

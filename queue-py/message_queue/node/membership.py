@@ -399,10 +399,11 @@ class ClusterMembership:
             return error_response(400, str(e), field="addr")
         if request.position >= 0:  # Only an existing member sends a position.
             return self._handle_address_update(request)
-        for position, member in self._announced_ring.members:
+        for position, member in nodes(self._announced_ring).items():
             if member.addr == addr and member.id == request.id:
                 # The node is a member that has lost its disk. Admit it without a ring change,
-                # because the quorum for that change might need this very node.
+                # because the quorum for that change might need this very node. A leave of
+                # that node continues.
                 return RingAssignment(position, self._assignment.cluster, self._announced_ring)
         response = await self._node.execute(ChangeRing(True, addr, request.id))
         if response.status not in (200, 202):

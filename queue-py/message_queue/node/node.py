@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -50,6 +50,7 @@ from message_queue.core.placement.ring import PARTITIONS, stable_hash
 from message_queue.core.replication import (
     NEVER_MS,
     Committed,
+    CoreEvent,
     Draft,
     Effects,
     LeadershipAcquired,
@@ -74,19 +75,20 @@ from message_queue.node.listing import list_share
 from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
-from message_queue.node.peer_log_ends import PeerLogEnds
 from message_queue.node.routing import Router
 from message_queue.node.spare_buffer import SpareBuffer
 from message_queue.node.sync_gathering import SyncGatherer
 from message_queue.step_scheduler import StepScheduler
-from message_queue.storage import copy_check
+from message_queue.storage import anchors
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.log import Fsync
+from message_queue.storage.recovery import RecoveryResult
 from message_queue.storage.segments import segment_path
 from message_queue.storage.store import Store
 from message_queue.transport.peers import Hello, PeerTransport
 from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.system.data_dir import DataDir
 
@@ -135,7 +137,9 @@ class QueueNode:
         metrics: Metrics,
         events: EventHub,
         data_dir: DataDir[Identity],
+        lifecycle: Lifecycle,
     ) -> None:
+        self.lifecycle = lifecycle
         self.config = config
         self.position = config.position
         self.wall_ms = wall_ms
@@ -148,6 +152,9 @@ class QueueNode:
         self.router = Router(self, slow_motion=config.classroom)
         self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.stopping = False
+        self.is_suspended = False
+        """Whether the data directory keeps the node from serving and replicating (see `repair`)."""
+        self.on_core_event: Callable[[CoreEvent], None] = lambda _: None
         self.membership = ClusterMembership(self, assignment, data_dir.path)
         members = nodes(assignment.ring)
         self.ids = {position: member.id for position, member in members.items()} | {
@@ -162,7 +169,6 @@ class QueueNode:
         self.store: Store
         self.disk: DiskMonitor
         self.replicator: Replicator
-        self._peer_log_ends: PeerLogEnds
         self.links: PeerTransport[AnyMessage]
         self._spare_buffer: SpareBuffer
         self._proposer = Proposer(self)
@@ -207,16 +213,18 @@ class QueueNode:
         metrics: Metrics,
         events: EventHub,
         data_dir: DataDir[Identity],
+        lifecycle: Lifecycle,
+        recovered: RecoveryResult | None = None,
     ) -> QueueNode:
         """Create a node and recover its state from the data directory.
+
+        `recovered` is the log, if the caller has already read it.
 
         Raises:
             OSError: The data directory cannot be read or written.
         """
-        node = cls(config, assignment, metrics, events, data_dir)
-        is_copy = copy_check.is_copy(data_dir.path)
-        if is_copy:  # Opening the log removes some of the evidence, and the node may crash.
-            copy_check.mark_unverified(data_dir.path)
+        node = cls(config, assignment, metrics, events, data_dir, lifecycle)
+        is_copy = anchors.is_copy(data_dir.path)
         node.store = await Store.open(
             data_dir.path / "log",
             segment_bytes=config.segment_bytes,
@@ -224,6 +232,7 @@ class QueueNode:
             on_durable=node._on_durable,
             on_halt=node._halt,
             on_blocked=node._on_space_changed,
+            recovered=recovered,
         )
         recovered, log_end = node.store.recovered, node.store.log_end
         if is_copy:
@@ -235,7 +244,7 @@ class QueueNode:
             events.publish("rolled_back", detail="the data directory is a copy")
             await node.store.withdraw_all()
             await node.store.log.force_sync()
-        copy_check.mark_original(data_dir.path)
+        anchors.mark_original(data_dir.path)
         now_ms = monotonic_ms()
         replication = ReplicationConfig(
             node=config.position,
@@ -248,7 +257,8 @@ class QueueNode:
             else NEVER_MS,
             fresh=not node.store.states,
             seed=node.incarnation,
-            log_end=log_end,
+            # Peers of release 0.4.0 report a rollback only in their heartbeats.
+            log_end=0 if lifecycle.record.cluster_id else log_end,
             wall_ms=wall_ms(),
             downtime_ms=estimate_downtime_ms(
                 recovered.clock, now_ms, wall_ms(), alone=len(assignment.ring.members) == 1
@@ -261,7 +271,6 @@ class QueueNode:
             now_ms,
             node.store.log.halt,
         )
-        node._peer_log_ends = PeerLogEnds(data_dir.path, node.replicator.peers)
         node.store.on_damage = node.report_damage
         node.store.compactor.on_damaged_segment = node._on_damaged_segment
         node.disk = DiskMonitor(node.store, metrics, events)
@@ -271,7 +280,10 @@ class QueueNode:
             events.publish("storage_warning", detail=warning)
         for segment, spans in recovered.damaged.items():
             path = segment_path(node.store.directory, segment)
-            log.error("%s has damaged records at bytes %s", path, spans)
+            if segment in recovered.missing:
+                log.error("%s is missing", path)
+            else:
+                log.error("%s has damaged records at bytes %s", path, spans)
             node._on_damaged_segment(segment)
         if recovered.cut_bytes:
             log.warning(
@@ -294,7 +306,6 @@ class QueueNode:
     def start(self) -> None:
         """Start the store and the timer loop."""
         self.store.start()
-        self.spawn(self._peer_log_ends.save_periodically())
         self.spawn(self._tick_loop())
 
     async def stop(self) -> None:
@@ -302,13 +313,14 @@ class QueueNode:
         self.stopping = True
         self.router.reject_waiting()
         self.notify_change()
-        self._leases_due.clear()
-        self._share_leases(monotonic_ms())
-        self.apply(self.replicator.transfer_all(monotonic_ms()))
+        if not self.is_suspended:
+            self._leases_due.clear()
+            self._share_leases(monotonic_ms())
+            self.apply(self.replicator.transfer_all(monotonic_ms()))
         deadline_s = asyncio.get_running_loop().time() + 2
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline_s):
-                while self.replicator.leading():
+                while self.replicator.leading() and not self.is_suspended:
                     await self.changed.wait()
         for task in self._tasks:
             task.cancel()
@@ -316,15 +328,30 @@ class QueueNode:
             leader.end(clean=False)
         await self.store.close()
 
+    def set_suspended(self, is_suspended: bool) -> None:
+        """Stop or resume all steps of the core, which tolerates that like a paused process."""
+        self.is_suspended = is_suspended
+        self._speed_up_ticks()
+        self.notify_change()
+        if is_suspended:
+            for leader in list(self.leaders.values()):
+                leader.end_polls()
+
     # --- Operations from local clients and from peers ---------------------------------------------
 
     def leader(self, partition: int) -> int | None:
         """Return the position of the partition's leader, or None if this node knows of none."""
+        if self.is_suspended:
+            return None
         return self.position if partition in self.leaders else self.replicator.leader(partition)
 
     def serving_leader(self, partition: int) -> PartitionLeader | None:
         """Return the partition's `PartitionLeader` if this node leads it and may serve it now."""
-        if self.stopping or not self.replicator.may_serve(partition, monotonic_ms()):
+        if (
+            self.stopping
+            or self.is_suspended
+            or not self.replicator.may_serve(partition, monotonic_ms())
+        ):
             return None
         return self.leaders.get(partition)
 
@@ -337,7 +364,7 @@ class QueueNode:
         if isinstance(op, (ListQueues, ListTopics)) and (leader or op.partition is None):
             leaders = list(filter(None, map(self.serving_leader, self.leaders)))
             self.spawn(reply_when_done(partial(list_share, leaders, op), done))
-        elif isinstance(op, ChangeRing) and not self.stopping:
+        elif isinstance(op, ChangeRing) and not (self.stopping or self.is_suspended):
             self.spawn(reply_when_done(partial(self.membership.change, op), done))
         else:
             done(None)
@@ -350,17 +377,19 @@ class QueueNode:
 
     def find_relay(self, partition: int) -> int | None:
         """Return a peer that can reach the partition's leader, if there is one."""
-        return self.replicator.reachability.find_relay(partition)
+        return None if self.is_suspended else self.replicator.reachability.find_relay(partition)
 
     def rejection_reason(self) -> str | None:
         """Return the reason why this node rejects all operations, or None if it accepts them."""
         if self.stopping:
             return "Node is stopping"
-        return "Node has left the cluster" if self.membership.departed else None
+        if self.membership.departed:
+            return "Node has left the cluster"
+        return "Not ready" if self.is_suspended else None
 
     def is_cut_off(self) -> bool:
         """Return whether this node has lost contact with a majority of the cluster."""
-        return self.replicator.reachability.is_cut_off
+        return self.is_suspended or self.replicator.reachability.is_cut_off
 
     def unreachable_members(self) -> list[str]:
         """Return the addresses of the members that are disconnected or silent."""
@@ -399,9 +428,14 @@ class QueueNode:
         if effects.ring is not None:
             self.membership.on_ring_committed(effects.ring)
         for event in effects.events:
-            self._reporter.report(event)
-            self.explainer.explain_election_step(event)
-            self.membership.report_progress(event)
+            self.report_event(event)
+            self.on_core_event(event)
+
+    def report_event(self, event: CoreEvent) -> None:
+        """Log, count and publish an event."""
+        self._reporter.report(event)
+        self.explainer.explain_election_step(event)
+        self.membership.report_progress(event)
 
     def _on_committed(self, commits: list[Committed]) -> None:
         self._proposer.on_commit()
@@ -508,7 +542,7 @@ class QueueNode:
 
     def may_serve(self, partition: int) -> bool:
         """Return whether this node currently holds the partition's leader lease."""
-        return self.replicator.may_serve(partition, monotonic_ms())
+        return not self.is_suspended and self.replicator.may_serve(partition, monotonic_ms())
 
     def blocking_disk(self, partition: int) -> DiskState | None:
         """Return the state of a disk that keeps a partition from storing new messages, if any."""
@@ -585,7 +619,7 @@ class QueueNode:
                 core_messages.append(message)
         if not self.store.log.space.has_space(AMPLE_SPACE_BYTES):
             core_messages = self.disk.drop_unstorable(core_messages)
-        if core_messages:
+        if core_messages and not self.is_suspended:
             now_ms = monotonic_ms()
             effects = self.replicator.receive_all(position, incarnation, core_messages, now_ms)
             if effects.batch:
@@ -602,7 +636,8 @@ class QueueNode:
         self.membership.record_announcement(hello.position, hello.addr, hello.node_id)
         self.events.publish("peer_up", position=hello.position, id=hello.node_id)
         log.info("link to %s is up", hello.node_id)
-        self.apply(self.replicator.on_peer_connected(hello.position, monotonic_ms()))
+        if not self.is_suspended:
+            self.apply(self.replicator.on_peer_connected(hello.position, monotonic_ms()))
         self.silent_peers -= {hello.position}
 
     def on_down(self, position: int) -> None:
@@ -652,6 +687,13 @@ class QueueNode:
         loop = asyncio.get_running_loop()
         leader_check_due_ms = 0
         while True:
+            if self.is_suspended:
+                self._check_leaders(loop.time())
+                for leader in list(self._leaders_with_timers):
+                    if not leader.ended:
+                        leader.tick(loop.time(), self.cluster_ms())  # Requests must time out.
+                await self.wait_for_change(IDLE_TICK_MS / 1000)
+                continue
             now_ms = monotonic_ms()
             if self._leaders_with_timers:
                 self._core_due_ms = min(self._core_due_ms, now_ms + BUSY_TICK_MS)
@@ -684,7 +726,6 @@ class QueueNode:
                     STABLE_LEADER_CHECK_MS if stable else LEADER_CHECK_MS
                 )
                 self._check_leaders(loop_s)
-                self.disk.report_repair(self.replicator.count_recovering(), now_ms)
             cluster_ms = self.cluster_ms()
             pause_s = (self._core_due_ms - now_ms) / 1000
             for leader in list(self._leaders_with_timers):
@@ -705,8 +746,10 @@ class QueueNode:
     def _check_leaders(self, now_s: float) -> None:
         """Record which partitions have no leader that can serve, and explain leader changes."""
         for partition in range(PARTITIONS):
-            position = self.replicator.leader(partition)
-            if position is None or (
+            position = None if self.is_suspended else self.replicator.leader(partition)
+            if position is None and self.find_relay(partition) is not None:
+                self.leaderless_since.pop(partition, None)
+            elif position is None or (
                 position == self.position and self.serving_leader(partition) is None
             ):
                 self.leaderless_since.setdefault(partition, now_s)
@@ -791,7 +834,7 @@ class QueueNode:
             asyncio.get_running_loop().call_soon(self.scheduler.step, self._update_disk_state)
 
     def _update_disk_state(self) -> None:
-        if self.disk.update_state():
+        if not self.is_suspended and self.disk.update_state():
             self._speed_up_ticks()
             self.apply(self.replicator.on_disk_changed(self.disk.state, monotonic_ms()))
 

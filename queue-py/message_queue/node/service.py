@@ -35,6 +35,7 @@ from message_queue.metrics import Metrics
 from message_queue.node.listing import collect
 from message_queue.node.node import QueueNode
 from message_queue.step_scheduler import iter_chunks
+from message_queue.vendor.nodekit.lifecycle.facts import State
 
 log = logging.getLogger(__name__)
 
@@ -245,6 +246,8 @@ class NodeService:
             "message_memory_bytes": node.memory.used,
             "disk": node.disk.problem or "ok",
             "storage": node.store.stats(),
+            "directory": node.lifecycle.status(),
+            "lagging": node.replicator.find_lagging(),
         }
 
     def metrics_json(self) -> object:
@@ -288,12 +291,14 @@ class NodeService:
             return "stopping"
         if self._node.membership.departed:
             return "this node has left the cluster"
+        if (reason := self._node.lifecycle.not_ready_reason) is not None:
+            return reason
         now_s = asyncio.get_running_loop().time()
         leaderless = sum(
             now_s - since > LEADERLESS_GRACE_S for since in self._node.leaderless_since.values()
         )
         if not leaderless:
-            return None
+            return None if self._node.lifecycle.state is State.SERVING else "starting"
         reason = f"{leaderless} of {PARTITIONS} partitions have no owner"
         if unreachable := self._node.unreachable_members():
             prefix = "a new cluster waits for" if self._is_new_cluster() else "no link to"

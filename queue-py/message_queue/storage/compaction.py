@@ -21,7 +21,6 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterator
-from pathlib import Path
 from typing import Any, Final
 
 import aiofiles
@@ -30,11 +29,12 @@ from aiofiles.os import wrap
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import ClockRecord, Copy, LogRecord
 from message_queue.core.replication import PartitionState
-from message_queue.core.sequence_sets import Spans
+from message_queue.core.sequence_sets import Spans, join_spans
 from message_queue.storage import segments
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
+from message_queue.storage.quarantine import move_to_quarantine
 from message_queue.storage.records import Moved, RecordPuts, UnreadableRecordError, decode
 from message_queue.storage.segments import segment_of, segment_path
 from message_queue.storage.snapshot import (
@@ -46,7 +46,7 @@ from message_queue.storage.snapshot import (
     pages,
     snapshot_path,
 )
-from message_queue.vendor.nodekit.system.files import replace, unlink
+from message_queue.vendor.nodekit.system.files import unlink
 
 log = logging.getLogger(__name__)
 
@@ -156,13 +156,24 @@ class Compactor:
             except OSError as error:
                 log.warning("postponing log maintenance: %s", error)
 
-    def quarantine(self, segment: int) -> None:
+    def quarantine(self, segment: int, problem: str = "has damaged records") -> None:
         """Make the next round rewrite a damaged segment and move it to `quarantine/`."""
         if segment not in self._quarantine:
-            log.error("%s has damaged records", segment_path(self._log.directory, segment))
+            log.error("%s %s", segment_path(self._log.directory, segment), problem)
             self._quarantine.add(segment)
             self._retry = None
             self.on_damaged_segment(segment)
+
+    async def give_up(self, segment: int) -> None:
+        """Report the live puts of a missing segment as unreadable, and retire that segment."""
+        for partition in self._index.partitions():
+            if lsns := [lsn for lsn, _, _ in await self._live_puts(segment, partition)]:
+                spans = join_spans(
+                    (epoch, seq, seq) for epoch, seq in map(unpack_lsn, sorted(lsns))
+                )
+                self._on_damage(partition, spans)
+        if segment in self._log.sizes:
+            self.quarantine(segment, "is missing")
 
     @property
     def pending_replay_cost(self) -> int:
@@ -408,19 +419,8 @@ class Compactor:
         await self._log.force_sync()
         for segment in obsolete:
             if segment in self._quarantine:
-                await self._log.delete(segment, _move_to_quarantine)
+                await self._log.delete(segment, move_to_quarantine)
                 self._quarantine.discard(segment)
             else:
                 await self._log.delete(segment)
         await self._log.check_space()
-
-
-def _move_to_quarantine(path: Path) -> None:
-    if not path.exists():
-        return
-    quarantine = path.parent / "quarantine"
-    quarantine.mkdir(exist_ok=True)
-    replace(path, quarantine / path.name)
-    segments.sync_directory(quarantine)
-    segments.sync_directory(path.parent)
-    log.warning("moved %s to %s because it has damaged records", path.name, quarantine)

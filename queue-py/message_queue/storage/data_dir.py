@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.system.data_dir import DataDir
 
 
@@ -24,6 +25,16 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
+def _describe_mismatch(stored: Identity, identity: Identity) -> str | None:
+    return None if stored == identity else f"belongs to {stored}, not to {identity}"
+
+
+def check_identity(path: Path, stored: Identity, identity: Identity) -> None:
+    """Raise `ConfigError` if the identity that is stored in `path` is another node's."""
+    if (mismatch := _describe_mismatch(stored, identity)) is not None:
+        raise ConfigError(f"{path} {mismatch}")
+
+
 def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
     """Lock the data directory for `identity`, creating it if necessary.
 
@@ -31,11 +42,7 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
         ConfigError: The directory belongs to another node, cluster or service, is in use, or cannot
             be read or created. Nothing has been written.
     """
-
-    def describe_mismatch(stored: Identity) -> str | None:
-        return None if stored == identity else f"belongs to {stored}, not to {identity}"
-
-    data_dir = DataDir.open(path, Identity, describe_mismatch)
+    data_dir = DataDir.open(path, Identity, lambda stored: _describe_mismatch(stored, identity))
     if data_dir.identity is None:
         data_dir.claim(identity)
     else:

@@ -3,7 +3,7 @@
 Freeing space needs space: acks are records, and compaction copies a segment's live messages before
 it deletes the segment. The disk therefore counts as full while two margins are still available:
 
-* The *reserve* is a file, so that other programs cannot take its space. It is deleted when a write
+* The *reserve* is a file, so that other programs cannot take its space. It is emptied when a write
   fails for lack of space.
 * The size of one segment, for compaction.
 
@@ -14,11 +14,8 @@ segments.
 from __future__ import annotations
 
 import errno
-import os
-import shutil
 from collections.abc import Callable
 from concurrent.futures import Executor
-from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -26,7 +23,8 @@ from typing import Final
 from aiofiles.os import wrap
 
 from message_queue.storage import segments
-from message_queue.vendor.nodekit.system.files import unlink
+from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
+from message_queue.vendor.nodekit.lifecycle.disk.space import ReserveFile, measure_space
 
 RESERVE_FILE: Final = "reserve"
 RESERVE_BYTES: Final = 8 * 1024 * 1024
@@ -47,10 +45,7 @@ def free_space_for_startup(directory: Path) -> None:
 
     The node must be able to start, because only acks can free space.
     """
-    with suppress(OSError):  # The reserve may not exist.
-        if segments.free_bytes(directory) < STARTUP_WRITE_BYTES:
-            reserve = directory / RESERVE_FILE
-            os.truncate(reserve, max(0, reserve.stat().st_size - STARTUP_WRITE_BYTES))
+    ReserveFile(directory / RESERVE_FILE).release_for_startup(STARTUP_WRITE_BYTES)
 
 
 class DiskSpace:
@@ -92,7 +87,7 @@ class DiskSpace:
         self._share_bytes = MIN_MARGIN_BYTES
         """The limit for each margin: a sixteenth of the most space that the log has had."""
         self._directory = directory
-        self._path = directory / RESERVE_FILE
+        self._reserve = ReserveFile(directory / RESERVE_FILE)
         self._max_reserve_bytes = max_reserve_bytes
         self._max_segment_bytes = max_segment_bytes
         self._executor = executor
@@ -140,29 +135,27 @@ class DiskSpace:
 
     async def on_write_failed(self, error: OSError) -> None:
         """Block new messages after a failed write, and release the reserve if the disk is full."""
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        if error.errno == errno.EFBIG:
+            return  # A new segment avoids a limit on the size of one file.
+        if indicates_full_disk(error):
             self._update(WriteBlockReason.FULL)
-            with suppress(OSError):  # The next failed write tries again.
-                await wrap(unlink)(self._path, executor=self._executor)
-        elif error.errno != errno.EFBIG:  # A new segment avoids a limit on the size of one file.
+            await wrap(self._reserve.release)(executor=self._executor)
+        else:
             self._update(WriteBlockReason.FAILING)
 
     def _measure(self) -> tuple[int, int, bool]:
         """Return the free space, the size of the reserve file, and the value of `is_low`."""
-        file_bytes = 0
-        with suppress(FileNotFoundError):
-            file_bytes = self._path.stat().st_size
-        usage = shutil.disk_usage(self._directory)
-        limit_bytes = min(self._max_reserve_bytes + self._max_segment_bytes, usage.total // 8)
-        is_low = usage.free + file_bytes < limit_bytes
+        file_bytes, space = self._reserve.size_bytes(), measure_space(self._directory)
+        limit_bytes = space.margin_bytes(self._max_reserve_bytes + self._max_segment_bytes, 8)
+        is_low = space.free_bytes + file_bytes < limit_bytes
         return segments.free_bytes(self._directory), file_bytes, is_low
 
     async def _restore_reserve(self, file_bytes: int) -> bool:
         """Create the reserve file if it is missing or small. Return False if that fails."""
         if file_bytes < self._reserve_bytes // 2:
             try:
-                reserve = wrap(segments.reserve)
-                await reserve(self._path, self._reserve_bytes, executor=self._executor)
+                fill = wrap(self._reserve.fill)
+                return bool(await fill(self._reserve_bytes, executor=self._executor))
             except OSError:
                 return False
         return True

@@ -19,7 +19,6 @@ import logging
 import os
 import struct
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -27,7 +26,7 @@ from zlib import crc32
 
 import msgspec
 
-from message_queue.storage.segments import SegmentEnd
+from message_queue.storage.segments import SegmentEnd, list_segments, read_readable_parts
 from message_queue.vendor.nodekit.formats import checked_json
 from message_queue.vendor.nodekit.system import files
 
@@ -53,23 +52,40 @@ class Extent(NamedTuple):
     minimum_sizes: dict[int, int]
     prefixes: dict[int, SegmentEnd]
     """The start of each listed segment, by which misplaced content is detected."""
+    unlisted: set[int]
+    """The existing segments that had already left the log when the list was written."""
+
+
+def _read_list(directory: Path) -> _SegmentList:
+    # The file is missing if the log is new, or was written by an earlier release.
+    if content := read_readable_parts(directory / LIST_FILE):
+        try:
+            return checked_json.decode(content, _SegmentList)
+        except msgspec.DecodeError as error:
+            log.warning("ignoring %s: %s", directory / LIST_FILE, error)
+    return _SegmentList()
+
+
+def unlist(directory: Path, lost: Collection[int]) -> None:
+    """Remove lost segments from the list of a log that is not open."""
+    present = list_segments(directory)
+    sizes, prefixes, _ = read_extent(directory, present)
+    numbers = sorted({*present, *sizes}.difference(lost))
+    listed = _SegmentList(
+        {number: sizes.get(number, 0) for number in numbers},
+        {n: end.crc for n, end in prefixes.items() if n in numbers and end.size == sizes[n]},
+    )
+    files.write_durably(directory / LIST_FILE, checked_json.encode(listed))
 
 
 def read_extent(directory: Path, present: Collection[int]) -> Extent:
     """Read both files, given the segments that exist. This blocks."""
-    listed = _SegmentList()
-    try:
-        listed = checked_json.decode((directory / LIST_FILE).read_bytes(), _SegmentList)
-    except FileNotFoundError:
-        pass  # The log is new, or was written by an earlier release.
-    except (OSError, msgspec.DecodeError) as error:
-        log.warning("ignoring %s: %s", directory / LIST_FILE, error)
+    listed = _read_list(directory)
+    last_listed = max(listed.sizes, default=0)
+    unlisted = {number for number in present if number < last_listed and number not in listed.sizes}
     sizes = listed.sizes
     prefixes = {n: SegmentEnd(n, sizes[n], crc) for n, crc in listed.crcs.items() if n in sizes}
-    content = b""
-    with suppress(FileNotFoundError):
-        content = (directory / END_FILE).read_bytes()
-    if end := _decode_end(content):
+    if end := _decode_end(read_readable_parts(directory / END_FILE)):
         segment, size = end[:2]
         # An outdated `end` can name a segment that compaction has deleted since.
         is_current = segment in present or segment > max(present, default=0)
@@ -77,7 +93,7 @@ def read_extent(directory: Path, present: Collection[int]) -> Extent:
             sizes[segment] = size
             if len(end) == len(SegmentEnd._fields):
                 prefixes[segment] = SegmentEnd(*end)
-    return Extent(sizes, prefixes)
+    return Extent(sizes, prefixes, unlisted)
 
 
 def _add_checksum(fields: bytes) -> bytes:
@@ -112,8 +128,9 @@ class ExtentRecorder:
         self._has_warned = False
 
     async def start(self) -> None:
-        """Replace the records of the previous run."""
-        self._is_started = True
+        """Replace the records of the previous run, or files that were deleted."""
+        self.close()
+        self._is_started, self._listed = True, None
         try:
             self._end_file = FileIO(os.open(self._directory / END_FILE, _OPEN_FLAGS, 0o666), "w")
         except OSError as error:

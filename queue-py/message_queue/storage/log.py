@@ -16,7 +16,7 @@ active at the same time.
 
 If a write fails, for example on a full disk, nothing is lost, because the batch has not been
 reported. The segment is truncated to its last good byte and closed, and the batch is written to a
-new segment. On a full disk, the reserve file is deleted first, so that acks, which free space,
+new segment. On a full disk, the reserve file is emptied first, so that acks, which free space,
 still fit (see `disk_space`).
 
 If a sync fails, the kernel may have dropped the file's dirty pages, and a second fsync would then
@@ -50,17 +50,20 @@ from msgspec import Struct
 from message_queue.storage import segments
 from message_queue.storage.disk_space import RESERVE_BYTES, DiskSpace, WriteBlockReason
 from message_queue.storage.extent import ExtentRecorder
+from message_queue.storage.quarantine import move_to_quarantine
 from message_queue.storage.segments import (
     HEADER,
     SegmentEnd,
     encode_frame,
     frame_at,
+    list_segments,
     pack_locator,
     segment_of,
     segment_path,
     span_of,
 )
-from message_queue.vendor.nodekit.system.files import unlink
+from message_queue.vendor.nodekit.lifecycle.disk.file_watch import is_lost
+from message_queue.vendor.nodekit.system.files import create_directory, unlink
 
 logger = logging.getLogger(__name__)
 
@@ -151,6 +154,10 @@ class SegmentLog(Generic[T]):
         """The number of batches that have been reported."""
         self.pending_reads = 0
         self.finished_reads = 0
+        self.has_moved: Callable[[], bool] = lambda: False
+        """Returns whether the data directory was moved or unmounted, so that it may return."""
+        self._is_file_lost = False
+        """Whether the open segment must be restored to its path before the next batch."""
         self._fsync = fsync
         self._on_durable = on_durable
         self._on_halt = on_halt
@@ -193,11 +200,13 @@ class SegmentLog(Generic[T]):
             directory, reserve_bytes, segment_bytes, self._read_thread, self._on_space_changed
         )
 
-    async def start(self, sizes: dict[int, int], crcs: dict[int, int]) -> None:
-        """Open a new segment after those in `sizes`, and start the background tasks."""
+    async def start(
+        self, sizes: dict[int, int], crcs: dict[int, int], last_segment: int = 0
+    ) -> None:
+        """Open a segment after `last_segment` and those in `sizes`, and start the tasks."""
         self.sizes = dict(sorted(sizes.items()))
         self.crcs = dict(crcs)
-        self._segment = max(self.sizes, default=0)
+        self._segment = max((last_segment, *self.sizes))
         await self._next_segment()
         await self.check_space()
         self._writer = self.start_task(self._write_loop(), "writer")
@@ -229,8 +238,9 @@ class SegmentLog(Generic[T]):
     async def read(self, locators: list[int]) -> dict[int, bytes]:
         """Read payloads from disk and return them by locator.
 
-        A payload is omitted if it is damaged or unreadable, or its segment was deleted. Raise
-        OSError if a read fails for another reason.
+        A payload is omitted if it is damaged or unreadable, or compaction has deleted its segment.
+        Raise OSError if a read fails for another reason. That includes a missing file, which the
+        operator may put back.
         """
         by_segment: dict[int, list[int]] = {}
         for locator in locators:
@@ -245,6 +255,10 @@ class SegmentLog(Generic[T]):
             self.pending_reads += 1
             try:
                 parts = await read_at(path, spans, executor=self._read_thread)
+            except FileNotFoundError:
+                if segment in self.sizes:
+                    raise
+                parts = [b""] * len(spans)
             finally:
                 self.pending_reads -= 1
             self.finished_reads += 1
@@ -260,6 +274,42 @@ class SegmentLog(Generic[T]):
             SegmentEnd(segment, size, self.crcs.get(segment, 0))
             for segment, size in self.sizes.items()
         ]
+
+    @property
+    def synced_position(self) -> int:
+        """The `log_position` of the part of the log that survives a power failure."""
+        if self._fsync is NEVER:
+            return 0
+        return segments.log_position({**self.sizes, self._segment: self._synced_size})
+
+    async def check_files(self) -> tuple[set[int], bool]:
+        """Return the closed segments that are missing, and whether the open one has lost its path.
+
+        In the second case, the next batch first restores the open segment from its descriptor.
+        """
+        file, descriptor, segment = self._file, self._descriptor, self._segment
+        closed = {number for number in self.sizes if number != segment or file is None}
+
+        def check() -> tuple[list[int], bool]:
+            path = segment_path(self.directory, segment)
+            return list_segments(self.directory), file is not None and is_lost(path, descriptor)
+
+        present, is_file_lost = await asyncio.to_thread(check)
+        self._is_file_lost = is_file_lost and file is self._file
+        return closed.intersection(self.sizes).difference(present), self._is_file_lost
+
+    def _restore_if_lost(self) -> bool:
+        """Restore the open segment if its path no longer leads to it. This blocks."""
+        path = segment_path(self.directory, self._segment)
+        if not is_lost(path, self._descriptor):
+            return False
+        if self.has_moved():
+            raise OSError(errno.ENOENT, "the data directory was moved or unmounted")
+        create_directory(self.directory)
+        move_to_quarantine(path, "it has replaced the open segment")
+        segments.restore(path, self._descriptor)
+        logger.warning("%s was deleted or replaced, and is restored from the open file", path)
+        return True
 
     async def force_sync(self) -> None:
         """Sync the open segment to disk, regardless of the `fsync` setting."""
@@ -326,6 +376,10 @@ class SegmentLog(Generic[T]):
             with suppress(asyncio.CancelledError):
                 await self._writer
         if self._file is not None:
+            try:
+                await asyncio.to_thread(self._restore_if_lost)
+            except OSError as error:
+                logger.warning("cannot restore the open segment in %s: %s", self.directory, error)
             await self._file.close()
         self._extent.close()
         self._write_thread.shutdown(wait=False)
@@ -511,7 +565,7 @@ class SegmentLog(Generic[T]):
         """Return whether writing `extra_bytes` more requires a new segment."""
         size = self.sizes[self._segment]
         too_long = size + extra_bytes > self.space.segment_bytes or self._rotate
-        return size > len(HEADER) and too_long
+        return (size > len(HEADER) and too_long) or self._is_file_lost
 
     def _write_position(self) -> tuple[int, int, int, int]:
         """Return the open segment's descriptor, number, size and CRC."""
@@ -540,11 +594,13 @@ class SegmentLog(Generic[T]):
         if self._file is not None:
             if self._fsync is INTERVAL:
                 await self._sync_now()
+            if await wrap(self._restore_if_lost)(executor=self._write_thread):
+                await self._extent.start()
             await self._file.close()
             self._file = None
         number = self._segment + 1
         path = segment_path(self.directory, number)
-        file = await aiofiles.open(path, "wb", buffering=0, executor=self._write_thread)
+        file = await aiofiles.open(path, "w+b", buffering=0, executor=self._write_thread)
         try:
             write = wrap(self._write_and_sync)
             crc = await write(file.fileno(), HEADER, 0, executor=self._write_thread)
@@ -555,7 +611,7 @@ class SegmentLog(Generic[T]):
             await wrap(unlink)(path, missing_ok=True, executor=self._write_thread)
             raise OSError(getattr(error, "errno", None) or errno.EIO, str(error)) from error
         self._file, self._descriptor, self._segment = file, file.fileno(), number
-        self._rotate = False
+        self._rotate = self._is_file_lost = False
         self.sizes[number] = self._synced_size = len(HEADER)
         self.crcs[number] = crc
         await self._extent.record_segments()

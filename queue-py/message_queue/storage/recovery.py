@@ -13,6 +13,8 @@ affected is withdrawn (see `WithdrawRecord`). The node does not count toward tha
 majorities until it has copied it from its peers. The same applies if the snapshot knows records
 that the segments lack. Compaction later rewrites the valid part of a damaged segment and moves the
 file to `quarantine/`.
+
+`read_log` changes no file, so that a node can wait for a missing one. `prepare_log` does the rest.
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ from zlib import crc32
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import (
     RING_PARTITION,
+    AppendRecord,
     CheckpointRecord,
     ClockRecord,
     EpochRecord,
     LogRecord,
+    Put,
     SealRecord,
     WithdrawRecord,
 )
@@ -40,6 +44,7 @@ from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
 from message_queue.storage import extent, segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
+from message_queue.storage.quarantine import move_to_quarantine
 from message_queue.storage.records import (
     Moved,
     UnreadableRecordError,
@@ -58,9 +63,10 @@ from message_queue.storage.segments import (
     segment_path,
 )
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadableError
-from message_queue.vendor.nodekit.system.files import indicates_damage, try_unlink, unlink
+from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_damage
+from message_queue.vendor.nodekit.system.files import try_unlink
 
-_ALL_PARTITIONS = (*range(PARTITIONS), RING_PARTITION)
+ALL_PARTITIONS = (*range(PARTITIONS), RING_PARTITION)
 
 
 @dataclass
@@ -92,6 +98,26 @@ class RecoveryResult:
     """The unreadable byte ranges of each damaged segment."""
     withdrawn: list[LogRecord] = field(default_factory=list)
     """Records that were applied to `states` and must be written before any others."""
+    missing: set[int] = field(default_factory=set)
+    """The damaged segments whose files do not exist. They are not in `sizes`."""
+    checkpointed: set[int] = field(default_factory=set)
+    """The partitions with a checkpoint or a seal after the last damage."""
+    last_segment: int = 0
+    """The highest number that a segment is known to have had. No number is used twice."""
+    obsolete: set[int] = field(default_factory=set)
+    """The segments that the snapshot records as compacted, but that were not deleted yet."""
+    unexpected: set[int] = field(default_factory=set)
+    """Any other segments that are no part of the log, such as one that was put back too late."""
+    tail: tuple[int, int] | None = None
+    """The segment that was open last, and its size without a torn write."""
+    salvages: bool = False
+    """Whether records are kept even if the seal or checkpoint that they depend on is lost."""
+
+    def withdraw_all(self) -> None:
+        """Withdraw every partition, because the node has confirmed records that the log lacks."""
+        for state in self.states.values():
+            self.withdrawn.append(WithdrawRecord(state.partition, ()))
+            state.apply(self.withdrawn[-1])
 
 
 class _Segment(NamedTuple):
@@ -106,7 +132,32 @@ class _Segment(NamedTuple):
 
 def recover(directory: Path) -> RecoveryResult:
     """Recover the log in `directory`. This blocks, and raises OSError if the disk fails."""
-    recovered = RecoveryResult()
+    recovered = read_log(directory)
+    prepare_log(directory, recovered)
+    return recovered
+
+
+def prepare_log(directory: Path, recovered: RecoveryResult) -> None:
+    """Make the files match the result of `read_log`, so that the log can be continued."""
+    for number in recovered.obsolete:
+        try_unlink(segment_path(directory, number))
+    for number in sorted(recovered.unexpected):
+        move_to_quarantine(segment_path(directory, number), "the log has continued without it")
+    if recovered.tail is not None:
+        number, size = recovered.tail
+        path = segment_path(directory, number)
+        if size < len(HEADER):
+            path.write_bytes(HEADER)
+        elif recovered.cut_bytes:
+            segments.truncate_file(path, size)
+        # If the process died between a write and its sync, those records came from the page cache.
+        # The node will acknowledge them as durable, so they must survive a power failure.
+        segments.sync_file(path)
+
+
+def read_log(directory: Path, min_segment: int = 0, *, salvages: bool = False) -> RecoveryResult:
+    """Replay a log that is known to have reached `min_segment`, without changing any file."""
+    recovered = RecoveryResult(salvages=salvages)
     numbers = list_segments(directory)
     stored_snapshot: Snapshot | None = None
     try:
@@ -142,13 +193,18 @@ def recover(directory: Path) -> RecoveryResult:
                 segment_end.segment: segment_end.crc for segment_end in stored_snapshot.end.marks
             }
             replay_from = stored_snapshot.end.replay_from
-    checkpointed: set[int] = set()
-    minimum_sizes, prefixes = extent.read_extent(directory, numbers)
-    for number in numbers:
-        if number < replay_from[0] and number not in recovered.snapshot_segments:
-            # Compaction had finished with this segment but was interrupted before deleting it.
-            try_unlink(segment_path(directory, number))
-    numbers = sorted(number for number in {*numbers, *minimum_sizes} if number >= replay_from[0])
+    checkpointed = recovered.checkpointed
+    minimum_sizes, prefixes, unlisted = extent.read_extent(directory, numbers)
+    if min_segment > max((*numbers, *minimum_sizes), default=0):
+        minimum_sizes[min_segment] = len(HEADER)
+    recovered.last_segment = max((*numbers, *minimum_sizes), default=0)
+    unused = {
+        n for n in numbers if n < replay_from[0] or n in unlisted
+    } - recovered.snapshot_segments
+    recovered.obsolete = unused.intersection(minimum_sizes) - unlisted
+    recovered.unexpected = unused - recovered.obsolete
+    recovered.missing = {n for n in minimum_sizes.keys() - numbers if n >= replay_from[0]}
+    numbers = sorted(n for n in {*numbers, *minimum_sizes} - unused if n >= replay_from[0])
     for number, data, crc in _load_segments(directory, numbers, segment_ends):
         offset = replay_from[1] if number == replay_from[0] else 0
         recovered.crcs[number] = crc
@@ -159,6 +215,10 @@ def recover(directory: Path) -> RecoveryResult:
             # All frames are valid, but they are not the ones that were written here.
             recovered.damaged[number] = [(0, prefix.size)]
             checkpointed.clear()
+    for number in recovered.missing:
+        del recovered.sizes[number], recovered.crcs[number]
+    if salvages:
+        _hold_orphans(recovered)
     _prune(recovered)
     _withdraw(recovered, checkpointed)
     _withdraw_ahead(recovered, snapshot_states)
@@ -174,12 +234,11 @@ def _mismatched_segments(directory: Path, stored_snapshot: Snapshot) -> list[int
     """Return the segments whose contents differ from what the snapshot recorded."""
 
     def differs(segment_end: SegmentEnd) -> bool:
+        path = segment_path(directory, segment_end.segment)
         try:
-            actual = segments.checksum(
-                segment_path(directory, segment_end.segment), segment_end.size
-            )
+            actual = segments.checksum(path, segment_end.size)
         except OSError as error:
-            if indicates_damage(error):
+            if indicates_damage(error, path):
                 return True
             raise
         return actual != (segment_end.size, segment_end.crc)
@@ -229,22 +288,15 @@ def _read_segment(
     number, data, minimum_size, is_last = segment
     path = segment_path(directory, number)
     may_be_torn = is_last and path.is_file()
-    if may_be_torn and not minimum_size and len(data) < len(HEADER):
-        # The node crashed after creating the file but before writing its header.
-        recovered.cut_bytes += len(data)
-        del recovered.crcs[number]
-        unlink(path)
-        segments.sync_directory(directory)
-        return
+    if may_be_torn and len(data) >= len(HEADER):
+        recovered.tail = number, len(data)
     for item in scan(data, offset):
         match item:
             case LogFrame():
                 _replay(recovered, number, item, checkpointed)
             case Damage(start, end, torn=True) if may_be_torn and start >= minimum_size:
                 recovered.cut_bytes += end - start
-                if start < len(HEADER):
-                    path.write_bytes(HEADER)
-                segments.truncate_file(path, max(start, len(HEADER)))
+                recovered.tail = number, start
                 data = data[:start] if start >= len(HEADER) else HEADER
                 recovered.crcs[number] = crc32(data)
             case Damage(start, end):
@@ -253,10 +305,6 @@ def _read_segment(
     if len(data) < minimum_size:
         recovered.damaged.setdefault(number, []).append((len(data), minimum_size))
         checkpointed.clear()
-    if may_be_torn:
-        # If the process died between a write and its sync, those records came from the page cache.
-        # The node will acknowledge them as durable, so they must survive a power failure.
-        segments.sync_file(path)
     recovered.sizes[number] = len(data)
 
 
@@ -286,11 +334,22 @@ def _replay(
     state = recovered.states.get(record.partition)
     if state is None:
         state = recovered.states[record.partition] = PartitionState(record.partition)
+    if recovered.salvages and isinstance(record, AppendRecord):
+        state.assume_seal(record.epoch)
     state.apply(record)
     if isinstance(record, CheckpointRecord | SealRecord):
         # Like a checkpoint, a seal contains the partition's complete state, so earlier damage no
         # longer matters.
         checkpointed.add(record.partition)
+
+
+def _hold_orphans(recovered: RecoveryResult) -> None:
+    """Hold the stored puts that only a lost seal or checkpoint has listed."""
+    for partition in set(recovered.index.partitions()) - recovered.checkpointed:
+        state = recovered.states.setdefault(partition, PartitionState(partition))
+        for epoch, seq in map(unpack_lsn, recovered.index.lsns(partition)):
+            state.assume_seal(epoch)
+            state.records.apply(epoch, Put(seq, b"", b""))  # This has no effect on an acked put.
 
 
 def _prune(recovered: RecoveryResult) -> None:
@@ -317,7 +376,7 @@ def _withdraw(recovered: RecoveryResult, checkpointed: set[int]) -> None:
     covers every partition.
     """
     withdraw_all = recovered.damaged and not checkpointed
-    for partition in sorted({*recovered.states, *(_ALL_PARTITIONS if withdraw_all else ())}):
+    for partition in sorted({*recovered.states, *(ALL_PARTITIONS if withdraw_all else ())}):
         state = recovered.states.setdefault(partition, PartitionState(partition))
         lost = missing_bodies(state, recovered.index)
         if lost or (recovered.damaged and partition not in checkpointed):

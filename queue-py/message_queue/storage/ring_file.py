@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from message_queue.core.messages import Membership
+from message_queue.core.messages import Membership, is_valid_ring
+from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.formats import checked_json
 
 FILE_NAME: Final = "ring.json"
@@ -26,3 +28,21 @@ def decode(content: bytes) -> Membership:
     if content.lstrip().startswith(b"["):  # Earlier releases stored the bare ring.
         return checked_json.decode(content, Membership)
     return checked_json.decode(content, _Content).ring
+
+
+def read_ring(data_dir: Path) -> Membership | None:
+    """Return the stored ring, or None if the ring has never changed.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid.
+    """
+    path = data_dir / FILE_NAME
+    try:
+        ring = decode(path.read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (msgspec.MsgspecError, OSError) as error:
+        raise ConfigError(f"cannot read {path}: {error}") from error
+    if not is_valid_ring(ring):
+        raise ConfigError(f"{path} does not contain a valid ring")
+    return ring

@@ -16,17 +16,20 @@ its own threads, except for small writes.
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import shutil
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-from message_queue.vendor.nodekit.system.files import indicates_damage, sync
+from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_damage
+from message_queue.vendor.nodekit.lifecycle.disk.space import measure_space
+from message_queue.vendor.nodekit.system.files import sync
 from message_queue.vendor.nodekit.system.files import (
     sync_directory as sync_directory,  # Re-exported for the other storage modules.
 )
@@ -159,8 +162,23 @@ def segment_path(directory: Path, segment: int) -> Path:
 
 def list_segments(directory: Path) -> list[int]:
     """Return the numbers of the segments in a directory, oldest first."""
-    names = (path.stem.removeprefix("segment-") for path in directory.glob("segment-*.log"))
+    try:  # Unlike `Path.glob`, this does not report an unreadable directory as empty.
+        files = fnmatch.filter(os.listdir(directory), "segment-*.log")
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    names = (name.removeprefix("segment-").removesuffix(".log") for name in files)
     return sorted(int(name) for name in names if name.isdecimal())
+
+
+def log_position(sizes: Mapping[int, int]) -> int:
+    """Return a number for the end of a log, which falls only if records are lost.
+
+    `sizes` has the size of each segment, oldest first.
+    """
+    for segment in reversed(list(sizes)):
+        if sizes[segment] > len(HEADER):  # An empty segment may be deleted.
+            return min(segment << 31 | min(sizes[segment], (1 << 31) - 1), 1 << 53)
+    return 0
 
 
 class SegmentEnd(NamedTuple):
@@ -180,7 +198,7 @@ def read_readable_parts(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        if not indicates_damage(error):
+        if not indicates_damage(error, path):
             raise
     size = path.stat().st_size if path.is_file() else 0
     spans = [(start, min(_BLOCK_BYTES, size - start)) for start in range(0, size, _BLOCK_BYTES)]
@@ -191,7 +209,7 @@ def _read_span(path: Path, span: tuple[int, int]) -> bytes:
     try:
         return _read_spans(path, [span])[0]
     except OSError as error:
-        if not indicates_damage(error):
+        if not indicates_damage(error, path):
             raise
         return b""
 
@@ -224,12 +242,13 @@ _MAX_GAP_BYTES = 16 << 10
 def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
     """Read each (offset, length) span of a file.
 
-    A span past the end of the file is cut short, and an unreadable one is empty.
+    A span past the end of the file is cut short, and an unreadable one is empty. A missing file
+    raises `FileNotFoundError`.
     """
     try:
         return _read_spans(path, spans)
     except OSError as error:
-        if not indicates_damage(error):
+        if isinstance(error, FileNotFoundError) or not indicates_damage(error, path):
             raise
     return [_read_span(path, span) for span in spans]
 
@@ -281,23 +300,18 @@ def checksum(path: Path, size: int) -> tuple[int, int]:
     return total, crc
 
 
-def reserve(path: Path, size: int) -> None:
-    """Create a file that occupies `size` bytes.
-
-    If there is not enough space, delete the file and raise OSError.
-    """
-    try:
-        with path.open("wb") as file:
-            # Write real data, because tmpfs and copy-on-write file systems may overcommit space
-            # that is only allocated.
-            for start in range(0, size, 1 << 20):
-                write_all(file.fileno(), bytes(min(1 << 20, size - start)))
-            sync_data(file.fileno())
-    except OSError:
-        path.unlink(missing_ok=True)
-        raise
+def restore(path: Path, descriptor: int) -> None:
+    """Write the content of an open file, which is no longer at `path`, to that path durably."""
+    temporary = path.with_suffix(".new")
+    with open(descriptor, "rb", closefd=False) as source, temporary.open("wb") as target:
+        source.seek(0)
+        shutil.copyfileobj(source, target)
+        target.flush()
+        sync_data(target.fileno())
+    temporary.replace(path)
+    sync_directory(path.parent)
 
 
 def free_bytes(directory: Path) -> int:
     """Return the disk space that is available to this user."""
-    return shutil.disk_usage(directory).free
+    return measure_space(directory).free_bytes

@@ -36,7 +36,7 @@ from message_queue.core.sequence_sets import Count, well_formed, well_formed_chu
 from message_queue.storage import segments
 from message_queue.storage.index import BLOCK_BITS, BLOCK_SIZE, Block, Index
 from message_queue.storage.segments import SegmentEnd, encode_frame, frame_at
-from message_queue.vendor.nodekit.system.files import indicates_damage
+from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 
 MAGIC: Final = b"MQIDX\x00\x00\x01"
 FILE_NAME: Final = "index.snapshot"
@@ -152,7 +152,7 @@ def read(path: Path) -> Snapshot | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        if indicates_damage(error):
+        if indicates_damage(error, path):
             raise SnapshotUnreadableError(str(error)) from error
         raise
 

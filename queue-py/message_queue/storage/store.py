@@ -50,9 +50,9 @@ from message_queue.storage.records import (
     replay_cost,
     stored_runs,
 )
-from message_queue.storage.recovery import RecoveryResult, recover
-from message_queue.storage.scanner import scan_periodically
-from message_queue.storage.segments import HEADER, segment_of, span_of
+from message_queue.storage.recovery import RecoveryResult, prepare_log, recover
+from message_queue.storage.scan import scan_periodically
+from message_queue.storage.segments import log_position, segment_of, span_of
 from message_queue.vendor.nodekit.invariants import InvariantViolation
 from message_queue.vendor.nodekit.system.files import create_directory
 
@@ -158,7 +158,7 @@ class Store:
             appended_cost=lambda: self._appended_cost,
             clock=lambda: self._clock,
             on_damage=lambda partition, lost: self.on_damage(partition, lost),
-            quarantine=set(recovered.damaged),
+            quarantine=recovered.damaged.keys() - recovered.missing,
             snapshot_segments=recovered.snapshot_segments,
             initial_replay_cost=recovered.cost,
         )
@@ -173,13 +173,18 @@ class Store:
         on_durable: Callable[[int], None],
         on_halt: Callable[[str], None],
         on_blocked: Callable[[WriteBlockReason | None], None],
+        recovered: RecoveryResult | None = None,
     ) -> Store:
         """Recover the store in `directory`, creating the directory if necessary.
 
+        `recovered` is the result of `read_log`, if the caller has already read the log.
         See `SegmentLog` for the other arguments. Raise OSError if the disk fails.
         """
         await wrap(create_directory)(directory)
-        recovered = await asyncio.to_thread(recover, directory)
+        if recovered is None:
+            recovered = await asyncio.to_thread(recover, directory)
+        else:
+            await asyncio.to_thread(prepare_log, directory, recovered)
         store = cls(
             directory,
             recovered,
@@ -189,7 +194,7 @@ class Store:
             on_halt=on_halt,
             on_blocked=on_blocked,
         )
-        await store.log.start(recovered.sizes, recovered.crcs)
+        await store.log.start(recovered.sizes, recovered.crcs, recovered.last_segment)
         for record in recovered.withdrawn:
             store.log.append(encode(record), _AppendToken(0, record))
         if recovered.withdrawn:
@@ -208,7 +213,7 @@ class Store:
         """
         for state in self.states.values():
             if state.status is ReplicaStatus.VOTER:
-                record = WithdrawRecord(state.partition, ())
+                record = WithdrawRecord(state.partition, (), is_complete=True)
                 state.apply(record)
                 self.persist(0, [record])
         await self.flush()
@@ -239,6 +244,15 @@ class Store:
     async def compact(self) -> None:
         """Run one round of compaction now."""
         await self.compactor.compact()
+
+    async def find_missing_segments(self) -> list[int]:
+        """Return the missing segments that held live puts, and replace any other lost segment."""
+        missing, is_open_segment_lost = await self.log.check_files()
+        if is_open_segment_lost:
+            self.probe()
+        for segment in sorted(missing.difference(self._index.live)):
+            self.compactor.quarantine(segment, "is missing")  # Checkpoints replace its records.
+        return sorted(missing.intersection(self._index.live))
 
     # Records
 
@@ -406,10 +420,7 @@ class Store:
     @property
     def log_end(self) -> int:
         """A number for the end of the written log, which falls only if records are lost."""
-        for segment, size in reversed(self.log.sizes.items()):
-            if size > len(HEADER):  # An empty segment may be deleted.
-                return min(segment << 31 | min(size, (1 << 31) - 1), 1 << 53)
-        return 0
+        return log_position(self.log.sizes)
 
     @property
     def index_bytes(self) -> int:

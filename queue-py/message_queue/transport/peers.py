@@ -21,6 +21,7 @@ from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.auth import Tokens, access_digests
 from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.peers import connections
 
 LINK_PATH = "/peer/link"
@@ -72,6 +73,7 @@ class PeerTransport(Generic[M]):
         on_incoming: Called when a peer connects to this node.
         scheduler: Flushes the messages from `send` at the end of the current step.
         slow_motion: Whether to use the slower timing of classroom mode.
+        lifecycle: Sends and receives the reports about data directories.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class PeerTransport(Generic[M]):
         scheduler: StepScheduler | None = None,
         slow_motion: bool = False,
         tokens: Tokens | None = None,
+        lifecycle: Lifecycle | None = None,
     ) -> None:
         self._scheduler = scheduler if scheduler is not None else StepScheduler()
         self._me = me
@@ -130,6 +133,7 @@ class PeerTransport(Generic[M]):
             slow_motion=slow_motion,
             name_of=lambda hello: hello.node_id,
             access_digests=lambda: access_digests(tokens),
+            lifecycle=lifecycle,
         )
         self.peer_warnings = self._links.peer_warnings
 

@@ -6,12 +6,22 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from message_queue.config import parse
+from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
 from message_queue.node.bootstrap import identity, initial_assignment
+from message_queue.node.directory import NodeDirectory
 from message_queue.node.node import QueueNode
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.lifecycle.facts import Condition, Inspection
+from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+
+
+def intact_lifecycle(config: Config) -> Lifecycle:
+    """Return the lifecycle for a node whose peer links carry no reports about directories."""
+    lifecycle = NodeDirectory(config).lifecycle
+    lifecycle.update(Inspection(Condition.INTACT))
+    return lifecycle
 
 
 @asynccontextmanager
@@ -23,7 +33,9 @@ async def isolated_node(directory: Path) -> AsyncIterator[QueueNode]:
     assignment = initial_assignment(config)
     assert assignment is not None
     data_dir = open_data_dir(directory, identity(config, assignment))
-    node = await QueueNode.open(config, assignment, Metrics(), EventHub(), data_dir)
+    node = await QueueNode.open(
+        config, assignment, Metrics(), EventHub(), data_dir, intact_lifecycle(config)
+    )
     yield node
     await node.store.close()
     data_dir.close()

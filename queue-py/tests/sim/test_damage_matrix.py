@@ -15,7 +15,7 @@ import pytest
 
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.placement.ring import partition_of
-from message_queue.storage import scanner
+from message_queue.storage import scan
 from message_queue.storage.segments import HEADER
 from queue_support.sim.servers import Server, ServerCluster, simulate
 from testkit.damage import Damage, apply_damage, sample_matrix
@@ -29,7 +29,8 @@ OTHER_FILES = (
     "incarnation",
     "anchor",
     "anchor.id",
-    "peer_log_ends.json",
+    "directory.json",
+    "sightings.json",
     "log/anchor",
     "log/anchor.id",
     "log/end",
@@ -81,7 +82,7 @@ def find_file(machine: Server, name: str) -> Path:
 async def require_repair(cluster: ServerCluster, machine: Server, count: int) -> None:
     """Wait until a node reports no repair, and check that it can read all messages itself."""
     await asyncio.sleep(2.5)
-    assert await cluster.warnings(machine) == ""
+    assert await cluster.request(machine, "GET", "/readyz") == (200, {"status": "ready"})
     assert machine.process is not None
     assert machine.node is not None
     store, partition = machine.node.store, partition_of(QUEUE)
@@ -120,15 +121,16 @@ async def run_case(cluster: ServerCluster, case: Case, *, stops_cleanly: bool) -
     older_content = older.get(path.relative_to(damaged.directory), HEADER)
     apply_damage(path, case.damage, cluster.rng, older_content=older_content, offset=offset)
 
-    cluster.expected_errors.append("has damaged records")
+    cluster.expected_errors += ["has damaged records", "is missing"]
     late = damaged if case.order == "damaged node late" else intact
     for machine in (damaged, intact, lagging):
         if machine is not late:
             machine.start()
     await asyncio.sleep(2.5)
     if case in SEVERE_CASES[:3]:
-        assert path.name in cluster.errors[0]
-        assert "repairing" in await cluster.warnings(damaged)
+        status, body = await cluster.request(damaged, "GET", "/readyz")
+        assert status == 503
+        assert path.name in body["reason"]
     late.start()
     await cluster.until(cluster.is_balanced)
     await require_repair(cluster, damaged, len(messages))
@@ -157,15 +159,21 @@ def test_damage_loses_nothing_and_is_repaired(tmp_path: Path, case: Case) -> Non
 def test_scan_finds_and_repairs_damage_on_a_running_follower(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, damage: Damage
 ) -> None:
-    monkeypatch.setattr(scanner, "PAUSE_S", 3.0)
+    monkeypatch.setattr(scan, "PAUSE_S", 3.0)
 
     async def script(cluster: ServerCluster) -> None:
         messages = await produce(cluster, 36)
         await asyncio.sleep(0.2)
         follower = cluster.roles(QUEUE)[1]
         path = find_file(follower, file)
-        cluster.expected_errors.append(f"{path.name} has damaged records")
+        cluster.expected_errors += [f"{path.name} has damaged records", f"{path.name} is missing"]
+        content = path.read_bytes()
         apply_damage(path, damage, cluster.rng)
+        if file == "last segment" and damage in (Damage.MISSING, Damage.UNREADABLE):
+            assert await cluster.until(path.is_file) < 1  # It is restored from the open file.
+            assert path.read_bytes().startswith(content)
+            await require_repair(cluster, follower, len(messages))
+            return
         assert await cluster.until(lambda: cluster.errors) < 3.5
         await require_repair(cluster, follower, len(messages))
         assert not path.exists()

@@ -171,6 +171,10 @@ def test_purge_frees_disks_that_the_queue_has_filled(
         seconds = await cluster.until(
             lambda: not any(m.node and m.node.disk.problem for m in machines)
         )
+        # A disk accepts messages again in the middle of the compaction.
+        seconds += await cluster.until(
+            lambda: all(m.free_bytes() > CAPACITY_BYTES // 2 + len(LARGE_BODY) for m in machines)
+        )
         assert seconds < 6
         await cluster.call("POST", "/produce", {"queue": "large", "body": LARGE_BODY})
         assert all(machine.free_bytes() > CAPACITY_BYTES // 2 for machine in machines)

@@ -1,4 +1,7 @@
-"""Simulations of a node that is started on an older copy of its data directory."""
+"""Simulations of a node that is started on an older copy of its data directory.
+
+These nodes exchange no reports about their directories, as in a cluster with release 0.4.0.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.operations import Consume
-from message_queue.storage import copy_check
+from message_queue.storage import anchors
 from queue_support.sim.full_node import Machine
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
@@ -30,16 +33,7 @@ def roll_back_log(machine: Machine) -> None:
     shutil.copytree(f"{machine.directory}.copy/log", machine.directory / "log")
 
 
-def roll_back_segments(machine: Machine) -> None:
-    machine.kill()
-    for pattern in ("log/segment*", "log/end"):
-        for path in machine.directory.glob(pattern):
-            path.unlink()
-        for path in Path(f"{machine.directory}.copy").glob(pattern):
-            shutil.copy(path, machine.directory / "log")
-
-
-@pytest.mark.parametrize("restore", [roll_back, roll_back_log, roll_back_segments])
+@pytest.mark.parametrize("restore", [roll_back, roll_back_log])
 def test_copied_directory_does_not_vote(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, restore
 ) -> None:
@@ -48,10 +42,6 @@ def test_copied_directory_does_not_vote(
         await cluster.produce("jobs", "before")
         await c.stop()
         save_copy(b)
-        if restore is roll_back_segments:  # Only a copy from an earlier run lacks a whole segment.
-            await b.stop()
-            b.start()
-            await cluster.sleep(3)
         await cluster.produce("jobs", "after")
         a.kill()
         restore(b)
@@ -78,7 +68,7 @@ def test_running_peer_detects_a_restored_snapshot(tmp_path: Path) -> None:
         await cluster.produce("jobs", "confirmed by a and b")
         await cluster.sleep(0.5)
         roll_back(b)
-        copy_check.mark_original(b.directory)  # A snapshot keeps the identity of every file.
+        anchors.mark_original(b.directory)  # A snapshot keeps the identity of every file.
         b.start()
         await cluster.until(lambda: b.node and "rolled_back" in b.node.metrics.core_events)
         a.kill()
@@ -86,33 +76,6 @@ def test_running_peer_detects_a_restored_snapshot(tmp_path: Path) -> None:
         await cluster.sleep(3)
         await cluster.start_all()
         assert bodies(await cluster.consume("jobs")) == ["confirmed by a and b"]
-
-    run_script(tmp_path, script)
-
-
-@pytest.mark.parametrize("is_late", [False, True], ids=["before the election", "afterward"])
-def test_restarted_peer_detects_a_restored_snapshot(tmp_path: Path, is_late: bool) -> None:
-    async def script(cluster: ScriptedCluster) -> None:
-        a, b, c = cluster.machines
-        await c.stop()
-        save_copy(b)
-        await cluster.produce("jobs", "confirmed by a and b")
-        await cluster.sleep(2)
-        a.kill()
-        roll_back(b)
-        copy_check.mark_original(b.directory)
-        for machine in (b, c if is_late else a):
-            machine.start()
-        await cluster.sleep(3)
-        if not is_late:
-            a.kill()
-            c.start()
-            await cluster.sleep(3)
-        await cluster.start_all()
-        assert b.node is not None
-        assert "rolled_back" in b.node.metrics.core_events
-        if not is_late:
-            assert bodies(await cluster.consume("jobs")) == ["confirmed by a and b"]
 
     run_script(tmp_path, script)
 

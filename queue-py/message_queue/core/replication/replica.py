@@ -152,12 +152,22 @@ class Replica:
         """Return whether a node other than `node` holds a valid lease from this replica."""
         return self.step.now_ms < self.lease_until_ms and leader_of(self.lease_epoch) != node
 
+    @property
+    def awaits_proof(self) -> bool:
+        """Whether this replica has lost records that the other replicas may lack too.
+
+        It then takes no part in elections and recoveries, which would make that loss permanent.
+        """
+        return not self.state.is_complete and self.partition in self.step.unproven
+
     def may_vote_for(self, node: int) -> bool:
         """Return whether this replica may vote for `node`.
 
         A vote is forbidden while a third node holds a lease from this replica, and while this
         replica is a leader with a valid lease.
         """
+        if self.awaits_proof:
+            return False
         leadership = self.leadership
         return not self.is_leased_to_other(node) and (
             leadership is None or self.step.now_ms >= leadership.lease_until_ms
@@ -302,7 +312,7 @@ class Replica:
         context = Intervals(summary.context)
         not_held = self.state.bodies().difference(SequenceSet.from_chunks(summary.held))
         if acked := join_spans(part for span in not_held.runs() for part in context.within(span)):
-            self._persist_withdrawal(acked)
+            self._persist_withdrawal(acked, is_complete=self.state.is_complete)
 
     def on_append(self, sender: int, message: Append) -> None:
         """Store the leader's entries and acknowledge them once they are durable."""
@@ -361,6 +371,8 @@ class Replica:
 
     def on_recovery_request(self, sender: int, message: RecoveryRequest) -> None:
         """Report the current epoch to a recovering replica, once that epoch is durable."""
+        if self.awaits_proof:
+            return
         state = self.state
         reply = RecoveryReply(state.partition, message.nonce, state.current_epoch, state.status)
         self.step.defer(DeferredReply(sender, reply))
@@ -411,7 +423,7 @@ class Replica:
         step, catch_up = self.step, self.catch_up
         successor, target = self._is_successor, self._target
         self._is_successor, self._target = False, ()
-        if step.shutting_down or self.is_leased_to_other(step.me):
+        if step.shutting_down or self.awaits_proof or self.is_leased_to_other(step.me):
             return
         if step.me not in (target or step.placement.quorum(self.state).replicas):
             self.election_due_ms = step.now_ms + step.config.election_timeout_ms
@@ -606,12 +618,12 @@ class Replica:
         """
         if lost:
             self.step.emit("damaged", self.partition, self.state.sealed, f"{lost}")
-        self._persist_withdrawal(lost)
+        self._persist_withdrawal(lost, is_complete=False)
         self.election = None
         self._step_down(clean=False)
 
-    def _persist_withdrawal(self, lost: Spans) -> None:
-        self.step.persist(WithdrawRecord(self.partition, lost), self.state)
+    def _persist_withdrawal(self, lost: Spans, *, is_complete: bool) -> None:
+        self.step.persist(WithdrawRecord(self.partition, lost, is_complete), self.state)
         # The replica must refuse the next lease. Otherwise, an idle leader would send it no seal.
         self.unanimous_vote_epoch = 0
 

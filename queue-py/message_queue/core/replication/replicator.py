@@ -33,7 +33,6 @@ from message_queue.core.messages import (
     Refusal,
     Release,
     ReleaseRequest,
-    ReplicaStatus,
     RequestVote,
     RingUpdate,
     Seal,
@@ -157,20 +156,17 @@ class Replicator:
         quorum = self._step.placement.quorum(self.replicas[partition].state)
         return find_blocking_disk(self._step, quorum)
 
-    def count_recovering(self) -> int:
-        """Return how many of this node's partitions must be copied again before they count.
-
-        During a ring change the result is 0, because new replicas are in the same state.
-        """
-        step = self._step
-        if is_changing(step.placement.ring):
-            return 0
-        return sum(
-            replica.state.status is ReplicaStatus.RECOVERING
-            and step.me in step.placement.preference[partition]
-            for partition, replica in self.replicas.items()
-            if partition != RING_PARTITION
-        )
+    def find_lagging(self) -> list[int]:
+        """Return the nodes that are known to lack the seal or a part of one of their partitions."""
+        lagging: set[int] = set()
+        for replica in self.replicas.values():
+            if replica.catch_up is not None:
+                lagging.add(self.config.node)
+            if (leadership := replica.leadership) is not None:
+                lagging.update(
+                    node for node, each in leadership.followers.items() if each.match < 0
+                )
+        return sorted(lagging)
 
     def leading(self) -> tuple[int, ...]:
         """Return the partitions that this node leads or is a candidate for."""
@@ -366,6 +362,20 @@ class Replicator:
         if partition in self.replicas:
             self.replicas[partition].withdraw(lost)
         return self._end(effects)
+
+    def withdraw_all(self, now_ms: int) -> Effects:
+        """Give up all votes, because the node has confirmed records that its disk lacks."""
+        effects = self._begin(now_ms)
+        for replica in self.replicas.values():
+            replica.withdraw(())
+        return self._end(effects)
+
+    def set_unproven(self, partitions: frozenset[int]) -> None:
+        """Name the partitions that the running peers cannot restore (see `awaits_proof`)."""
+        self._step.unproven = partitions
+        for partition in partitions:
+            if self.replicas[partition].awaits_proof:
+                self.replicas[partition].election = None
 
     def on_disk_changed(self, disk: DiskState, now_ms: int) -> Effects:
         """Announce a new state of this node's disk, and hand partitions over if it is impaired."""

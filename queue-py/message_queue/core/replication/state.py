@@ -169,12 +169,13 @@ def merge_records(record_sets: Sequence[RecordSet]) -> RecordSet:
 class PartitionState:
     """A node's durable state of one partition.
 
-    Only `apply` may modify it.
+    Only `apply` may modify it, except during a salvage.
     """
 
     __slots__ = (
         "copied",
         "current_epoch",
+        "is_complete",
         "lineage",
         "old_replicas",
         "partition",
@@ -203,6 +204,12 @@ class PartitionState:
 
         Only a seal makes it VOTER. Damage, a rollback or a release makes it RECOVERING. It never
         returns to EMPTY.
+        """
+        self.is_complete = False
+        """Whether this copy has every record that the node has confirmed, as far as it is known.
+
+        A voter is always complete. So is a replica that has given up its vote as a precaution, or
+        whose loss was accepted. Only complete replicas can prove that a repair loses nothing.
         """
         self.sealed = 0
         """The epoch of the last installed seal or release, or 0 if there was none.
@@ -270,7 +277,8 @@ class PartitionState:
                 return ()
             case ClockRecord():
                 return ()
-            case WithdrawRecord(_, lost):
+            case WithdrawRecord(_, lost, is_complete):
+                self.is_complete = is_complete
                 self.records.withdraw(lost)
                 for span in lost:
                     self.copied.remove_range(*span)
@@ -304,7 +312,7 @@ class PartitionState:
                 )
                 self._raise_epoch(epoch, ring)
                 self.copied = SequenceSet()
-                self.status = ReplicaStatus.VOTER
+                self.status, self.is_complete = ReplicaStatus.VOTER, True
             case CheckpointRecord(_, epoch, ring, status, summary, copied):
                 self.records = RecordSet.from_summary(summary)
                 self.sealed, self.lineage = summary.sealed, summary.lineage
@@ -312,13 +320,19 @@ class PartitionState:
                 self.current_epoch, self.ring = epoch, ring
                 self.copied = SequenceSet.from_chunks(copied)
                 self.status = status
+                self.is_complete = record.is_complete or status is ReplicaStatus.VOTER
             case ReleaseRecord(_, epoch, ring, replicas):
                 self.records = RecordSet()
                 self.sealed = max(self.sealed, epoch)
                 self.replicas, self.old_replicas = replicas, ()
                 self._raise_epoch(epoch, ring)
                 self.copied = SequenceSet()
-                self.status = ReplicaStatus.RECOVERING
+                self.status, self.is_complete = ReplicaStatus.RECOVERING, False
+
+    def assume_seal(self, epoch: int) -> None:
+        """Make up for a lost seal of `epoch` during a salvage, so that its entries are applied."""
+        self.sealed = max(self.sealed, epoch)
+        self._raise_epoch(epoch, self.ring)
 
     def checkpoint(self) -> CheckpointRecord:
         """Return the whole state as one record.
@@ -333,4 +347,5 @@ class PartitionState:
             status=self.status,
             summary=self.summary(),
             copied=self.copied.chunks(),
+            is_complete=self.is_complete,
         )

@@ -75,7 +75,7 @@ class ReplicationConfig(Struct, frozen=True):
     place: Callable[[Membership], dict[int, tuple[int, ...]]] = placement
     fresh: bool = False  # The store was empty at startup: a new node or a lost disk.
     seed: int = 0  # Seeds the election jitter and the partitions' lineages.
-    log_end: int = 0  # The `Heartbeat.log_end` of the stored log at startup.
+    log_end: int = 0  # The `Heartbeat.log_end` of the stored log, or 0 to skip that check.
     wall_ms: int = 0  # Wall clock at startup, which is the initial time of a new cluster.
     downtime_ms: int = 0  # An estimate of how long this node was stopped.
     heartbeat_ms: int = 200
@@ -428,8 +428,6 @@ class Peer:
         """When the peer last replied to a heartbeat, which proves that both directions work."""
         self.log_end = self.previous_log_end = 0
         """The last `Heartbeat.log_end` of the peer's current and previous incarnations."""
-        self.stored_log_end = (0, 0)
-        """The peer's (incarnation, `log_end`) that this node stored before it last started."""
         self.disk = DiskState.HEALTHY
         """The state of the peer's disk, according to its last heartbeat."""
         self.relays: tuple[int, ...] = ()
@@ -458,8 +456,6 @@ class Peer:
 
     def reset(self, incarnation: int) -> None:
         """Forget what the peer reported before it restarted."""
-        if not self.incarnation and self.stored_log_end[0] < incarnation:
-            self.log_end = self.stored_log_end[1]  # The peer has restarted since then too.
         self.incarnation = incarnation
         self.beat = 0
         self.knows_my_incarnation = False
@@ -538,6 +534,8 @@ class Step:
         """The state of this node's disk."""
         self.has_impaired_disk = False
         """Whether this node or any peer has an impaired disk. It spares the checks otherwise."""
+        self.unproven: frozenset[int] = frozenset()
+        """The partitions of which the running peers may lack confirmed records."""
         self.shutting_down = False
         """Whether the node is handing over its partitions and must not run in elections."""
         self.deferred: deque[tuple[int, DeferredReply | OwnWrite]] = deque()

@@ -45,6 +45,7 @@ from message_queue.storage.data_dir import Identity, open_data_dir
 from message_queue.transport.peers import VERSIONS, Hello
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
+from queue_support.isolated_node import intact_lifecycle
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
 
@@ -151,7 +152,9 @@ class Machine:
         config = replace(config, position=assignment.position)
         self._data_dir = open_data_dir(config.data_dir, identity(config, assignment))
         save_ring(config.data_dir, assignment.ring)
-        node = await QueueNode.open(config, assignment, Metrics(), EventHub(), self._data_dir)
+        node = await QueueNode.open(
+            config, assignment, Metrics(), EventHub(), self._data_dir, intact_lifecycle(config)
+        )
         self.position = assignment.position
         self.links = SimTransport(self.cluster, self, node.membership.urls())
         node.attach(self.links)  # type: ignore[arg-type]  # It has the methods that a node uses.

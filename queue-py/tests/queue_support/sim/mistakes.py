@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Set
+from functools import partial
 from pathlib import Path
 
+from click.testing import CliRunner, Result
+
+from message_queue.cli.main import main
 from queue_support.sim.servers import Server, ServerCluster, keep_inodes, simulate
 from testkit.mistakes.adapter import Adapter, Layout
 from testkit.mistakes.steps import Nodes, Scenario
 
 UNAVAILABLE = (0, 503)
+
+
+def run_doctor(machine: Server, *options: str) -> Result:
+    arguments = ["doctor", f"--data_dir={machine.directory}", *options]
+    return CliRunner().invoke(main, arguments, catch_exceptions=False)
 
 
 class QueueAdapter(Adapter):
@@ -23,6 +32,7 @@ class QueueAdapter(Adapter):
     file_patterns = ("log/segment-*.log", "log/segment-00000001.log", "log/*", "*.json")
     special_steps = ("interrupted join",)
     overwrites = False
+    has_independent_files = True
 
     def __init__(self, scenario: Scenario, cluster: ServerCluster) -> None:
         super().__init__(scenario, cluster.servers[: cluster.size])
@@ -30,16 +40,17 @@ class QueueAdapter(Adapter):
         self._joiner = cluster.servers[cluster.size]
         cluster.expected_errors.append("")
         cluster.expected_refusal = ""
+        cluster.flags += ["--require_prepared_dir"] * scenario.is_prepared
 
     @classmethod
     def simulate(
         cls, scenario: Scenario, root: Path, script: Callable[[Adapter], Awaitable[None]]
     ) -> None:
-        async def main(cluster: ServerCluster) -> None:
+        async def run(cluster: ServerCluster) -> None:
             await script(cls(scenario, cluster))
 
         size = cls.layouts[scenario.layout].size
-        simulate(scenario.seed, root, main, size=size, is_started=False)
+        simulate(scenario.seed, root, run, size=size, is_started=False)
 
     async def find_unready_reason(self, machine: Server) -> object:
         status, body = await self.cluster.request(machine, "GET", "/readyz")
@@ -66,10 +77,28 @@ class QueueAdapter(Adapter):
         return len(nodes) >= max(self.layout.copies, self.layout.size - 1)
 
     async def prepare(self, machine: Server) -> None:
-        machine.directory.mkdir(exist_ok=True)
+        assert run_doctor(machine, f"--prepare={machine.name}").exit_code == 0
 
     async def accept_data_loss(self) -> None:
-        """Do nothing, because the nodes continue by themselves."""
+        for machine in self.machines:
+            if "--accept_data_loss" in str(await self.find_unready_reason(machine)):
+                machine.kill()
+                result = run_doctor(machine, "--accept_data_loss")
+                assert result.exit_code == 0, result.output
+
+    async def reports_loss(self) -> bool:
+        warnings = [await self.cluster.warnings(machine) for machine in self.machines]
+        return "--accept_data_loss" in " ".join(warnings)
+
+    async def is_safe_to_stop(self, machine: Server) -> bool:
+        if "doctor" not in main.commands:  # Release 0.4.0 has only `/readyz`.
+            return await super().is_safe_to_stop(machine)
+        from message_queue.cli.quorums import find_quorums
+        from message_queue.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
+
+        rows = (await self.cluster.call("GET", "/nodes", via=machine))["nodes"]
+        ring = await self.cluster.call("GET", "/ring", via=machine)
+        return not find_obstacles(machine.name, rows, partial(find_quorums, ring))
 
     def create_clone(self, machine: Server) -> Server:
         return self.cluster.create_clone(machine)

@@ -37,6 +37,7 @@ from message_queue.node.partition_leader import PartitionLeader
 from message_queue.storage import compaction, segments
 from message_queue.storage import log as log_module
 from message_queue.vendor.nodekit.config.settings import ConfigError
+from message_queue.vendor.nodekit.http import health
 from message_queue.vendor.nodekit.http.auth import Right, Tokens
 from message_queue.vendor.nodekit.http.server import Connection
 from message_queue.vendor.nodekit.system.files import file_identity
@@ -145,6 +146,7 @@ class ServerCluster:
     Attributes:
         expected_errors: Texts that errors in the log may contain. Any other error ends the run.
         errors: The expected errors that were logged.
+        flags: Additional flags for every node that starts.
         expected_refusal: A text that the error of a node that refuses to start must contain.
     """
 
@@ -157,6 +159,7 @@ class ServerCluster:
         self.coverage = Coverage()
         self.expected_errors: list[str] = []
         self.errors: list[str] = []
+        self.flags: list[str] = []
         self.expected_refusal = "has left the cluster"
         self._clone_numbers = count(size + 1)
         self.servers = [Server(self, number) for number in range(size + 1)]
@@ -196,6 +199,7 @@ class ServerCluster:
             f"--dataDir={machine.directory}",
             "--segment_bytes=65536",
             "--memory_bytes=1000000",
+            *self.flags,
         ]
         tokens = Tokens.load(
             self.root / "tokens.json", server.NAME, supports_names=True, rights=get_args(Right)
@@ -346,6 +350,11 @@ def _current_server() -> Server:
     return machine
 
 
+def _on_server(sync: Callable[[Server, T], None]) -> Callable[[T], None]:
+    """Return a replacement for a sync. It does nothing for a command, which runs on no machine."""
+    return lambda target: sync(_current_server(), target) if current_machine() else None
+
+
 @contextmanager
 def _environment(cluster: ServerCluster) -> Iterator[None]:
     loop, rng, serve = cluster.loop, cluster.rng, server.serve
@@ -380,9 +389,11 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
         ):
             patch.setattr(server, "serve", record_node)
             patch.setattr(server, "retain_freed_memory", lambda: None)
+            # Building the OpenAPI document would take most of the time of each start.
+            patch.setattr(health, "openapi_document", lambda *_, **__: {})
             patch.setattr(segments, "read_at", read_at)
-            patch.setattr(segments, "sync_data", lambda file: _current_server().sync_file(file))
-            patch.setattr(segments, "sync_directory", lambda p: _current_server().sync_directory(p))
+            patch.setattr(segments, "sync_data", _on_server(Server.sync_file))
+            patch.setattr(segments, "sync_directory", _on_server(Server.sync_directory))
             patch.setattr(segments, "free_bytes", lambda _: _current_server().reported_free_bytes())
             patch.setattr(
                 log_module, "ThreadPoolExecutor", lambda *_, **__: _WriterThread(loop, rng)

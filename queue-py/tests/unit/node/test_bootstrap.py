@@ -23,12 +23,12 @@ from message_queue.node.bootstrap import (
     fingerprint,
     identity,
     initial_assignment,
-    read_ring,
     route,
     save_ring,
     wait_for_admission,
 )
 from message_queue.storage.data_dir import open_data_dir
+from message_queue.storage.ring_file import read_ring
 from message_queue.transport.peers import SECRET_HEADER
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.application import Api, run_handler

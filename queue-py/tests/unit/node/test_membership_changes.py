@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from message_queue.core.messages import Member, Membership
 from message_queue.core.operations import Response
 from message_queue.core.placement.membership import initial_ring
-from message_queue.node.bootstrap import JoinRequest, RingAssignment, read_ring, save_ring
+from message_queue.node.bootstrap import JoinRequest, RingAssignment, save_ring
 from message_queue.node.membership import ClusterMembership
+from message_queue.storage.ring_file import read_ring
 
 INITIAL_RING = initial_ring(("a:1", "b:1", "c:1"), 8, 3)
 

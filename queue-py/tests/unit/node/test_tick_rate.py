@@ -29,9 +29,6 @@ class FakeCore:
         self.ticks = 0
         self.reachability = SimpleNamespace(silent=frozenset())
 
-    def count_recovering(self) -> int:
-        return 0
-
     def tick(self, _now_ms: int, _log_end: int, _busy: object) -> Effects:
         self.ticks += 1
         self.ticked.set()

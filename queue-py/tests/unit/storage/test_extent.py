@@ -2,7 +2,8 @@
 
 `fixtures/format_log_extent.tar.xz` is the data directory of a fourth node that joined a cluster. It
 holds 40 messages in three segments. `format_segment_crcs.tar.xz` holds as many messages of a single
-node, and also records the CRC of each segment.
+node, and also records the CRC of each segment. `format_salvaged_log.tar.xz` is the directory of a
+single node that has salvaged 92 of its 100 messages.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from message_queue.node.bootstrap import read_ring
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.recovery import recover
+from message_queue.storage.ring_file import read_ring
+from message_queue.storage.salvage import read_loss
 from message_queue.storage.segments import segment_path
 from message_queue.vendor.nodekit.system.data_dir import stored_identity
 
@@ -34,6 +36,15 @@ def test_stored_directory_opens_whole(directory: Path) -> None:
     assert (recovered.index.count(), recovered.damaged, recovered.withdrawn) == (40, {}, [])
     assert read_ring(directory).version == 3
     assert stored_identity(directory, Identity).position == 3
+
+
+def test_salvaged_directory_opens_with_its_loss(tmp_path: Path) -> None:
+    with tarfile.open(FIXTURE.with_name("format_salvaged_log.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    recovered = recover(tmp_path / "data0" / "log")
+    assert (recovered.index.count(), recovered.withdrawn) == (92, [])
+    assert all(state.is_complete for state in recovered.states.values())
+    assert "segment-00000001.log" in read_loss(tmp_path / "data0")
 
 
 @pytest.mark.parametrize("segment", [1, 2, 3])

@@ -256,12 +256,12 @@ async def test_full_disk_releases_reserve_and_recovers(
     harness.log.append(b"before", 0)
     await harness.wait_written(1)
     reserve = tmp_path / "reserve"
-    assert reserve.exists()
+    assert reserve.stat().st_size
     original = segments.write_all
     full = True
 
     def write_all(descriptor: int, data: bytes) -> None:
-        if full and reserve.exists():
+        if full and reserve.stat().st_size:
             original(descriptor, data[: len(data) // 2])
             raise OSError(errno.ENOSPC, "No space left on device")
         original(descriptor, data)
@@ -272,10 +272,10 @@ async def test_full_disk_releases_reserve_and_recovers(
     harness.log.append(b"an ack", 1)
     await harness.wait_written(2)
     assert harness.block_reasons == [WriteBlockReason.FULL]
-    assert not reserve.exists()
+    assert not reserve.stat().st_size
     full = False
     await harness.wait_until(lambda: harness.log.block_reason is None)
-    assert reserve.exists()
+    assert reserve.stat().st_size
     harness.log.append(b"after", 2)
     await harness.wait_written(3)
     await harness.log.close()

@@ -1,0 +1,160 @@
+"""The part of a start in which the node decides whether it may open its data directory."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import aiohttp
+
+from message_queue.config import Config
+from message_queue.core.placement.membership import nodes
+from message_queue.core.placement.proof import has_single_copies, required_partitions
+from message_queue.node import bootstrap
+from message_queue.node.directory import SERVICE, Holdings, NodeDirectory
+from message_queue.storage.data_dir import check_identity
+from message_queue.storage.inspection import inspect_log
+from message_queue.storage.log import Fsync
+from message_queue.storage.metadata_repair import read_intact_metadata
+from message_queue.storage.recovery import RecoveryResult
+from message_queue.storage.salvage import record_loss, salvage
+from message_queue.storage.segments import read_readable_parts
+from message_queue.vendor.nodekit.config.settings import ConfigError
+from message_queue.vendor.nodekit.lifecycle import gate
+from message_queue.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
+from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from message_queue.vendor.nodekit.system.data_dir import is_in_use
+
+log = logging.getLogger(__name__)
+
+SURVEY_S: Final = 0.25
+"""How long a node waits for its peers' reports before it writes to an intact directory."""
+PROBE_INTERVAL_S: Final = 2.0
+"""It exceeds the time for which a node stays ready after a partition has lost its owner."""
+
+
+class Startup:
+    """The inspections of one start, and the contact with the peers in the meantime."""
+
+    def __init__(
+        self, config: Config, directory: NodeDirectory, client_ssl: ssl.SSLContext | None
+    ) -> None:
+        self._config = config
+        self._lifecycle = directory.lifecycle
+        self._client_ssl = client_ssl
+        self._holdings = Holdings()
+        self._recovered = RecoveryResult()
+        self._incarnation = b""  # The content of that file at the latest inspection.
+        self._has_earlier_release_source = False
+        self.inquiries = gate.Inquiries(
+            self._lifecycle, SERVICE, (), secret=config.cluster_secret, client_ssl=client_ssl
+        )
+        directory.holdings = lambda: self._holdings
+        directory.has_earlier_release_source = lambda: self._has_earlier_release_source
+
+    async def wait_until_usable(
+        self, get_stop_event: Callable[[], asyncio.Event], listen: Callable[[], Awaitable[None]]
+    ) -> bool:
+        """Wait like `gate.wait_until_usable`. Return False if the node must stop."""
+        stop_event, tasks = asyncio.Event(), list[asyncio.Task[object]]()
+
+        async def begin_waiting() -> None:
+            stopping = asyncio.create_task(get_stop_event().wait())
+            stopping.add_done_callback(lambda _: stop_event.set())
+            tasks.extend((stopping, asyncio.create_task(self._probe_earlier_releases())))
+            await listen()
+
+        try:
+            return await gate.wait_until_usable(
+                self._lifecycle,
+                self._inspect,
+                self.inquiries,
+                stop_event=stop_event,
+                listen=begin_waiting,
+                survey_s=SURVEY_S,
+                is_usable=self._is_usable,
+            )
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    def take_log(self) -> RecoveryResult:
+        """Return the log to open, after a salvage if one is due. The directory must be locked."""
+        path, ring = self._config.data_dir, self._holdings.ring
+        if read_readable_parts(path / "incarnation") != self._incarnation:
+            raise ConfigError(f"{path} was used by another process during this start")
+        if self._lifecycle.state is State.WAITING and self._may_salvage():
+            problem = self._lifecycle.inspection.problem
+            log.error("%s: continuing with the intact records", problem)
+            if ring is not None and has_single_copies(ring):
+                record_loss(path, problem)
+            salvage(path, ring)
+            return inspect_log(path, ()).recovered
+        if self._lifecycle.condition is Condition.OUTDATED:
+            self._recovered.withdraw_all()
+        return self._recovered
+
+    def _inspect(self) -> Inspection:
+        config, path = self._config, self._config.data_dir
+        if is_in_use(path):
+            raise ConfigError(f"{path} is in use by another process")
+        self._incarnation = read_readable_parts(path / "incarnation")
+        identity, stored_ring = read_intact_metadata(path)
+        assignment = bootstrap.choose_assignment(config, identity, stored_ring)
+        position, ring = (assignment.position, assignment.ring) if assignment else (-1, None)
+        if identity is not None and assignment is not None:
+            check_identity(path, identity, bootstrap.identity(config, assignment))
+        partitions = required_partitions(ring, position) if ring else ()
+        self._recovered = RecoveryResult()  # Two indexes of a large log may not fit in memory.
+        inspection, self._recovered = inspect_log(path, partitions)
+        self._holdings = Holdings.from_states(position, ring, self._recovered.states)
+        members = nodes(ring) if ring else {}
+        addresses = {member.addr for node, member in members.items() if node != position}
+        addresses.update(map(str, (*config.peers, *config.join)))
+        addresses -= {str(config.addr), str(config.public_addr)}
+        urls = [f"{config.scheme}://{address}" for address in sorted(addresses)]
+        if urls != self.inquiries.urls:
+            self.inquiries.urls, self.inquiries.untried = urls, set(urls)
+        if inspection.condition is Condition.EMPTY:
+            self.inquiries.untried = set()  # There is nothing that a survey could protect.
+        return inspection
+
+    def _is_usable(self, lifecycle: Lifecycle) -> bool:
+        return gate.can_open(lifecycle) or (
+            lifecycle.state is State.WAITING and self._may_salvage()
+        )
+
+    def _may_salvage(self) -> bool:
+        """Return whether the node continues after damage without proof and without an operator.
+
+        Waiting is useless for corrupt records that have no other copy. Without `--fsync=always`, a
+        power failure can damage all logs, and the operator has accepted that. A missing file can
+        always return.
+        """
+        ring, recovered = self._holdings.ring, self._recovered
+        if self._lifecycle.condition is not Condition.DAMAGED or ring is None:
+            return False
+        is_corrupt = bool(recovered.damaged) and not recovered.missing
+        return is_corrupt and (has_single_copies(ring) or self._config.fsync != Fsync.ALWAYS)
+
+    async def _probe_earlier_releases(self) -> None:
+        """Keep checking `/readyz` of the peers that send no reports."""
+        while True:
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            urls = (
+                () if self._lifecycle.record.cluster_id else sorted(self.inquiries.without_reports)
+            )
+            self._has_earlier_release_source = any([await self._is_ready(url) for url in urls])
+
+    async def _is_ready(self, url: str) -> bool:
+        try:
+            async with (
+                bootstrap.join_session(self._client_ssl) as session,
+                session.get(f"{url}/readyz") as response,
+            ):
+                return response.status == 200
+        except (aiohttp.ClientError, OSError):
+            return False

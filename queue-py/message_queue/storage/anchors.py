@@ -1,0 +1,47 @@
+"""The anchor files, by which a node recognizes a copy of its directory (see `CopyHint`).
+
+A node that trusted an older copy would vote as if it still had all the records that it once
+confirmed. The log's subdirectory has its own anchor, because it can be restored without the rest.
+The outer anchor also names the segment that the last run opened first.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from message_queue.storage.segments import list_segments, read_readable_parts
+from message_queue.vendor.nodekit.lifecycle.disk.copy_hint import CopyHint
+
+LOG_DIRECTORY: Final = "log"
+ANCHOR_FILE: Final = "anchor"
+IDENTITY_FILE: Final = "anchor.id"
+_MAX_SEGMENT_DIGITS: Final = 9
+
+
+def is_copy(directory: Path) -> bool:
+    """Return whether `directory` is a copy of one that `mark_original` was called on."""
+    anchors = (directory / ANCHOR_FILE, directory / LOG_DIRECTORY / ANCHOR_FILE)
+    return any(CopyHint(anchor).is_copy() for anchor in anchors)
+
+
+def read_last_run_segment(directory: Path) -> int:
+    """Return the segment that the last run opened first, or 0 if that is unknown."""
+    content = read_readable_parts(directory / ANCHOR_FILE)
+    return int(content) if content.isdigit() and len(content) <= _MAX_SEGMENT_DIGITS else 0
+
+
+def mark_original(directory: Path) -> None:
+    """Create new anchors, so that all existing copies of `directory` differ from it.
+
+    Raises:
+        OSError: The files cannot be written.
+    """
+    last_segment = max(list_segments(directory / LOG_DIRECTORY), default=0)
+    CopyHint(directory / ANCHOR_FILE).mark_original(b"%d" % last_segment)
+    CopyHint(directory / LOG_DIRECTORY / ANCHOR_FILE).mark_original()
+
+
+def mark_unverified(directory: Path) -> None:
+    """Make `directory` count as a copy until `mark_original` is called."""
+    CopyHint(directory / ANCHOR_FILE).mark_unverified()
