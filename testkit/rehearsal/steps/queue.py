@@ -56,6 +56,7 @@ async def replace_node(production: Production, rng: Random) -> None:
 async def move_node(production: Production, rng: Random) -> None:
     """Start a node with a copy of its data at another address."""
     queue, node = production.queue, rng.choice(production.queue.nodes)
+    await queue.wait_safe_to_stop(node)
     await queue.stop(node)
     node.move()
     queue.start(node)
@@ -86,7 +87,7 @@ async def recover_lost_disk(production: Production, rng: Random) -> None:
 
 
 async def recover_lost_majority(production: Production, rng: Random) -> None:
-    """Start two nodes with empty disks."""
+    """Start two nodes with empty disks, and accept the loss of their data."""
     queue = production.queue
     # A node that has joined later finds the cluster at the first node.
     lost_nodes = queue.nodes[1:]
@@ -97,6 +98,13 @@ async def recover_lost_majority(production: Production, rng: Random) -> None:
             queue.kill(*lost_nodes)
         for node in lost_nodes:
             node.erase_disk()
+        queue.start(*lost_nodes)
+        for node in lost_nodes:
+            await until((node.data_dir / "directory.json").exists, "the node to claim its disk")
+        await queue.stop(*lost_nodes)
+        for node in lost_nodes:
+            command = f"message-queue doctor --data_dir {node.data_dir} --accept_data_loss"
+            await queue.run(command, on=node)
         queue.start(*lost_nodes)
         await queue.wait_healthy()  # An emptied node counts toward no quorum until it has the data.
 
