@@ -6,6 +6,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Final
 
 import aiohttp
@@ -24,6 +25,7 @@ from message_queue.storage.salvage import record_loss, salvage
 from message_queue.storage.segments import read_readable_parts
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.lifecycle import gate
+from message_queue.vendor.nodekit.lifecycle.disk.errors import is_busy
 from message_queue.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.system.data_dir import is_in_use
@@ -98,6 +100,15 @@ class Startup:
         return self._recovered
 
     def _inspect(self) -> Inspection:
+        try:
+            return self._read_directory()
+        except OSError as error:
+            path = Path(error.filename or self._config.data_dir)
+            if is_busy(error, path):
+                raise  # The gate tries again.
+            raise ConfigError(f"{path}: {error.strerror or error}") from error
+
+    def _read_directory(self) -> Inspection:
         config, path = self._config, self._config.data_dir
         if is_in_use(path):
             raise ConfigError(f"{path} is in use by another process")

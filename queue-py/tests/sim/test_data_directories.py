@@ -1,8 +1,9 @@
-"""What a node reports about its data directory, and the operator's tools."""
+"""Tests for a node's reports about its data directory, and the operator's tools."""
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import shutil
 from pathlib import Path
 
@@ -190,8 +191,8 @@ def test_segment_that_returns_after_an_accepted_loss_is_kept(tmp_path: Path) -> 
         shutil.copy(segment, machine.directory / FIRST_SEGMENT)
         await cluster.start()
         assert await consume(cluster) == ["new"]
-        (kept,) = machine.directory.glob("log/quarantine/*")
-        assert kept.read_bytes() == segment.read_bytes()
+        (quarantined,) = machine.directory.glob("log/quarantine/*")
+        assert quarantined.read_bytes() == segment.read_bytes()
 
     simulate(1, tmp_path, script, size=1)
 
@@ -214,7 +215,7 @@ def test_busy_file_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
     def read_unless_segment(path: Path) -> bytes:
         if path.suffix == ".log":
-            raise PermissionError(13, "Permission denied", str(path))
+            raise OSError(errno.EBUSY, "Resource busy", str(path))
         return read_bytes(path)
 
     async def script(cluster: ServerCluster) -> None:
@@ -225,7 +226,9 @@ def test_busy_file_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
             patch.setattr(Path, "read_bytes", read_unless_segment)
             machine.start()
             await asyncio.sleep(2)
-            assert "denied" in (await cluster.request(machine, "GET", "/readyz"))[1]["reason"]
+            assert (
+                "Resource busy" in (await cluster.request(machine, "GET", "/readyz"))[1]["reason"]
+            )
         assert await consume(cluster) == [1]
 
     simulate(1, tmp_path, script, size=1)
