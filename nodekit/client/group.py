@@ -7,7 +7,8 @@ from typing import Any
 
 from .arguments import SERVER_HEADERS
 from .credentials import AUTH_STATUSES
-from .failover import Failover, Limits
+from .delivery import Delivery
+from .failover import Limits
 from .messages import Request, Response
 from .monitor import NodeMonitor
 from .review import Verdict, review_response
@@ -110,8 +111,7 @@ class NodeGroup:
         await self.transport.close()
 
     async def _fail_over(self, first_attempt: Exchange, limits: Limits, stall_s: float) -> Exchange:
-        failover = Failover(
+        delivery = Delivery(
             first_attempt, limits, self.settings, self.monitor, self.transport, self.review
         )
-        failover.extend(stall_s)
-        return await failover.run()
+        return await delivery.run(stall_s)

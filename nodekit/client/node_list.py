@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from .arguments import parse_url
-from .nodes import Node
+from .nodes import Health, Node
 
 MAX_DISCOVERED_NODES = 256
 
@@ -65,6 +65,16 @@ class NodeList:
             if discovered:
                 self._forget(min(discovered, key=lambda known: known.last_response_s))
         return self._by_url.setdefault(node.url, node)
+
+    def ranked(self, prefer: str | None = None) -> list[Node]:
+        """Return the nodes to try, best first. `prefer` is the URL of a request's first choice."""
+        first = self.find(prefer) if prefer is not None else None
+        nodes = dict.fromkeys((first or self.preferred, self.preferred, *self))
+        up = [node for node in nodes if node.health is Health.UP]
+        failing = [node for node in nodes if node.health is Health.FAILING]
+        # Without a healthy node, a silent one is the only remaining chance.
+        silent = [] if up else [node for node in nodes if node.health is Health.SILENT]
+        return up + failing + silent
 
     def update(self, urls: Iterable[str], *, is_complete: bool) -> None:
         """Add members. If these are known to be all of them, forget the other discovered nodes."""

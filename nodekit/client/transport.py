@@ -10,12 +10,17 @@ from binascii import hexlify
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
+from ..formats.multiplexing import MAX_REQUEST_BYTES
 from ..formats.request_ids import CLIENT_ID_PREFIX, CLIENT_ID_RANDOM_BYTES
 from . import forking
-from .messages import Request, Response, ResponseParser
-from .nodes import Node
+from .messages import Lane, Request, Response, ResponseParser, Safety
+from .nodes import Health, Node
 
 IDLE_TIMEOUT_S = 15.0  # Shorter than the idle timeout of typical proxies and firewalls.
+TICK_S = 0.2  # How often a waiting request checks the health of its node.
+TURN_S = 1.0  # How long a waiting request may keep a plain connection for which others are queued.
+# Looking up an enum member is slow in Python 3.11.
+_ONCE, _WAIT, _URGENT = Safety.ONCE, Lane.WAIT, Lane.URGENT
 
 
 class Closeable(Protocol):
@@ -38,8 +43,17 @@ class Exchange:
 
     Attributes:
         token: The bearer token of this attempt.
-        started_s: When the attempt started.
+        head: The start of the HTTP head, without the length and the empty line.
+        lane: The lane whose connections the attempt uses.
+        created_s: When the attempt was submitted.
+        started_s: The same, or when it left the queue for a connection.
         progress_s: When the attempt last connected, sent data or received data.
+        is_shareable: Whether the attempt may use a multiplexed connection.
+        is_retry: Whether an earlier attempt has failed or is late.
+        is_queued: Whether the attempt is waiting for a free connection.
+        is_plain: Whether an asyncio client has given it a plain connection.
+        is_kept_alive: Whether its connection exchanges pings, and so needs no resends.
+        has_starving_wait: Returns whether a waiting request to the node lacks a connection.
         is_resolving: Whether the attempt is waiting for a DNS lookup.
         was_sent: Whether the node may have received the request.
         was_reused: Whether the connection had carried an earlier request.
@@ -51,6 +65,8 @@ class Exchange:
         on_ready: A function that the exchange calls when it becomes ready.
     """
 
+    is_retry = is_queued = is_plain = is_kept_alive = False
+    has_starving_wait: Callable[[], bool] | None = None
     is_resolving = False
     was_sent = False
     was_reused = False
@@ -61,19 +77,55 @@ class Exchange:
     on_ready: Callable[[], object] | None = None
     _id = b""
 
-    def __init__(self, node: Node, request: Request, now_s: float) -> None:
+    def __init__(
+        self, node: Node, request: Request, now_s: float, extra_headers: bytes = b""
+    ) -> None:
         self.node = node
         self.request = request
-        self.started_s = self.progress_s = now_s
+        self.created_s = self.started_s = self.progress_s = now_s
         self.chunks: list[bytes] = []
         self.token = node.token.get()
+        self.head = node.encode_head(request, self.token) + extra_headers
+        self.lane = Lane.STREAM if request.is_stream else _WAIT if request.wait_s else request.lane
+        # A request that must not be repeated would fail whenever the shared connection does.
+        self.is_shareable = (
+            request.safety is not _ONCE
+            and self.lane <= _URGENT
+            and len(self.head) + len(request.body) + 2 <= MAX_REQUEST_BYTES
+        )
 
-    def encode(self, extra_headers: bytes) -> bytes:
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the node may be delaying its response on purpose."""
+        return self.was_sent and self.request.wait_s > 0
+
+    @property
+    def is_parkable(self) -> bool:
+        """Whether the attempt needs no attention until it is ready or its time is up."""
+        return (self.is_queued or self.is_kept_alive) and self.node.health is Health.UP
+
+    def must_yield(self, now_s: float) -> bool:
+        """Return whether this waiting attempt has had its turn on a plain connection."""
+        return (
+            self.is_waiting
+            and self.request.safety is not _ONCE
+            and now_s - self.started_s >= TURN_S
+            and self.has_starving_wait is not None
+            and self.has_starving_wait()
+        )
+
+    def leave_queue(self, now_s: float) -> None:
+        """Start the attempt's timers, because the time in the queue was not the node's fault."""
+        self.is_queued, self.started_s, self.progress_s = False, now_s, now_s
+
+    def encode(self) -> bytes:
         """Return the bytes of the request for a plain connection."""
         # A counter would produce the same IDs in all processes that were forked from this one.
         self._id = CLIENT_ID_PREFIX + hexlify(os.urandom(CLIENT_ID_RANDOM_BYTES))
-        headers = b"%bX-Request-Id: %b\r\n" % (extra_headers, self._id)
-        return self.node.encode(self.request, self.token, headers)
+        head, body = b"%bX-Request-Id: %b\r\n" % (self.head, self._id), self.request.body
+        if self.request.method == "GET":
+            return head + b"\r\n"
+        return b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
 
     def mark_sent(self) -> None:
         """Record that the request is about to be written to the connection."""
@@ -176,8 +228,14 @@ class Transport(ABC):
         _transports.add(self)
 
     @abstractmethod
-    def start(self, node: Node, request: Request, extra_headers: bytes = b"") -> Exchange:
-        """Start sending a request, on an idle connection if there is one."""
+    def start(
+        self,
+        node: Node,
+        request: Request,
+        extra_headers: bytes = b"",
+        beside: Exchange | None = None,
+    ) -> Exchange:
+        """Start sending a request. `beside` is its unfinished attempt at the same node, if any."""
 
     def start_first(self, node: Node, request: Request) -> Exchange:
         """Start the first attempt of a request, which may share a connection with others."""
@@ -186,6 +244,14 @@ class Transport(ABC):
     @abstractmethod
     async def wait(self, exchanges: Sequence[Exchange], timeout_s: float) -> None:
         """Wait until one of the exchanges is ready or the timeout expires."""
+
+    async def park(self, exchange: Exchange, timeout_s: float, watch: Callable[[], None]) -> None:
+        """Wait until an exchange is ready or no longer parkable, or until the timeout expires.
+
+        Thousands of calls cannot each check their node several times per second. The `watch` of one
+        parked exchange for each node is therefore called on behalf of all.
+        """
+        await self.wait((exchange,), min(timeout_s, TICK_S))
 
     @abstractmethod
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:

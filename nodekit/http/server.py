@@ -46,6 +46,7 @@ from .multiplexed import MultiplexedConnection
 from .parser import parse_head, rewrite_list_method
 from .request import Request
 from .routes import BUFFERED_REQUEST, ON_TOKENS_RELOADED, Route
+from .tls_listener import MAX_PENDING_HANDSHAKES, TlsListener
 from .unconfirmed_responses import UnconfirmedResponses
 
 log = logging.getLogger(__name__)
@@ -127,11 +128,26 @@ class HttpServer:
     async def _accept(
         self, listener: socket, protocol_factory: ProtocolFactory, tls: ssl.SSLContext | None
     ) -> Callable[[], None]:
+        if tls is not None and isinstance(listener, socket):  # A simulated network has no sockets.
+            return await self._accept_tls(listener, protocol_factory, tls)
         backlog = min(1024, max(64, self.max_connections // 8))
         server = await self.loop.create_server(
             protocol_factory, sock=listener, ssl=tls, backlog=backlog
         )
         return server.close
+
+    async def _accept_tls(
+        self, listener: socket, protocol_factory: ProtocolFactory, tls: ssl.SSLContext
+    ) -> Callable[[], None]:
+        listener.setblocking(False)
+        acceptor = TlsListener(lambda: tls, min(MAX_PENDING_HANDSHAKES, self.max_connections))
+        await acceptor.accept(listener, protocol_factory, tls)
+
+        def stop() -> None:
+            acceptor.close()
+            listener.close()
+
+        return stop
 
     def serve_not_ready(self, reason: str, api_type: type[Api] = Api) -> None:
         """Respond to `/healthz` with status 200, and to all other paths with 503 and `reason`."""

@@ -43,7 +43,7 @@ def test_request_is_not_repeated_with_the_same_token(token):
 
 def test_new_token_is_retried_until_the_node_has_loaded_it(monkeypatch):
     monkeypatch.setattr(credentials, "TOKEN_ROLLOUT_S", 60)
-    monkeypatch.setattr("nodekit.client.failover.TOKEN_ROLLOUT_S", 60)
+    monkeypatch.setattr("nodekit.client.failover.tokens.TOKEN_ROLLOUT_S", 60)
     with scripted(*[REJECTION % 401] * 3, RESPONSE) as server:
         assert send(server, lambda: "new" if server.requests else "old", Limits(60)).status == 200
 

@@ -14,12 +14,12 @@ import pytest
 from aiohttp import web
 
 from nodekit.client import nodes
-from nodekit.client.asyncio_transport import MULTIPLEX_AFTER_REQUESTS, AsyncioTransport
+from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety, encode_headers
+from nodekit.client.multiplexer import MULTIPLEX_AFTER_REQUESTS
 from nodekit.client.settings import read_settings
-from nodekit.config import reloading
 from nodekit.formats.multiplexing import (
     DECLINED,
     MAX_REQUEST_BYTES,
@@ -32,11 +32,9 @@ from nodekit.formats.multiplexing import (
     encode_frame,
 )
 from nodekit.http.application import Api
-from nodekit.http.auth import Tokens
 from nodekit.http.multiplexed import MultiplexedConnection
 from nodekit.http.server import HttpServer
 from nodekit.tests.support import FakeNode, send_raw, serving, wait_until
-from nodekit.tests.test_reloading import create_token, run_token_command
 from nodekit.tests.test_tls import make_certificate, save_pem
 
 SERVICE = "lock_manager"
@@ -73,16 +71,16 @@ class Pair:
         return task, self.node.pending[-1]
 
 
-def create_api(node, tokens=None):
-    return Api(SERVICE, node.routes(), node.counters, tokens=tokens, max_body_bytes=100_000)
+def create_api(node):
+    return Api(SERVICE, node.routes(), node.counters, max_body_bytes=100_000)
 
 
 @asynccontextmanager
-async def connected(tokens=None, token=None, tls=(None, None)):
+async def connected(tls=(None, None)):
     node = FakeNode()
-    async with serving(create_api(node, tokens), tls[0], SERVICE) as (server, port):
+    async with serving(create_api(node), tls[0], SERVICE) as (server, port):
         url = f"https://localhost:{port}" if tls[0] else f"http://127.0.0.1:{port}"
-        group = NodeGroup(read_settings(SERVICE, url, token, tls[1]), AsyncioTransport())
+        group = NodeGroup(read_settings(SERVICE, url, None, tls[1]), AsyncioTransport())
         pair = Pair(node, server, group)
         try:
             async with asyncio.timeout(10):
@@ -223,17 +221,6 @@ async def test_request_that_must_not_be_repeated_survives_a_broken_shared_connec
         assert (await task).body == b"1"
 
 
-async def test_stopping_node_completes_the_requests_in_flight():
-    async with connected() as pair:
-        task, request = await pair.start_waiting("/commit")
-        stopping = asyncio.create_task(pair.server.stop(30))
-        await wait_until(lambda: pair.server.is_stopping)
-        request.respond(b"1")
-        assert (await task).body == b"1"
-        async with asyncio.timeout(10):
-            await stopping
-
-
 async def test_closed_client_completes_the_requests_in_flight_and_disconnects():
     async with connected() as pair:
         task, request = await pair.start_waiting()
@@ -241,21 +228,6 @@ async def test_closed_client_completes_the_requests_in_flight_and_disconnects():
         request.respond(b"1")
         assert (await task).body == b"1"
         await wait_until(lambda: not pair.server.transports)
-
-
-async def test_revoked_token_is_rejected_on_an_open_connection(tmp_path, monkeypatch):
-    monkeypatch.setattr(reloading, "POLL_INTERVAL_S", 0.005)
-    monkeypatch.setattr(reloading, "SETTLE_S", 0.02)
-    path = tmp_path / "tokens.json"
-    token = create_token(path, "reader", "--right=read")
-    async with connected(Tokens.load(path, "node"), token) as pair:
-        write = Request("POST", "/echo", Safety.IDEMPOTENT, b"1")
-        assert (await pair.group.send(write, LIMITS)).status == 403
-        assert run_token_command(path, "revoke", "reader").exit_code == 0
-        async with asyncio.timeout(10):
-            while (response := await pair.get("/read?key=a")).status == 200:
-                pass
-        assert (response.status, response.header("Date")) == (401, "")
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from nodekit.client import failover, nodes
+from nodekit.client import nodes
 from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.errors import (
     MisconfiguredError,
@@ -22,7 +22,7 @@ from nodekit.client.errors import (
     UntrustedError,
     WrongServiceError,
 )
-from nodekit.client.failover import Limits
+from nodekit.client.failover import Limits, machine
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety, build_target, encode_headers
 from nodekit.client.settings import read_settings
@@ -212,7 +212,7 @@ def test_dns_lookup_may_take_longer_than_the_connect_timeout(connect, monkeypatc
         return real_lookup(host, port, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    monkeypatch.setattr(failover, "CONNECT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(machine, "CONNECT_TIMEOUT_S", 1.0)
     monkeypatch.setattr(nodes, "SLOW_LOOKUP_TTL_S", 600)
     with scripted(*[b"HTTP/1.0 200 OK\r\n\r\n" + BODY] * 2, closes=True) as server:
         send = connect(server.address.replace("127.0.0.1", "slow.test"))

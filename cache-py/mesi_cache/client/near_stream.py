@@ -20,7 +20,7 @@ from mesi_cache.core.near.messages import (
     Revoke,
     ToBorrower,
 )
-from mesi_cache.vendor.nodekit.client.asyncio_transport import open_connection
+from mesi_cache.vendor.nodekit.client.connecting import open_connection
 from mesi_cache.vendor.nodekit.client.messages import Request, Safety, build_target, encode_headers
 from mesi_cache.vendor.nodekit.client.nodes import Node
 from mesi_cache.vendor.nodekit.peers.frames import OutgoingStream
@@ -166,7 +166,7 @@ async def _upgrade(node: Node, request: Request) -> tuple[OutgoingStream, str]:
     frames, status = await open_connection(node, partial(OutgoingStream, MAX_NODE_FRAME_BYTES)), ""
     try:
         if frames.transport is not None:
-            frames.transport.write(node.encode(request, node.token.get(), b""))
+            frames.transport.write(node.encode_head(request, node.token.get()) + b"\r\n")
         status = (await frames.response_head).partition(" ")[2][:3]
     finally:
         if status != "101":

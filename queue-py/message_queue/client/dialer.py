@@ -28,16 +28,16 @@ from message_queue.client.errors import (
 )
 from message_queue.client.link import HandshakeRejected, Link, LinkListener, NotHttp
 from message_queue.vendor.nodekit.client import review
-from message_queue.vendor.nodekit.client.credentials import TOKEN_ROLLOUT_S
 from message_queue.vendor.nodekit.client.errors import as_misconfiguration, describe_error
+from message_queue.vendor.nodekit.client.failover.race import CONNECT_TIMEOUT_S, late_at_s
+from message_queue.vendor.nodekit.client.failover.rounds import MIN_BACKOFF_S, Backoff
+from message_queue.vendor.nodekit.client.failover.tokens import TokenChange
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Health, Node
 
 log = logging.getLogger(__name__)
 
-CONNECT_TIMEOUT_S = 2.5
-MIN_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
 REDIAL_INTERVAL_S = 1.0
 """How often a URL that already has a responsive link is dialed in search of another node."""
@@ -57,7 +57,7 @@ class _Endpoint:
         """The address by which the cluster knows the node, as far as the client has learned it."""
         self.attempt: asyncio.Task[None] | None = None
         self.started_s = self.retry_at_s = 0.0
-        self.backoff_s = MIN_BACKOFF_S
+        self.backoff = Backoff(random.uniform, MAX_BACKOFF_S)
         self.failure = ""
         """Why the last attempt failed."""
         self.permanent_error: QueueError | None = None
@@ -114,8 +114,7 @@ class Dialer:
         self._endpoints = [_Endpoint(node) for node in group.nodes]
         random.shuffle(self._endpoints)  # Spread clients over the nodes.
         self._has_connected = False
-        self._first_rejection_s: float | None = None
-        """When a node first rejected the token, since the latest link or permanent error."""
+        self._token_change = TokenChange()
 
     def dial_any(self) -> None:
         """Make progress toward one more responsive link."""
@@ -204,8 +203,8 @@ class Dialer:
             endpoint.attempt = self._loop.create_task(self._connect(endpoint), name="queue-client")
 
     def _is_connecting_promptly(self, endpoint: _Endpoint) -> bool:
-        elapsed_s = self._loop.time() - endpoint.started_s
-        return endpoint.attempt is not None and elapsed_s < endpoint.node.late_s
+        late_s = late_at_s(endpoint.node, endpoint.started_s)
+        return endpoint.attempt is not None and self._loop.time() < late_s
 
     async def _connect(self, endpoint: _Endpoint) -> None:
         link = Link(endpoint.node, self._listener)
@@ -223,9 +222,11 @@ class Dialer:
         endpoint.attempt = endpoint.permanent_error = None
         endpoint.failure, endpoint.address = "", link.address
         # The pause keeps the client from spinning if the node closes each new connection.
-        endpoint.backoff_s, endpoint.retry_at_s = MIN_BACKOFF_S, now_s + MIN_BACKOFF_S
+        endpoint.retry_at_s = now_s + MIN_BACKOFF_S
+        endpoint.backoff.reset()
         endpoint.node.record_response(now_s)
-        self._has_connected, self._first_rejection_s = True, None
+        self._has_connected = True
+        self._token_change.reset()
         if any(other.address == link.address for other in endpoint.responsive_links):
             link.close()  # A late link has recovered, or a load balancer chose the same node again.
             return
@@ -260,31 +261,24 @@ class Dialer:
         if failure != endpoint.failure:  # Log each error once, not at every attempt.
             log.info("cannot connect to %s: %s", node.url, failure)
         endpoint.failure, endpoint.permanent_error = failure, permanent_error
-        pause_s = endpoint.backoff_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter
-        endpoint.retry_at_s = self._loop.time() + pause_s
-        endpoint.backoff_s = min(2 * endpoint.backoff_s, MAX_BACKOFF_S)
+        endpoint.retry_at_s = self._loop.time() + endpoint.backoff.next_pause_s()
         self._group.monitor.mark(node, Health.SILENT if is_timeout else Health.FAILING)
         errors = [item.permanent_error for item in self._endpoints if item.permanent_error]
         if not errors or not all(item.is_hopeless for item in self._endpoints):
             self._on_failure(None)
             return
-        self._first_rejection_s = None
+        self._token_change.reset()
         for item in self._endpoints:  # A later request finds out for itself.
-            item.permanent_error, item.backoff_s = None, MIN_BACKOFF_S
+            item.permanent_error = None
+            item.backoff.reset()
         self._on_failure(permanent_error or errors[0])
 
     def _may_accept_new_token(self, response: Response, sent_token: str | None) -> bool:
-        """Return whether a node has rejected a token that is being replaced.
-
-        A function may return another token on every call, so this holds only for a short time.
-        """
-        token, now_s = self._group.settings.token, self._loop.time()
-        if response.status not in AUTH_ERRORS or not token.is_dynamic:
+        """Return whether a node has rejected a token that is being replaced."""
+        if response.status not in AUTH_ERRORS:
             return False
-        if self._first_rejection_s is None:
-            self._first_rejection_s = now_s
-        is_changing = token.refresh() != sent_token or token.is_new
-        return is_changing and now_s - self._first_rejection_s < TOKEN_ROLLOUT_S
+        token, now_s = self._group.settings.token.compare(sent_token), self._loop.time()
+        return self._token_change.retry_delay_s(response.status, token, now_s) is not None
 
     def _review_rejection(self, url: str, response: Response) -> QueueError | None:
         """Return the error for a rejected handshake, or None if a later attempt may succeed."""

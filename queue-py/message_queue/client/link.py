@@ -37,7 +37,7 @@ from message_queue.client.items import (
     split_reply,
 )
 from message_queue.vendor.nodekit.client import forking
-from message_queue.vendor.nodekit.client.asyncio_transport import open_connection
+from message_queue.vendor.nodekit.client.connecting import open_connection
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Node
 

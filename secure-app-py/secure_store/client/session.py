@@ -19,7 +19,13 @@ from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.credentials import Token
 from secure_store.vendor.nodekit.client.failover import Limits, limits_for
 from secure_store.vendor.nodekit.client.group import NodeGroup
-from secure_store.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
+from secure_store.vendor.nodekit.client.messages import (
+    Lane,
+    Request,
+    Response,
+    Safety,
+    encode_headers,
+)
 from secure_store.vendor.nodekit.client.review import Verdict
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
@@ -133,7 +139,10 @@ class Session:
         """Send a write to the primary. Only with a key is it retried after an unknown outcome."""
         safety = Safety.ONCE if idempotency_key is None else Safety.IDEMPOTENT
         headers = self._headers + encode_headers({"Idempotency-Key": idempotency_key})
-        response = await self._send(self._group, Request(method, path, safety, body, headers))
+        request = Request(method, path, safety, body, headers)
+        if path == "/tokens/self/renew":  # The queued calls need this token.
+            request.lane = Lane.URGENT
+        response = await self._send(self._group, request)
         # Only a write that has added a record reports whether the replica has it.
         is_new_record = path == "/set" and not response.header("Idempotent-Replay")
         self._track_replication(response, may_clear=is_new_record)

@@ -167,7 +167,8 @@ class Handlers:
     def acquire(self, request: Request) -> None:
         """Handle `POST /acquire`."""
         command = acquire_command(json_body.decode(request.body, _acquire_decoder))
-        waiter_limit = self._waiter_limit if command.wait_ms else None
+        holds_connection = command.wait_ms and not request.shares_connection
+        waiter_limit = self._waiter_limit if holds_connection else None
         if waiter_limit is not None:
             waiter_limit.check()
         self._submit(request, command, waiter_limit)
@@ -272,9 +273,10 @@ class Handlers:
         """Handle `GET /watch`."""
         query = parse_query(request, WatchQuery)
         name, service = check_name(query.lock_name, "lock_name"), self._service
-        if query.version and query.wait_ms:
+        connections = 0 if request.shares_connection else 1
+        if query.version and query.wait_ms and connections:
             self._waiter_limit.check()
-        self._waiter_limit.waiting += 1
+        self._waiter_limit.waiting += connections
         try:
             await service.confirm_read()
             async with asyncio.timeout(query.wait_ms / 1000):
@@ -283,7 +285,7 @@ class Handlers:
             machine, now_ms = service.state_and_time()
             view = holders_view(machine, name, now_ms)
         finally:
-            self._waiter_limit.waiting -= 1
+            self._waiter_limit.waiting -= connections
         request.respond(_encode(view))
 
     async def wait_graph(self, request: Request) -> None:

@@ -17,7 +17,13 @@ from lock_manager.client.errors import Misconfigured, Unavailable, Untrusted, Wr
 from lock_manager.vendor.nodekit.client import errors, review
 from lock_manager.vendor.nodekit.client.failover import Limits, limits_for
 from lock_manager.vendor.nodekit.client.group import NodeGroup
-from lock_manager.vendor.nodekit.client.messages import Request, Response, Safety, build_target
+from lock_manager.vendor.nodekit.client.messages import (
+    Lane,
+    Request,
+    Response,
+    Safety,
+    build_target,
+)
 from lock_manager.vendor.nodekit.client.settings import Settings
 from lock_manager.vendor.nodekit.client.transport import Transport
 
@@ -99,8 +105,16 @@ class Cluster(NodeGroup):
             Unavailable: No node gave a final response in time.
             WaitElapsedError: `wait_s` has passed, and a failover has made the server restart it.
         """
+        # Every command but an acquire renews, releases or withdraws something.
+        lane = Lane.CALL if path == "/acquire" else Lane.URGENT
         request = Request(
-            "POST", path, Safety.IDEMPOTENT, _encode(body), wait_s=wait_s, on_send=on_send
+            "POST",
+            path,
+            Safety.IDEMPOTENT,
+            _encode(body),
+            wait_s=wait_s,
+            on_send=on_send,
+            lane=lane,
         )
         return await self._request(request, limits_for(timeout_s, check_canceled))
 
