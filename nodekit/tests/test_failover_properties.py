@@ -104,6 +104,8 @@ class Run:
                         node.health = Health.SILENT
                     else:
                         node.record_response(self.now_s)
+                case _:
+                    pass
 
 
 def draw_run(seed, safety, stall_s=0.0):

@@ -76,8 +76,9 @@ node may be able to serve them sooner.
 The node pings an idle connection every second, and closes it after 30 seconds of silence.
 
 If the client requests the WebSocket subprotocol `message-queue.2`, the first item that it receives
-is `{"node", "owners"}`: the node's address, and the address of each partition's owner or null. The
-item is repeated whenever an owner changes. Sending requests to the owner saves a network hop.
+is `{"node", "owners", "max_frame_bytes"}`: the node's address, the address of each partition's
+owner or null, and the limit on a client's frame. The item is repeated whenever an owner changes.
+Sending requests to the owner saves a network hop.
 
 The limits are 1000 items per frame, 4096 items in flight (429), 1024 subscriptions, and 1000 credit
 per subscription. Responses can arrive in any order.
@@ -306,9 +307,9 @@ def encode_delivery(subscription: Cid, response: Response) -> bytes:
     return b'{"subscription":%b,%b' % (encoded_cid, response.body[1:])
 
 
-def encode_owners(node: str, owners: Sequence[str | None]) -> bytes:
+def encode_owners(node: str, owners: Sequence[str | None], max_frame_bytes: int) -> bytes:
     """Encode the item that reports this node's address and the owner of each partition."""
-    return _json.encode({"node": node, "owners": owners})
+    return _json.encode({"node": node, "owners": owners, "max_frame_bytes": max_frame_bytes})
 
 
 def encode_subscription_error(subscription: Cid, response: Response) -> bytes:

@@ -306,6 +306,9 @@ class Published(Struct, forbid_unknown_fields=True):
         messages: The number of messages that were published. Example: 1
         copies: The total number of copies that the subscribed queues receive. Example: 2
         duplicate: Whether all messages were deduplicated.
+        copies_per_message: For several messages, the number of copies of each. Example: [2, 0]
+        duplicates: For several messages, the positions of those that were deduplicated.
+            Example: [1]
     """
 
     status: Literal["published"]
@@ -313,6 +316,8 @@ class Published(Struct, forbid_unknown_fields=True):
     messages: Size
     copies: Size
     duplicate: bool = False
+    copies_per_message: list[Size] = []
+    duplicates: list[Size] = []
 
 
 class TopicSubscription(Struct, forbid_unknown_fields=True):

@@ -165,7 +165,7 @@ class Streams:
             return
         self._owners_timer = self._loop.call_later(OWNERS_INTERVAL_S, self._report_owners)
         owners = [None] * PARTITIONS if self.service.is_cut_off() else self.service.owners()
-        item = frames.encode_owners(self._address, owners)
+        item = frames.encode_owners(self._address, owners, self._max_bytes)
         if item != self._owners_item:
             self._owners_item = item
             for stream in self._owner_watchers:

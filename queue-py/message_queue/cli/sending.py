@@ -20,6 +20,7 @@ from message_queue.cli.program import (
     main,
     path_of,
 )
+from message_queue.client.errors import Refused
 from message_queue.vendor.nodekit.cli import commands, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
@@ -170,11 +171,20 @@ def _send(
             return
         for available_lines in read_lines(cast("BufferedIOBase", sys.stdin.buffer).read1):
             for batch in _split_into_batches(available_lines, as_json, batch_limit):
-                first, last = min(batch), max(batch)
-                with exit_on_client_error(
-                    f"line {first}: " if first == last else f"lines {first} to {last}: "
-                ):
-                    send_many(client, list(batch.values()), **options)
+                _send_lines(partial(send_many, client, **options), list(batch.items()))
+
+
+def _send_lines(send: Callable[[list[Any]], None], lines: list[tuple[int, Any]]) -> None:
+    """Send bodies with their line numbers, in smaller batches if the node's limit requires it."""
+    first, last = lines[0][0], lines[-1][0]
+    with exit_on_client_error(f"line {first}: " if first == last else f"lines {first} to {last}: "):
+        try:
+            send([body for _, body in lines])
+        except Refused as error:
+            if error.status != 413 or first == last:
+                raise
+            _send_lines(send, lines[: len(lines) // 2])
+            _send_lines(send, lines[len(lines) // 2 :])
 
 
 def _batch_limit(url: tuple[str, ...], token: Token | None, queue: str) -> int:

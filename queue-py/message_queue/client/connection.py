@@ -23,17 +23,15 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Protocol, cast
 
 from websockets.frames import CloseCode
 
-from message_queue.client._backpressure import SharedBackoff
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.flushing import FlushScheduler
 from message_queue.client.items import PendingRequest, Reply
-from message_queue.client.link import Link
+from message_queue.client.link import MAX_FRAME_BYTES, Link
 from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
@@ -54,13 +52,13 @@ GIVE_UP_SILENCE_S = 2.0
 """How long a silent link is kept while another link is responsive."""
 OUTAGE_WARNING_S = 3.0
 """How long consumers wait without a responsive link before the client logs a warning."""
+MAX_BATCH_BYTES = 1 << 20
 MAX_IN_FLIGHT = 2048
 """The limit on the requests per link, which keeps the client below the server's limit."""
-_TEMPORARY_STATUSES = (429, 503, 507)
+NO_ROOM_STATUSES = (429, 507)
+_TEMPORARY_STATUSES = (503, *NO_ROOM_STATUSES)
 # What a node can do for a partition, from worst to best.
 _NO_OWNER, _FORWARDS, _OWNS = range(3)
-_Target = tuple[int, str, str | None]
-"""The partition and the operation of a request, and its queue or topic if it names one."""
 
 
 class RoutedSubscription(Protocol):
@@ -105,6 +103,8 @@ class StreamConnection:
         group: The client for HTTP requests, which shares the health of the nodes with the links.
         has_connected: Whether any link has ever opened.
         failovers: The number of late or lost links that a route has left.
+        assumed_frame_bytes: The size of frames for nodes that report no limit.
+        closing: Set by `close`.
     """
 
     def __init__(
@@ -114,6 +114,8 @@ class StreamConnection:
         self.closed = False
         self.has_connected = False
         self.failovers = 0
+        self.assumed_frame_bytes = MAX_FRAME_BYTES
+        self.closing = asyncio.Event()
         self.flush_scheduler = FlushScheduler()
         self._on_stray_delivery = on_stray_delivery
         self._loop = asyncio.get_running_loop()
@@ -126,8 +128,6 @@ class StreamConnection:
         self._routes: dict[int, _Route] = {}
         self._blocked: dict[_Route, None] = {}
         """An ordered set of the routes that wait for responses on their link."""
-        self._backoffs: dict[_Target, SharedBackoff] = {}
-        """The calls that were rejected for lack of room, with 429 or 507."""
         self._cid = 0
         self._next_deadline_s = math.inf
         self._ticker: asyncio.TimerHandle | None = None
@@ -145,6 +145,17 @@ class StreamConnection:
         """The number of data frames sent so far."""
         return self._closed_link_frames + sum(link.frames for link in self._links)
 
+    @property
+    def has_only_current_nodes(self) -> bool:
+        """Whether all links lead to nodes of 0.5.0 or later."""
+        return bool(self._links) and all(link.max_frame_bytes for link in self._links)
+
+    @property
+    def max_item_bytes(self) -> int:
+        """The size of an item that fits on every link."""
+        limits = (link.max_frame_bytes or self.assumed_frame_bytes for link in self._links)
+        return min(MAX_BATCH_BYTES, min(limits, default=self.assumed_frame_bytes))
+
     def start(self) -> None:
         """Start connecting in the background, ahead of the first request."""
         self._dialer.dial_any()
@@ -155,8 +166,7 @@ class StreamConnection:
         if self._ticker is not None:
             self._ticker.cancel()
         self._expire_requests(math.inf)
-        while self._backoffs:
-            self._backoffs.popitem()[1].close()
+        self.closing.set()
         for link in self._links:
             link.close()
         await self._dialer.close()
@@ -178,12 +188,21 @@ class StreamConnection:
         return self._cid
 
     async def request(
-        self, partition: int, item: dict[str, Any], *, repeatable: bool, timeout_s: float
+        self,
+        partition: int,
+        item: dict[str, Any],
+        *,
+        repeatable: bool,
+        timeout_s: float,
+        deadline_s: float | None = None,
+        waits_for_room: bool = True,
     ) -> Reply:
         """Send an item toward a partition's owner, and return its response, which may be an error.
 
         Temporary errors (429, 503 and 507) are retried until the timeout expires. If an attempt may
-        have taken effect, the item is sent again only if it is `repeatable`.
+        have taken effect, the item is sent again only if it is `repeatable`. `deadline_s` is the
+        end of a timeout that has begun earlier. Without `waits_for_room`, a definite 429 or 507 is
+        returned immediately.
 
         Raises:
             Unavailable: No node received the item in time, or the client is misconfigured.
@@ -191,9 +210,10 @@ class StreamConnection:
             Refused: Every node has rejected the token.
         """
         route = self._routes.get(partition) or self._add_route(partition)
-        deadline_s = self._loop.time() + timeout_s
+        now_s = self._loop.time()
+        deadline_s = now_s + timeout_s if deadline_s is None else deadline_s
         # A timeout of 0 allows no retries, but the first attempt still needs time.
-        response_deadline_s = deadline_s if timeout_s else deadline_s + SINGLE_ROUND_TIMEOUT_S
+        response_deadline_s = deadline_s if deadline_s > now_s else now_s + SINGLE_ROUND_TIMEOUT_S
         # This becomes true once an attempt may have taken effect: it was sent and got no response,
         # or its error was not definite. A later rejection then no longer proves a failure.
         in_doubt = False
@@ -203,7 +223,7 @@ class StreamConnection:
             self._cid = item["cid"] = self._cid + 1
             future = self._loop.create_future()
             request = PendingRequest(
-                self._cid, item, encode(item), partition, repeatable, response_deadline_s, future
+                self._cid, encode(item), partition, repeatable, response_deadline_s, future
             )
             self._submit(route, request)
             try:
@@ -216,22 +236,19 @@ class StreamConnection:
                 in_doubt |= request.sends > 0
                 break
             in_doubt |= request.sends > 1
-            if reply.status not in _TEMPORARY_STATUSES:
+            if reply.status not in _TEMPORARY_STATUSES or (
+                reply.status != 503 and reply.definite and not waits_for_room
+            ):
                 reply.again = in_doubt
-                if self._backoffs and (backoff := self._backoffs.get(_target(partition, item))):
-                    backoff.on_accepted()
                 return reply
             in_doubt |= not reply.definite
             last_reply = reply
             remaining_s = deadline_s - self._loop.time()
             if remaining_s <= 0 or (in_doubt and not repeatable):
                 break
-            if reply.status != 503:
-                if await self._wait_for_room(_target(partition, item), reply, deadline_s):
-                    continue
-                break
-            # Another node may serve the request immediately, so `retry_after_s` does not apply.
-            self._avoid(route, route.link)
+            if reply.status == 503:
+                # Another node may serve the request immediately, so `retry_after_s` does not apply.
+                self._avoid(route, route.link)
             jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter
             await asyncio.sleep(min(pause_s * jitter, remaining_s))
             if self._loop.time() >= deadline_s:
@@ -240,14 +257,6 @@ class StreamConnection:
         if last_reply is not None and not in_doubt:
             return last_reply
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
-
-    async def _wait_for_room(self, target: _Target, rejection: Reply, deadline_s: float) -> bool:
-        """Wait for a request's turn to be retried. Return False if the request must end instead."""
-        if self.closed:
-            return False
-        if target not in self._backoffs:
-            self._backoffs[target] = SharedBackoff(partial(self._backoffs.pop, target))
-        return await self._backoffs[target].wait(rejection.retry_after_s, deadline_s)
 
     def send_item(self, item: bytes) -> None:
         """Send an item to any node without waiting or retrying. Do nothing if there is no link."""
@@ -447,14 +456,18 @@ class StreamConnection:
     def _remove_link(self, link: Link) -> None:
         """Forget a closed link, and resend or fail its requests.
 
-        If the node closed the link because a frame was too large, the largest request fails with
-        413.
+        If the node closed the link because a frame was too large, later frames for nodes that
+        report no limit are smaller. A request that filled that frame alone fails with 413.
         """
         self._links.remove(link)
         self._closed_link_frames += link.frames
         for route in self._routes.values():
             route.avoided.pop(link, None)
-        if link.close_code == CloseCode.MESSAGE_TOO_BIG and link.pending:
+        frame_bytes, item_count = link.largest_frame
+        is_too_large = link.close_code == CloseCode.MESSAGE_TOO_BIG
+        if is_too_large:
+            self.assumed_frame_bytes = min(self.assumed_frame_bytes, frame_bytes // 2)
+        if is_too_large and link.pending and (item_count == 1 or link.max_frame_bytes):
             largest = max(link.pending.values(), key=lambda request: len(request.item))
             del link.pending[largest.cid]
             if not largest.future.done():
@@ -521,10 +534,6 @@ class StreamConnection:
         if self._outage_s < OUTAGE_WARNING_S <= self._outage_s + elapsed_s:
             log.warning("waiting for a node to respond: %s", self._dialer.describe_failures())
         self._outage_s += elapsed_s
-
-
-def _target(partition: int, item: dict[str, Any]) -> _Target:
-    return partition, item["op"], item.get("queue") or item.get("topic")
 
 
 def _ability(link: Link, partition: int) -> int:

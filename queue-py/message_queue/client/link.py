@@ -32,9 +32,6 @@ from message_queue.client.items import (
     PendingRequest,
     Reply,
     decode_frame,
-    encode_combined,
-    group_produces,
-    split_reply,
 )
 from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.connecting import open_connection
@@ -90,9 +87,7 @@ class LinkListener(Protocol):
     """The receiver of a link's events."""
 
     flush_scheduler: FlushScheduler
-
-    def next_cid(self) -> int:
-        """Return a correlation ID that no other item has."""
+    assumed_frame_bytes: int
 
     def on_items(self, link: Link, items: list[Reply]) -> None:
         """Handle the items of a frame, except for the responses to pending requests."""
@@ -108,6 +103,8 @@ class Link(asyncio.BufferedProtocol):
         token: The bearer token of the handshake.
         address: The address by which the cluster knows the node. Earlier releases report none.
         owners: The address of each partition's owner according to the node, if it reports them.
+        max_frame_bytes: The node's limit on a frame. Nodes before 0.5.0 report none.
+        largest_frame: The size of the largest frame that was sent, and the number of its items.
         pending: The requests that await a response, by `cid`, oldest first.
         subscriptions: The subscriptions on this link, by `cid`.
         close_code: The code with which the node closed the connection, if it did.
@@ -119,6 +116,8 @@ class Link(asyncio.BufferedProtocol):
         self.token = node.token.get()
         self.address: str | None = None
         self.owners: list[str | None] | None = None
+        self.max_frame_bytes: int | None = None
+        self.largest_frame = (0, 0)
         self.pending: dict[int, PendingRequest] = {}
         self.subscriptions: dict[int, CreditSource] = {}
         self.is_late = self.is_lost = False
@@ -138,8 +137,6 @@ class Link(asyncio.BufferedProtocol):
         self._batched: list[bytes | PendingRequest] = []
         self._credited: dict[int, None] = {}
         """An ordered set of the `cid` of each subscription that has credit to send."""
-        self._combined: dict[int, list[PendingRequest]] = {}
-        """The produces of each batch that this link has built, by the batch's `cid`."""
         self._read_buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         self._fragments: list[bytes] = []
         self._flush_scheduler = listener.flush_scheduler
@@ -199,6 +196,11 @@ class Link(asyncio.BufferedProtocol):
 
     def send_request(self, request: PendingRequest) -> None:
         """Send a request. Its future receives the response."""
+        if self.max_frame_bytes is not None and len(request.item) + 2 > self.max_frame_bytes:
+            # The node would close the connection, on which other requests are in flight.
+            body = {"error": "Request body too large", "limit": self.max_frame_bytes}
+            request.future.set_result(Reply(413, body))
+            return
         request.sends += 1
         self.pending[request.cid] = request
         if self._is_sequential and len(self.pending) == 1 and self._can_send_now():
@@ -244,7 +246,7 @@ class Link(asyncio.BufferedProtocol):
             return
         if requests := list(map(type, self._batched)).count(PendingRequest):
             self._flush_scheduler.on_requests_sent(self, requests)
-        items = [self._encode(entry) for entry in group_produces(self._batched)]
+        items = [entry if isinstance(entry, bytes) else entry.item for entry in self._batched]
         self._batched = []
         for cid in self._credited:
             subscription = self.subscriptions.get(cid)
@@ -252,27 +254,22 @@ class Link(asyncio.BufferedProtocol):
                 items.append(credit_item)
         self._credited.clear()
         start = size = 0
+        max_bytes = min(MAX_FRAME_BYTES, self.max_frame_bytes or self._listener.assumed_frame_bytes)
         for end, item in enumerate(items):
-            size += len(item)
-            if end > start and (size > MAX_FRAME_BYTES or end - start == MAX_FRAME_ITEMS):
+            size += len(item) + 1
+            if end > start and (size >= max_bytes or end - start == MAX_FRAME_ITEMS):
                 self._send_frame(items[start:end])
-                start, size = end, len(item)
+                start, size = end, len(item) + 1
         if items:
             self._send_frame(items[start:])
             self._write()
 
-    def _encode(self, entry: bytes | list[PendingRequest]) -> bytes:
-        if isinstance(entry, bytes):
-            return entry
-        if len(entry) == 1:
-            return entry[0].item
-        cid = self._listener.next_cid()
-        self._combined[cid] = entry
-        return encode_combined(cid, entry)
-
     def _send_frame(self, items: list[bytes]) -> None:
         self.frames += 1
-        self._protocol.send_text(b"[%b]" % b",".join(items))
+        frame = b"[%b]" % b",".join(items)
+        if len(frame) > self.largest_frame[0]:
+            self.largest_frame = len(frame), len(items)
+        self._protocol.send_text(frame)
 
     def _write(self) -> None:
         for data in self._protocol.data_to_send():
@@ -382,7 +379,7 @@ class Link(asyncio.BufferedProtocol):
         """Pass each response to its waiting request, and the other items to the listener."""
         other_items = []
         was_alone = len(self.pending) == 1
-        for item in self._split_combined(items) if self._combined else items:
+        for item in items:
             # Remove the request now instead of when its caller resumes. Otherwise, `send_request`
             # would count it as in flight and delay the next request.
             request = self.pending.pop(item.cid, None) if item.cid is not None else None
@@ -391,6 +388,7 @@ class Link(asyncio.BufferedProtocol):
                     request.future.set_result(item)
             elif item.owners is not None:
                 self.address, self.owners = item.node, item.owners
+                self.max_frame_bytes = item.max_frame_bytes
                 if self._opened.done():
                     self._listener.on_change(self)
                 else:
@@ -402,22 +400,6 @@ class Link(asyncio.BufferedProtocol):
         if len(other_items) < len(items):
             self._flush_scheduler.on_response(self)
         self._listener.on_items(self, other_items)
-
-    def _split_combined(self, items: list[Reply]) -> list[Reply]:
-        """Replace the response to each batch with the responses to its produces."""
-        result = []
-        for item in items:
-            group = self._combined.pop(item.cid, None) if item.cid is not None else None
-            if group is None:
-                result.append(item)
-            elif (replies := split_reply(item, group)) is not None:
-                result += replies
-            else:
-                self._batched[:0] = [
-                    request.item for request in group if request.cid in self.pending
-                ]
-                self.flush_soon()
-        return result
 
     # --- Liveness ---------------------------------------------------------------------------------
 

@@ -301,7 +301,7 @@ class QueueClient(AsyncOnly):
             item["dedupe_id"] = encode_value(key, "idempotency_key")
         elif once:
             item["dedupe_id"] = session.next_idempotency_key()
-        return await session.request(partition_of(name), item, repeatable=once or key is not None)
+        return await session.produce(partition_of(name), name, item, once or key is not None)
 
     async def _send_many(
         self,
@@ -325,7 +325,7 @@ class QueueClient(AsyncOnly):
             for message in messages:
                 message["dedupe_id"] = session.next_idempotency_key()
         item["messages"] = messages
-        return await session.request(partition_of(name), item, repeatable=once or key is not None)
+        return await session.produce(partition_of(name), name, item, once or key is not None)
 
     # --- Consuming --------------------------------------------------------------------------------
 

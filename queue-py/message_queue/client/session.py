@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Protocol
 
+from message_queue.client._producing import Producer
 from message_queue.client.connection import RoutedSubscription, StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
@@ -58,6 +59,7 @@ class Session:
         self._generation = forking.generation()
         self._subscriptions: list[OpenSubscription] = []
         self._has_subscribed = False
+        self._producer = Producer(self.connection)
         self._tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
         self._in_progress: set[Delivery] = set()
         """Messages that the application is processing."""
@@ -116,6 +118,13 @@ class Session:
             partition, item, repeatable=repeatable, timeout_s=self.timeout_s
         )
 
+    def produce(
+        self, partition: int, name: str, item: dict[str, Any], repeatable: bool
+    ) -> Coroutine[Any, Any, Reply]:
+        """Send a produce or publish after the earlier ones for the queue or topic `name`."""
+        self.check_usable()
+        return self._producer.send(partition, name, item, repeatable, self.timeout_s)
+
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run the cleanup after a subscription in the background. `close` waits for it."""
         task = self.loop.create_task(coroutine)
@@ -152,6 +161,7 @@ class Session:
             if self._has_subscribed:
                 await self.lease_keeper.stop()
             await self.connection.close()
+            await self._producer.wait_closed()
             if self._tasks:
                 await asyncio.wait(self._tasks)  # Their requests have ended with the connection.
 

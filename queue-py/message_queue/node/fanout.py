@@ -93,12 +93,18 @@ class Fanout:
                 entry.provisional_id: publication_id(entry_id)
                 for entry, entry_id in zip(entries, entry_ids, strict=True)
             }
-        copies = [entry.copies for entry in entries]
+        copies = {entry.position: entry.copies for entry in entries}
         if stored.messages < len(copies):
-            duplicates = set(msgspec.json.decode(stored.body)["duplicates"])
-            copies = [count for index, count in enumerate(copies) if index not in duplicates]
+            indexes = msgspec.json.decode(stored.body)["duplicates"]
+            duplicates = [entries[index].position for index in indexes]
+            for position in duplicates:
+                del copies[position]
             body["duplicate"] = not copies
-        encoded = msgspec.json.encode({**body, "copies": sum(copies)})
+            if message_count > 1:
+                body["duplicates"] = duplicates
+        if message_count > 1:
+            body["copies_per_message"] = [copies.get(index, 0) for index in range(message_count)]
+        encoded = msgspec.json.encode({**body, "copies": sum(copies.values())})
         respond = partial(done, Response(stored.status, encoded))
         if not copies or self._leader.ended:
             respond()

@@ -22,7 +22,6 @@ from message_queue.client import (
     QueueClient,
     Refused,
     Unavailable,
-    connection,
     flushing,
 )
 from queue_support.nodes import (
@@ -141,7 +140,7 @@ async def test_combined_produces_have_their_own_results(
     )
     assert (new.duplicate, repeated.duplicate, repeated) == (False, True, first)
     # A retry that is in flight at the deadline would turn the 429 into an unknown outcome.
-    monkeypatch.setattr(connection, "MIN_RETRY_DELAY_S", 600.0)
+    monkeypatch.setattr("message_queue.client._producing.FIRST_PAUSE_S", 600.0)
     q.timeout_s = 2
     outcomes = await asyncio.gather(
         q.produce("combined", 2),

@@ -1,8 +1,9 @@
-"""Simulations of the client's calls that wait for room in a full queue."""
+"""Simulations of the order of concurrent calls, through full queues and rejections."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from pathlib import Path
 from unittest.mock import patch
 
@@ -35,12 +36,12 @@ def test_waiting_calls_share_one_retry_per_second_and_resume_together(tmp_path: 
                 call.cancel()
             await world.request("PUT", "/queues/full", {"max_length": None})
             await asyncio.wait_for(asyncio.gather(*calls[:100]), 1.5)
-        assert sorted(await world.attempts("full")) == list(range(101))
+        assert list(await world.attempts("full")) == list(range(101))
 
     simulate(1, tmp_path, lambda world: world.program().run(program(world)))
 
 
-def test_batch_that_never_fits_blocks_no_other_call_and_ends_in_time(tmp_path: Path) -> None:
+def test_batch_that_never_fits_fails_no_other_call_and_ends_in_time(tmp_path: Path) -> None:
     async def program(world: World) -> None:
         await fill(world)
         async with world.client(timeout=5) as client:
@@ -57,5 +58,61 @@ def test_batch_that_never_fits_blocks_no_other_call_and_ends_in_time(tmp_path: P
             await asyncio.sleep(1)
         with pytest.raises(Refused, match="429"):
             await asyncio.wait_for(interrupted, 0.01)
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+@pytest.mark.parametrize("once", [True, False])
+def test_backpressure_keeps_the_order(tmp_path: Path, once: bool) -> None:
+    async def program(world: World) -> None:
+        await world.request("PUT", "/queues/jobs", {"max_length": 5})
+        async with world.client() as client, aclosing(client.consume("jobs")) as messages:
+            calls = asyncio.gather(
+                *(client.produce("jobs", n, group_id="g", once=once) for n in range(40))
+            )
+            for number in range(40):
+                message = await anext(messages)
+                assert message.body == number
+                await message.ack()
+            assert len(set(await calls)) == 40
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+def test_only_the_invalid_and_oversized_calls_fail(tmp_path: Path) -> None:
+    async def program(world: World) -> None:
+        options = {3: {"idempotency_key": "k" * 1000}, 20: {"headers": {"a": "b"}}}
+        async with world.client() as client:
+            calls = [
+                client.produce(
+                    "jobs", "x" * 1_100_000 if n == 30 else n, once=False, **options.get(n, {})
+                )
+                for n in range(40)
+            ]
+            calls += [client.produce(f"large{n % 3}", "x" * 300_000, once=False) for n in range(12)]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+        errors = {n: each.status for n, each in enumerate(results) if isinstance(each, Exception)}
+        assert errors == {3: 400, 30: 413}
+        assert list(await world.attempts("jobs")) == [n for n in range(40) if n not in errors]
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+def test_combined_publishes_keep_their_order_and_their_own_results(tmp_path: Path) -> None:
+    async def program(world: World) -> None:
+        async with world.client() as client:
+            await client.subscribe("topic", "even", filter={"rest": "0"})
+            results = await asyncio.gather(
+                *(
+                    client.publish(
+                        "topic", n, headers={"rest": str(n % 2)}, idempotency_key=str(n % 6)
+                    )
+                    for n in range(8)
+                ),
+                client.publish_many("topic", [8, 10], headers={"rest": "0"}),
+            )
+        assert [result.copies for result in results] == [1, 0, 1, 0, 1, 0, 0, 0, 2]
+        assert [n for n, result in enumerate(results) if result.duplicate] == [6]
+        assert list(await world.attempts("even")) == [0, 2, 4, 8, 10]
 
     simulate(1, tmp_path, lambda world: world.program().run(program(world)))

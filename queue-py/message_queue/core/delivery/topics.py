@@ -80,6 +80,8 @@ class LogEntry(Struct, frozen=True):
     message: NewMessage
     copies: int
     provisional_id: str
+    position: int
+    """The message's position in its batch."""
 
 
 class _StoredSubscription(Struct, frozen=True):
@@ -297,7 +299,7 @@ class PartitionTopics:
             return None
         entries: list[LogEntry] = []
         budget = Budget()
-        for publication in op.messages:
+        for position, publication in enumerate(op.messages):
             queues, deferred = _match(topic, publication, budget)
             if queues:
                 logged = LoggedMessage(
@@ -310,7 +312,7 @@ class PartitionTopics:
                     publication.attributes if deferred else None,
                 )
                 entry = NewMessage(_msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
-                entries.append(LogEntry(entry, len(queues), publication.provisional_id))
+                entries.append(LogEntry(entry, len(queues), publication.provisional_id, position))
         return entries
 
     def show(self, op: ShowTopic) -> Response:

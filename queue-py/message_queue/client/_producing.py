@@ -1,0 +1,212 @@
+"""The order of one client's produces and publishes.
+
+If two items for one queue were in flight, the node could reject the first and accept the second. A
+retry would then store the first one last. The calls for each queue or topic therefore form a
+*line*, which has one item in flight. The calls that arrive meanwhile become the next item.
+
+A rejected batch has had no effect. The line then halves its batches, until the rejection belongs to
+one call. An invalid call fails, and a call for a full queue waits with all later ones behind it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from contextlib import suppress
+from copy import copy
+from itertools import islice
+from typing import Any, Final
+
+from message_queue.client._batches import MAX_MESSAGES, Call, combine, split_reply
+from message_queue.client.connection import NO_ROOM_STATUSES, StreamConnection
+from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
+from message_queue.client.items import Reply
+from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
+
+FIRST_PAUSE_S: Final = 0.002
+"""The pause for a full queue doubles from this value up to the node's `retry_after_s`.
+
+Starting at `retry_after_s` would limit a queue with fast consumers to `max_length` messages in each
+such period.
+"""
+LAST_TRY_S: Final = 0.1
+"""A call that an earlier one has held up until its deadline is still sent within this time."""
+
+
+class _Line:
+    """The unfinished calls for one queue or topic, oldest first."""
+
+    def __init__(self, partition: int, key: tuple[str, str], timeout_s: float) -> None:
+        self.timeout_s: float | None = timeout_s
+        """The timeout of all calls, or None after the application has changed it."""
+        self.partition = partition
+        self.key = key
+        self.calls: deque[Call] = deque()
+        self.max_calls = MAX_MESSAGES
+        self.pause_s = FIRST_PAUSE_S
+        self.obstacle: Reply | QueueError | None = None
+        """The failure of the last attempt, if any later call would have failed in the same way."""
+
+
+class Producer:
+    """The lines of one connection."""
+
+    def __init__(self, connection: StreamConnection) -> None:
+        self._connection = connection
+        self._loop = asyncio.get_running_loop()
+        self._lines: dict[tuple[str, str], _Line] = {}
+        self._workers: dict[asyncio.Task[None], None] = {}
+
+    async def send(
+        self, partition: int, name: str, item: dict[str, Any], repeatable: bool, timeout_s: float
+    ) -> Reply:
+        """Send an item after the earlier ones for its target. See `StreamConnection.request`."""
+        deadline_s = self._loop.time() + (timeout_s or SINGLE_ROUND_TIMEOUT_S)
+        call, key = (
+            Call(item, repeatable, timeout_s, deadline_s, self._loop.create_future()),
+            (item["op"], name),
+        )
+        if (line := self._lines.get(key)) is not None:
+            line.calls.append(call)
+            if timeout_s != line.timeout_s:  # The deadlines in the line are no longer in order.
+                line.timeout_s = None
+                timer = self._loop.call_at(deadline_s + LAST_TRY_S, _time_out, call)
+                call.future.add_done_callback(lambda _: timer.cancel())
+            return await call.future
+        line = self._lines[key] = _Line(partition, key, timeout_s)
+        line.calls.append(call)
+        try:  # A lone call needs no task.
+            await self._attempt(line, [call], item)
+        except (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+            call.future.cancel()
+            self._continue(line)
+            raise
+        self._continue(line)
+        return await call.future
+
+    async def wait_closed(self) -> None:
+        """Wait until the remaining calls have failed, after the connection was closed."""
+        if self._workers:
+            await asyncio.wait(self._workers)
+
+    def _continue(self, line: _Line) -> None:
+        if not self._drop_finished(line):
+            del self._lines[line.key]
+            return
+        worker = self._loop.create_task(self._work(line), name="queue-client")
+        self._workers[worker] = None
+        worker.add_done_callback(lambda _: self._on_worker_done(worker, line))
+
+    async def _work(self, line: _Line) -> None:
+        while self._drop_finished(line):
+            # Only a current node reports the copies of each message in a batch.
+            can_combine = line.key[0] == "produce" or self._connection.has_only_current_nodes
+            open_calls = (call for call in line.calls if not call.future.done())
+            calls = islice(open_calls, line.max_calls if can_combine else 1)
+            await self._attempt(line, *combine(calls, self._connection.max_item_bytes))
+            await asyncio.sleep(0)  # The callers that were just served can join the next batch.
+        del self._lines[line.key]
+
+    def _on_worker_done(self, worker: asyncio.Task[None], line: _Line) -> None:
+        del self._workers[worker]
+        if self._lines.get(line.key) is line:  # The worker was canceled, or has a bug.
+            del self._lines[line.key]
+            error = OutcomeUnknown("the client has stopped sending")
+            error.__cause__ = None if worker.cancelled() else worker.exception()
+            for call in line.calls:
+                _finish(call, error)
+
+    def _drop_finished(self, line: _Line) -> bool:
+        """Remove the first calls that have ended or timed out. Return whether any call is left."""
+        calls = line.calls
+        while calls:
+            call = calls[0]
+            if not call.future.done():
+                is_over = self._connection.closed or call.deadline_s <= self._loop.time()
+                if not is_over:
+                    return True
+                if line.obstacle is None and self._loop.time() < call.deadline_s + LAST_TRY_S:
+                    return True
+                _finish(call, line.obstacle or Unavailable("timed out behind earlier messages"))
+            calls.popleft()
+        return False
+
+    async def _attempt(self, line: _Line, batch: list[Call], item: dict[str, Any]) -> None:
+        """Send a batch, until it has a result or the time of its first call is up."""
+        first = batch[0]
+        try:
+            reply = await self._connection.request(
+                line.partition,
+                item,
+                repeatable=first.repeatable,
+                timeout_s=first.timeout_s,
+                deadline_s=first.deadline_s if first.timeout_s else None,
+                waits_for_room=False,
+            )
+        except QueueError as error:
+            is_unknown = isinstance(error, OutcomeUnknown)
+            line.obstacle = Unavailable(f"an earlier message got {error}") if is_unknown else error
+            is_timeout = first.timeout_s and self._loop.time() >= first.deadline_s
+            for call in batch:
+                call.in_doubt |= is_unknown
+                if call is first or not is_timeout or (is_unknown and not call.repeatable):
+                    _finish(call, error)
+            return
+        if reply.status < 400:
+            line.obstacle, line.pause_s = None, FIRST_PAUSE_S
+            line.max_calls = min(2 * line.max_calls, MAX_MESSAGES)
+            replies = split_reply(reply, batch) if len(batch) > 1 else (reply,)
+            for call, own_reply in zip(batch, replies, strict=True):
+                _finish(call, own_reply)
+        else:
+            await self._on_rejected(line, batch, reply)
+
+    async def _on_rejected(self, line: _Line, batch: list[Call], reply: Reply) -> None:
+        first, has_no_room = batch[0], reply.status in NO_ROOM_STATUSES
+        for call in batch:
+            call.in_doubt |= reply.again
+        if reply.status == 503 and first.timeout_s:  # The time of the first call is up.
+            line.obstacle = reply
+            _finish(first, reply)
+        elif reply.status >= 500 and not has_no_room:
+            for call in batch:
+                _finish(call, reply)
+        elif len(batch) > 1:
+            line.max_calls = len(batch) // 2
+        elif not (has_no_room and first.timeout_s):
+            _finish(first, reply)
+        else:
+            # A queue that has no room for several messages may have room for one.
+            line.max_calls, line.obstacle = 1, reply if first.message_count == 1 else None
+            await self._pause(line, first, reply)
+
+    async def _pause(self, line: _Line, call: Call, rejection: Reply) -> None:
+        """Wait before a call is tried again, and end the call if its time is up by then."""
+        retry_s = self._loop.time() + line.pause_s * random.uniform(1.0, 1.2)  # noqa: S311 - jitter
+        line.pause_s = min(2 * line.pause_s, max(rejection.retry_after_s, FIRST_PAUSE_S))
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(min(retry_s, call.deadline_s)):
+                await self._connection.closing.wait()
+        if retry_s >= call.deadline_s or self._connection.closed:
+            _finish(call, rejection)
+
+
+def _time_out(call: Call) -> None:
+    _finish(call, OutcomeUnknown(f"no response to {call.item['op']} within {call.timeout_s:g} s"))
+
+
+def _finish(call: Call, outcome: Reply | QueueError) -> None:
+    """End a call. A temporary failure proves nothing if an earlier attempt may have succeeded."""
+    if call.future.done():
+        return
+    if isinstance(outcome, QueueError):
+        error = OutcomeUnknown(str(outcome)) if call.in_doubt else copy(outcome)
+        error.__cause__ = outcome.__cause__
+        call.future.set_exception(error)
+    elif call.in_doubt and outcome.status in (503, *NO_ROOM_STATUSES):
+        cause = f"{outcome.status} {outcome.body.get('error')}"
+        _finish(call, OutcomeUnknown(f"no definite response to {call.item['op']}: {cause}"))
+    else:
+        outcome.again |= call.in_doubt
+        call.future.set_result(outcome)
