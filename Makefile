@@ -37,7 +37,7 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	security wheels shell docs test sim mutations teeth exercise story bench bench-environment figures \
+	security wheels shell docs test callers sim mutations teeth exercise story bench bench-environment figures \
 	windows start stop demo pictures check
 
 help: ## Show this list.
@@ -89,6 +89,10 @@ docs: $(LINT_READY) ## Build the documentation site into .run/site. Any warning 
 
 test: ## Run the quick tests: [ARGS="--full"] [ARGS="queue-py -k recovery"]
 	./scripts/test.sh $(ARGS)
+
+callers: ## Run the lock client's caller tests of all releases, also under coverage: [PYTHONS="3.11 /path/to/python3.14"]
+	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
+	.run/uv/bin/python scripts/tests/caller_matrix.py .run/uv/bin/uv $(or $(PYTHONS),3.11 3.12 3.13 3.14)
 
 sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [ARGS="--seeds 500"]
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)

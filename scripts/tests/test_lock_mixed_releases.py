@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
 import pytest
 
+from lock_manager import LockClient
 from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, Reply, until
@@ -74,3 +76,24 @@ async def test_new_commands_wait_for_upgrade_and_then_exclude_old_node(tmp_path:
         await until(lambda: "upgrade the node" in cluster.nodes[2].output(), "the rejection")
         assert cluster.nodes[2].running
         await restart(cluster, 2, new_main_file)
+
+
+async def test_client_waits_and_withdraws_at_each_stage_of_an_upgrade(tmp_path: Path) -> None:
+    async def read_waiters() -> list[object]:
+        return (await send(cluster, 0, "/locks/a"))["waiters"]
+
+    old_main_file = extract_release("dd8e70ca", MAIN_FILES["lock"], tmp_path)
+    async with service_cluster("lock", old_main_file, tmp_path) as cluster:
+        await send(cluster, 0, "/acquire", {"lock_name": "a", "client_id": "ann"})
+        for upgraded in ((), (0,), (1, 2)):
+            for index in upgraded:
+                await restart(cluster, index, ROOT / MAIN_FILES["lock"])
+            if (await send(cluster, 0, "/status"))["state"] != "LEADER":
+                await send(cluster, 0, "/admin/transfer", {"target": "node1"})
+            async with LockClient(cluster.urls) as client, client.lock("b", value="v"):
+                waiting = asyncio.create_task(client.lock("a").acquire())
+                await until(read_waiters, "the request to wait")
+                waiting.cancel()
+                await asyncio.wait([waiting])
+            assert not await read_waiters()
+            assert all(node.running for node in cluster.nodes)

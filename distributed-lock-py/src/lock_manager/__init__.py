@@ -13,6 +13,7 @@ from lock_manager import _compat  # noqa: F401 - registers the earlier module na
 
 if TYPE_CHECKING:
     from lock_manager.client import (
+        AmbiguousHold,
         DeadlockDetected,
         Holder,
         InvalidArgument,
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.4.0"
 __all__ = [
+    "AmbiguousHold",
     "DeadlockDetected",
     "Holder",
     "InvalidArgument",

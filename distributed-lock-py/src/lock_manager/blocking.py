@@ -17,13 +17,13 @@ have the protected resource check the fencing token.
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Generator
+from collections.abc import Generator, Hashable
 from types import TracebackType
 from typing import Self
 
 from lock_manager import client
 from lock_manager.client import (
+    AmbiguousHold,
     DeadlockDetected,
     Holder,
     InvalidArgument,
@@ -41,8 +41,8 @@ from lock_manager.client import (
 from lock_manager.client.base import BaseClient, SpecSource
 from lock_manager.client.blocking_locks import Lock, LockHandle
 from lock_manager.client.blocking_session import BlockingSession
-from lock_manager.client.callers import CallStack, calling_frame
 from lock_manager.client.identity import derive_client_id
+from lock_manager.client.owners import Caller, calling_frame
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S
 from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.blocking import Blocking, iterate_inline
@@ -50,6 +50,7 @@ from lock_manager.vendor.nodekit.client.settings import SharedUrls
 from lock_manager.vendor.nodekit.client.socket_transport import run_inline
 
 __all__ = [
+    "AmbiguousHold",
     "DeadlockDetected",
     "Held",
     "Holder",
@@ -126,18 +127,17 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         if self._open_blocks:  # A forked child also exits the blocks that its parent entered.
             self._open_blocks.pop()
         if not self._open_blocks:
-            stack = CallStack(calling_frame(), threading.get_ident())
+            caller = Caller(calling_frame(), None, None, is_async=False)
             for session in list(self._sessions.values()):
-                session.close(
-                    RELEASE_TIMEOUT_S,
-                    lambda claim: not claim.is_block and claim.caller.encloses(stack),
-                )
+                holds = session.holds.owned_by(caller)
+                claims = {hold.claim for hold in holds if not hold.claim.is_block}
+                session.close(RELEASE_TIMEOUT_S, claims.__contains__)
 
-    def _create_lock(self, source: SpecSource) -> Lock:
-        return Lock(self._get_session, self._create_async_lock, source)
+    def _create_lock(self, source: SpecSource, owner: Hashable) -> Lock:
+        return Lock(self._get_session, self._create_async_lock, source, owner)
 
-    def _create_async_lock(self, source: SpecSource) -> client.Lock:
-        return client.Lock(lambda: self.inner()._get_session(), source)
+    def _create_async_lock(self, source: SpecSource, owner: Hashable) -> client.Lock:
+        return client.Lock(lambda: self.inner()._get_session(), source, owner)
 
     def _create_async_client(self) -> client.LockClient:
         client_id = derive_client_id(self.client_id)

@@ -24,6 +24,13 @@ Reply = tuple[Any, ...]
 """A reply, whose first element is its kind, such as `"acquired"` or `"queued"`."""
 
 
+class Caller(NamedTuple):
+    """A request that lists its caller's holds or, with number 0, all other requests of a client."""
+
+    client: str
+    number: int = 0
+
+
 class LockSpec(NamedTuple):
     """One lock in a request. `permits` and `limit` are 0 unless it is a semaphore."""
 
@@ -46,6 +53,7 @@ class Claim(NamedTuple):
     client: str
     type: str
     permits: int
+    keepers: frozenset[Caller] = frozenset()  # The callers that must finish before it is freed.
 
 
 @dataclass
@@ -65,6 +73,8 @@ class Holding:
     value: str = ""
     keep_until: int = 0  # When the minimum hold time ends.
     reserved_by: str = ""  # For a reservation, the former holder. `client` is then a unique name.
+    listed_by: frozenset[Caller] = frozenset()  # The callers that have listed its current token.
+    predates_recovery: bool = False
 
     def matches(self, spec: LockSpec) -> bool:
         """Return whether this hold is exactly what `spec` requests."""
@@ -90,6 +100,7 @@ class Wait:
     ttl: int
     options: Options
     converts: set[str]  # The locks that the client already held when it started to wait.
+    caller: Caller
     tickets: list[Ticket] = field(default_factory=list)
 
     def includes(self, lock: str) -> bool:
@@ -130,6 +141,7 @@ class ReferenceModel:
         self.now = 0
         self.epoch = 0
         self.grant_count = 0
+        self.caller_count = 0
         self.holdings: list[Holding] = []  # In grant order.
         self.waits: list[Wait] = []  # In arrival order.
         self.delays: dict[str, int] = {}  # lock -> end of its lock delay
@@ -156,10 +168,16 @@ class ReferenceModel:
         conversions = [wait for wait in waits if lock in wait.converts]
         return conversions + [wait for wait in waits if lock not in wait.converts]
 
-    def claims_ahead(self, wait: Wait, lock: str, excluded: Collection[str] = ()) -> list[Claim]:
+    def claims_ahead(self, wait: Wait, lock: str, excluded: Collection[Caller] = ()) -> list[Claim]:
         """Return the claims of a lock's holders and of the waits that precede `wait`."""
+        waiting = {each.caller for each in self.waits}
         claims = [
-            Claim(hold.client, hold.type, hold.permits)
+            Claim(
+                hold.client,
+                hold.type,
+                hold.permits,
+                hold.listed_by & waiting | {Caller(hold.client)},
+            )
             for hold in self.holdings
             if hold.lock == lock
         ]
@@ -167,11 +185,12 @@ class ReferenceModel:
             if earlier is wait:
                 break
             spec = earlier.spec_for(lock)
-            claims.append(Claim(earlier.client, spec.type, spec.permits))
-        return [claim for claim in claims if claim.client not in excluded]
+            keepers = frozenset({earlier.caller, Caller(earlier.client)})
+            claims.append(Claim(earlier.client, spec.type, spec.permits, keepers))
+        return [claim for claim in claims if claim.keepers.difference(excluded)]
 
-    def is_satisfied(self, wait: Wait, spec: LockSpec, excluded: Collection[str] = ()) -> bool:
-        """Return whether one lock of a wait is available if the `excluded` clients are ignored."""
+    def is_satisfied(self, wait: Wait, spec: LockSpec, excluded: Collection[Caller] = ()) -> bool:
+        """Return whether one lock of a wait is available if the `excluded` callers are ignored."""
         if self.is_covered_by_hold(wait.client, spec):
             return True
         claims = self.claims_ahead(wait, spec.lock, excluded)
@@ -196,37 +215,38 @@ class ReferenceModel:
 
     # Deadlocks
 
-    def deadlocked_clients(self) -> set[str]:
-        """Return the clients that remain after removing every client that can make progress."""
-        excluded: set[str] = set()
-        all_clients = {item.client for item in (*self.holdings, *self.waits)}
+    def deadlocked_callers(self) -> set[Caller]:
+        """Return the callers that remain after removing every caller that can make progress."""
+        excluded: set[Caller] = set()
+        all_callers = {Caller(item.client) for item in (*self.holdings, *self.waits)}
+        all_callers |= {wait.caller for wait in self.waits}
         while True:
             unblocked = {
-                client
-                for client in all_clients - excluded
+                caller
+                for caller in all_callers - excluded
                 if all(
                     self.is_satisfied(wait, spec, excluded)
                     for wait in self.waits
-                    if wait.client == client
+                    if wait.caller == caller
                     for spec in wait.specs
                 )
             }
             if not unblocked:
-                return all_clients - excluded
+                return all_callers - excluded
             excluded |= unblocked
 
-    def waits_for(self, waiter: str, blocker: str) -> bool:
+    def waits_for(self, waiter: Caller, blocker: Caller) -> bool:
         """Return whether a hold or an earlier request of `blocker` blocks `waiter`."""
         for wait in self.waits:
-            if wait.client != waiter:
+            if wait.caller != waiter:
                 continue
             for spec in wait.specs:
                 if self.is_satisfied(wait, spec):
                     continue
-                own_claim = Claim(waiter, spec.type, spec.permits)
+                own_claim = Claim(waiter.client, spec.type, spec.permits)
                 for claim in self.claims_ahead(wait, spec.lock):
                     conflicts = spec.limit or not are_compatible([claim, own_claim], 0)
-                    if claim.client == blocker and conflicts:
+                    if blocker in claim.keepers and claim.client != wait.client and conflicts:
                         return True
         return False
 
@@ -241,6 +261,7 @@ class ReferenceModel:
         options: Options,
         request_id: str,
         ticket_number: int,
+        holding: list[Holding] | None,
     ) -> Reply:
         """Run an acquire command. `ticket_number` is used if the request has to wait."""
         body = (specs, wait_ms, ttl, options)
@@ -249,7 +270,9 @@ class ReferenceModel:
         self.lost = {key: until for key, until in self.lost.items() if key[0] != client}
         self.cleared_clients.add(client)
         ticket = Ticket(ticket_number, request_id, self.now + wait_ms, self.epoch)
-        reply = self.grant_or_queue(client, specs, ttl, options, ticket if wait_ms else None)
+        reply = self.grant_or_queue(
+            client, specs, ttl, options, ticket if wait_ms else None, holding
+        )
         if request_id and reply[0] == "queued":
             self.cached_replies[client, request_id] = CachedReply(body)
         elif request_id:
@@ -260,6 +283,8 @@ class ReferenceModel:
     def retry_acquire(self, client: str, request_id: str, body: Any) -> Reply:
         """Return the reply to an acquire whose request ID is in the cache."""
         cached = self.cached_replies[client, request_id]
+        if cached.reply == ("withdrawn",):
+            return cached.reply
         if cached.body != body:
             return ("reused",)
         if cached.reply is None:
@@ -291,6 +316,7 @@ class ReferenceModel:
         ttl: int,
         options: Options,
         ticket: Ticket | None,
+        holding: list[Holding] | None,
     ) -> Reply:
         """Handle a new acquire. `ticket` is `None` if the request must not wait."""
         for spec in specs:
@@ -317,7 +343,13 @@ class ReferenceModel:
             return ("queued", ticket.number)
 
         converts = {spec.lock for spec, hold in holds.items() if hold is not None}
-        wait = Wait(client, specs, ttl, options, converts)
+        caller = Caller(client)
+        if holding is not None and not converts:
+            self.caller_count += 1
+            caller = Caller(client, self.caller_count)
+            for hold in holding:
+                hold.listed_by |= {caller}
+        wait = Wait(client, specs, ttl, options, converts, caller)
         self.waits.append(wait)
         if self.is_grantable(wait):
             self.waits.remove(wait)
@@ -325,12 +357,12 @@ class ReferenceModel:
         if ticket is None:
             self.waits.remove(wait)
             return ("held",)
-        deadlocked = self.deadlocked_clients()
-        if client in deadlocked:
+        deadlocked = self.deadlocked_callers()
+        if caller in deadlocked:
             edges = {
-                (waiter, blocker)
+                (waiter.client, blocker.client)
                 for waiter in deadlocked
-                for blocker in deadlocked - {waiter}
+                for blocker in deadlocked
                 if self.waits_for(waiter, blocker)
             }
             self.waits.remove(wait)
@@ -353,6 +385,9 @@ class ReferenceModel:
                 hold.reap = 0 if deliveries else self.now + GRACE_MS
                 self.holdings.append(hold)
             else:
+                spec = LockSpec(lock, lock_type, permits, limit)
+                if hold.predates_recovery or not self.is_covered_by_hold(client, spec):
+                    hold.listed_by, hold.predates_recovery = frozenset(), False  # A new token.
                 hold.type, hold.permits = lock_type, permits
                 hold.deliveries += deliveries
                 hold.reap = 0 if hold.deliveries else hold.reap
@@ -400,6 +435,7 @@ class ReferenceModel:
                     hold,
                     client=f"reservation {hold.grant_id}",
                     reserved_by=hold.client,
+                    listed_by=frozenset(),
                     deliveries=1,
                     reap=0,
                     ttl=hold.keep_until - self.now,
@@ -516,6 +552,24 @@ class ReferenceModel:
         self.end_tickets(lambda ticket: ticket.number == number, None)
         self.grant_to_waiters()
 
+    def withdraw(self, client: str, request_id: str) -> Reply:
+        unknown = CachedReply(None, ("withdrawn",), self.now + RETAIN_MS)
+        cached = self.cached_replies.setdefault((client, request_id), unknown)
+        if cached.reply is None:
+            tickets = [
+                each for wait in self.waits if wait.client == client for each in wait.tickets
+            ]
+            self.end_tickets(
+                lambda each: each in tickets and each.request_id == request_id, ("withdrawn",)
+            )
+        elif cached.reply[0] == "acquired":
+            for hold in list(self.holdings):
+                if hold.client == client and (hold.lock, hold.grant_id) in cached.reply[1]:
+                    self.reserve(hold)
+                    self.drop(hold)
+        self.grant_to_waiters()
+        return ("withdraw done", cached.body is not None)
+
     def leader_started(self) -> None:
         self.epoch += 1
         if self.waits:
@@ -562,9 +616,12 @@ class ReferenceModel:
         """Return the model of a new cluster into which a backup of this one was restored."""
         copy = ReferenceModel()
         copy.now, copy.grant_count = self.now, self.grant_count
+        copy.caller_count = self.caller_count
         for hold in self.holdings:
             if hold.deliveries:
                 ttl = hold.expires - self.now if hold.reserved_by else hold.ttl
                 expires = self.now + ttl if ttl else 0
-                copy.holdings.append(replace(hold, deliveries=1, ttl=ttl, expires=expires))
+                copy.holdings.append(
+                    replace(hold, predates_recovery=True, deliveries=1, ttl=ttl, expires=expires)
+                )
         return copy

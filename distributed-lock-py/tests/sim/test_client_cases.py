@@ -25,7 +25,7 @@ from lock_manager.client import (
     Refused,
     Unavailable,
 )
-from lock_manager.core.locks.commands import Acquire, Release
+from lock_manager.core.locks.commands import Acquire, Release, Withdraw
 from lock_manager.node.node import LockNode
 from lock_support.simulated_cluster import HTTP_PORT
 from lock_support.simulated_service import Balancer, SimulatedService, simulate_service
@@ -280,6 +280,55 @@ def test_deadlock_is_reported_only_to_tasks_that_hold_locks() -> None:
                         await use_lock(ann, "c")
                     blocked.cancel()
             await waiter_task
+
+    simulate(main)
+
+
+async def use_pair(client: LockClient, first: str, second: str) -> None:
+    async with client.lock(first, wait=600):
+        await asyncio.sleep(0.1)
+        await use_lock(client, second, 0.1, wait=600)
+
+
+def test_ordered_locks_never_deadlock() -> None:
+    async def main(service: SimulatedService) -> None:
+        random = Random(1)
+        async with LockClient(service.urls) as ann, LockClient(service.urls) as bob:
+            pairs = [sorted(random.sample("abcdefgh", 2)) for _ in range(40)]
+            await asyncio.gather(*(use_pair(random.choice((ann, bob)), *pair) for pair in pairs))
+
+    simulate(main)
+
+
+def test_cycle_among_the_tasks_of_one_client_has_one_victim() -> None:
+    async def main(service: SimulatedService) -> None:
+        async with LockClient(service.urls) as client:
+            tasks = [use_pair(client, *pair) for pair in ("ab", "bc", "ca")]
+            results = await asyncio.gather(*tasks, return_exceptions=True)
+            assert [type(error) for error in results if error] == [DeadlockDetected]
+
+    simulate(main)
+
+
+def test_one_request_withdraws_each_wait(monkeypatch) -> None:
+    received, submit = [], LockNode.submit
+
+    def record(node, command, listener):
+        request = submit(node, command, listener)
+        received.append(type(command))
+        return request
+
+    async def main(service: SimulatedService) -> None:
+        async with LockClient(service.urls) as client, client.lock("a", ttl=60):
+            tasks = [
+                asyncio.create_task(use_lock(client, "a", lock_type="shared")) for _ in range(50)
+            ]
+            await asyncio.sleep(2.5)
+            monkeypatch.setattr(LockNode, "submit", record)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            assert (received, service.waiters("a")) == ([Withdraw] * 50, [])
 
     simulate(main)
 

@@ -37,6 +37,7 @@ from lock_manager.api.schemas import (
     ValidateQuery,
     WaitGraphQuery,
     WatchQuery,
+    WithdrawBody,
     acquire_command,
     check_name,
     keepalive_command,
@@ -44,7 +45,13 @@ from lock_manager.api.schemas import (
     release_command,
 )
 from lock_manager.api.service import LockService, Submission
-from lock_manager.core.locks.commands import Command, ForceRelease, RaiseTokens, ReleaseAll
+from lock_manager.core.locks.commands import (
+    Command,
+    ForceRelease,
+    RaiseTokens,
+    ReleaseAll,
+    Withdraw,
+)
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Reply
 from lock_manager.core.locks.views import holders_view
@@ -57,6 +64,7 @@ from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
+_withdraw_decoder = msgspec.json.Decoder(WithdrawBody)
 _release_decoder = msgspec.json.Decoder(ReleaseBody)
 _release_all_decoder = msgspec.json.Decoder(ReleaseAllBody)
 _keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
@@ -172,6 +180,12 @@ class Handlers:
         if waiter_limit is not None:
             waiter_limit.check()
         self._submit(request, command, waiter_limit)
+
+    def withdraw(self, request: Request) -> None:
+        """Handle `POST /withdraw`."""
+        body = json_body.decode(request.body, _withdraw_decoder)
+        client_id = check_name(body.client_id, "client_id")
+        self._submit(request, Withdraw(client_id, check_name(body.request_id, "request_id")))
 
     def release(self, request: Request) -> None:
         """Handle `POST /release`."""

@@ -92,6 +92,18 @@ class ReleaseResult(msgspec.Struct):
     client_id: str
 
 
+class WithdrawResult(msgspec.Struct):
+    """The response to `POST /withdraw`.
+
+    Attributes:
+        status: Always `withdrawn`.
+        found: Whether the request was waiting, or had finished within the last 10 minutes.
+    """
+
+    status: Literal["withdrawn"]
+    found: bool
+
+
 class ReleaseCount(msgspec.Struct):
     """The response to a request that releases any number of holds.
 

@@ -25,6 +25,8 @@ from lock_manager.core.locks.replies import (
     RestoreInProgress,
     TimedOut,
     TooManyRequests,
+    WithdrawDone,
+    Withdrawn,
 )
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
@@ -46,6 +48,10 @@ def response_body(reply: Reply) -> dict[str, object]:
             raise ApiError(409, "Lock is held", status="held", lock_name=lock_name, holders=holders)
         case TimedOut(lock_name):
             raise ApiError(409, "Timed out waiting for lock", status="timeout", lock_name=lock_name)
+        case Withdrawn():
+            raise ApiError(409, "Request was withdrawn", status="withdrawn")
+        case WithdrawDone(found):
+            return {"status": "withdrawn", "found": found}
         case Deadlock(cycle):
             raise ApiError(409, "Deadlock detected", status="deadlock", cycle=cycle)
         case LeaseLost(lost):

@@ -25,6 +25,7 @@ from lock_manager.api.response_schemas import (
     TransferResult,
     Validity,
     WaitGraph,
+    WithdrawResult,
 )
 from lock_manager.api.schemas import (
     AcquireBody,
@@ -43,6 +44,7 @@ from lock_manager.api.schemas import (
     ValidateQuery,
     WaitGraphQuery,
     WatchQuery,
+    WithdrawBody,
 )
 from lock_manager.api.service import LockService
 from lock_manager.core.locks.views import HoldersView, LockView
@@ -104,8 +106,9 @@ def routes(
             body_example={"client_id": "worker-1", "lock_name": "jobs", "ttl_ms": 60_000},
             responses=_with_common_responses(
                 {
-                    409: "The lock is held or in use as another kind, the wait timed out or "
-                    "would deadlock, the lease was lost, or not all nodes support the request",
+                    409: "The lock is held or in use as another kind, the wait timed out, was "
+                    "withdrawn or would deadlock, the lease was lost, or not all nodes support "
+                    "the request",
                     422: "The request ID was already used with a different body",
                 }
             ),
@@ -126,6 +129,18 @@ def routes(
                     "`revoke`, also if some nodes run an earlier release."
                 }
             ),
+        ),
+        Route(
+            "POST",
+            "/withdraw",
+            handlers.withdraw,
+            "Withdraw an acquire",
+            "write",
+            body=WithdrawBody,
+            description="Ends the request's wait, or releases the locks that it was granted. A "
+            "copy of the request that arrives within the next 10 minutes has no effect.",
+            response_types=(WithdrawResult,),
+            responses=_with_common_responses({409: "Some nodes run an earlier release"}),
         ),
         Route(
             "POST",

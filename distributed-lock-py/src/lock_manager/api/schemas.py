@@ -13,6 +13,7 @@ from msgspec import Meta
 from lock_manager.core.locks.commands import (
     Acquire,
     AcquireWithOptions,
+    CallerAcquire,
     HoldOptions,
     Keepalive,
     LockRequest,
@@ -75,6 +76,9 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             Example: "10.0.0.5:80"
         min_hold_ms: How long after the grant the lock stays unavailable, even if it is released or
             its lease expires. Example: 60000
+        holding: The tokens of the locks that the caller keeps while it waits, by lock name. By
+            default, deadlock detection assumes that it keeps all locks of the client. Example:
+            {"accounts": 41}
     """
 
     client_id: Name
@@ -90,6 +94,19 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     request_id: Name | None = None
     value: Value | None = None
     min_hold_ms: Ttl | None = None
+    holding: Annotated[dict[Name, Token], Meta(max_length=1000)] | None = None
+
+
+class WithdrawBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /withdraw`.
+
+    Attributes:
+        client_id: The client that sent the acquire. Example: "worker-1"
+        request_id: The `request_id` of the acquire. Example: "request-3"
+    """
+
+    client_id: Name
+    request_id: Name
 
 
 class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -341,12 +358,23 @@ def acquire_command(body: AcquireBody) -> Acquire:
             )
     request_id = check_name(body.request_id or "", "request_id")
     command = Acquire(body.client_id, lock_requests, body.wait_ms, body.ttl_ms or 0, request_id)
+    options = None
     if body.value or body.min_hold_ms:
         options = HoldOptions(check_value(body.value or "", "value"), body.min_hold_ms or 0)
         command = AcquireWithOptions(**msgspec.structs.asdict(command), options=options)
-    if not request_id:
-        return command
-    return msgspec.structs.replace(command, fingerprint=fingerprint(command))
+    digest = fingerprint(command) if request_id else b""
+    if body.holding is None:
+        return msgspec.structs.replace(command, fingerprint=digest)
+    return CallerAcquire(
+        body.client_id,
+        lock_requests,
+        body.wait_ms,
+        command.ttl_ms,
+        request_id,
+        digest,
+        options,
+        body.holding,
+    )
 
 
 def _build_lock_request(

@@ -28,6 +28,7 @@ cancellation), `protocol` (acquire, renew and release) and `cluster` (retries). 
 """
 
 from lock_manager.client.errors import (
+    AmbiguousHold,
     DeadlockDetected,
     InvalidArgument,
     LeaseLost,
@@ -47,6 +48,7 @@ from lock_manager.client.locks import Lock
 from lock_manager.client.protocol import Holder
 
 __all__ = [
+    "AmbiguousHold",
     "DeadlockDetected",
     "Held",
     "Holder",

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from ssl import SSLContext
 from typing import Any, Generic, TypeVar
 
 from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
+from lock_manager.client.owners import check_owner
 from lock_manager.client.specs import DEFAULT_TTL_MS, DEFAULT_WAIT_MS, LockSpec
 from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.arguments import Duration, Tls, Urls, read_timeout
@@ -106,6 +107,7 @@ class BaseClient(ABC, Generic[L]):
         min_hold: Duration | None = None,
         value: str | None = None,
         reentrant: bool = False,
+        owner: Hashable = None,
     ) -> L:
         """Return a lock, to use in a `with` statement, as a decorator or through `acquire`.
 
@@ -127,6 +129,9 @@ class BaseClient(ABC, Generic[L]):
                 is released earlier or this process dies.
             value: A string of up to 1,024 bytes that other clients can read with `leader`.
             reentrant: Whether to share the hold if the caller already has the lock.
+            owner: Any hashable value. This client's locks with equal owners count as one caller,
+                on whichever thread or task they are used. By default, a hold belongs to the thread
+                or task that acquired it.
 
         Returns:
             A `Lock`, which is not acquired yet.
@@ -148,7 +153,7 @@ class BaseClient(ABC, Generic[L]):
             item["permits"] = permits
         if limit is not None:
             item["limit"] = limit
-        return self._bind(name, partial(specs.single_lock, item=item, options=options))
+        return self._bind(name, partial(specs.single_lock, item=item, options=options), owner)
 
     def locks(
         self,
@@ -161,6 +166,7 @@ class BaseClient(ABC, Generic[L]):
         min_hold: Duration | None = None,
         value: str | None = None,
         reentrant: bool = False,
+        owner: Hashable = None,
     ) -> L:
         """Return a lock that acquires several locks atomically.
 
@@ -175,6 +181,7 @@ class BaseClient(ABC, Generic[L]):
             min_hold: See `lock`.
             value: See `lock`.
             reentrant: See `lock`.
+            owner: See `lock`.
 
         Returns:
             A `Lock`, which is not acquired yet.
@@ -191,7 +198,7 @@ class BaseClient(ABC, Generic[L]):
             value=value,
             reentrant=reentrant,
         )
-        return self._bind(asks, partial(specs.several_locks, options=options))
+        return self._bind(asks, partial(specs.several_locks, options=options), owner)
 
     def campaign(
         self,
@@ -200,6 +207,7 @@ class BaseClient(ABC, Generic[L]):
         *,
         ttl: Duration | None = None,
         wait: Duration | None = None,
+        owner: Hashable = None,
     ) -> L:
         """Return a lock whose holder is the leader of an election.
 
@@ -210,15 +218,16 @@ class BaseClient(ABC, Generic[L]):
             value: What `leader` and `observe` report while this client leads, such as its address.
             ttl: How long the election stays without a leader if this process dies. Default: 10 s.
             wait: How long to wait for the leadership. By default there is no limit.
+            owner: See `lock`.
 
         Returns:
             A `Lock`, which is not acquired yet.
         """
         wait_ms = None if wait is None else DEFAULT_WAIT_MS
-        return self.lock(name, value=value, ttl=ttl, wait=wait, wait_ms=wait_ms)
+        return self.lock(name, value=value, ttl=ttl, wait=wait, wait_ms=wait_ms, owner=owner)
 
     @abstractmethod
-    def _create_lock(self, source: SpecSource) -> L:
+    def _create_lock(self, source: SpecSource, owner: Hashable) -> L:
         """Return this client's kind of lock object."""
 
     @abstractmethod
@@ -229,10 +238,13 @@ class BaseClient(ABC, Generic[L]):
     def _detach_after_fork(self) -> None:
         """Discard the parent's connections and locks in a forked child."""
 
-    def _bind(self, target: object, describe: Callable[[object], LockSpec]) -> L:
+    def _bind(self, target: object, describe: Callable[[object], LockSpec], owner: Hashable) -> L:
+        check_owner(owner)
         if callable(target):
-            return self._create_lock(lambda *args, **kwargs: describe(target(*args, **kwargs)))
-        return self._create_lock(describe(target))
+            return self._create_lock(
+                lambda *args, **kwargs: describe(target(*args, **kwargs)), owner
+            )
+        return self._create_lock(describe(target), owner)
 
     def _change_id(self) -> None:
         """Switch to a new ID, so that requests and locks with the old ID cannot interfere."""

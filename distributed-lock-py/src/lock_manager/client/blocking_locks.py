@@ -5,8 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import math
-import threading
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator, Hashable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import FrameType, TracebackType
 from typing import Any, TypeVar, cast
@@ -14,21 +13,12 @@ from typing import Any, TypeVar, cast
 from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
-from lock_manager.client.callers import Caller, CallStack, calling_frame
-from lock_manager.client.errors import LockError, lease_lost
-from lock_manager.client.holds import (
-    Hold,
-    acquire_wait_ms,
-    find_reentered,
-    find_superseded,
-    is_busy,
-    is_held_by,
-    require_hold,
-    select_block,
-    select_hold,
-    select_own_hold,
-)
+from lock_manager.client.errors import LockError, lease_lost, not_held
+from lock_manager.client.holds import Hold, acquire_wait_ms, is_busy
 from lock_manager.client.leases import lease_time
+from lock_manager.client.nesting import add_advice, find_holding, find_reentered
+from lock_manager.client.owners import Caller, LookupTarget, Owner, calling_frame, records_lookup
+from lock_manager.client.selection import LockHolds, select_only, succeed
 from lock_manager.client.specs import LockSpec
 from lock_manager.client.statements import PairedExit, Statement, take_statement
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
@@ -56,6 +46,7 @@ class LockHandle(Wrapped[handles.LockHandle]):
         self.fencing_token = inner.fencing_token
         self.ttl_ms = inner.ttl_ms
         self._claim: ThreadClaim | None = None  # `Lock` sets this.
+        self._hold: _ThreadHold | None = None  # Set while the hold lasts.
 
     def inner(self) -> handles.LockHandle:
         """Return the underlying asynchronous handle."""
@@ -70,6 +61,20 @@ class LockHandle(Wrapped[handles.LockHandle]):
     def remaining(self) -> float:
         """The seconds for which the lock is certain to last without another renewal."""
         return self._inner.remaining
+
+    def release(self) -> None:
+        """Release this hold and no other. Any thread may call this method.
+
+        Raises:
+            LeaseLost: The lock had been lost, so another client may have held it in the meantime.
+            RuntimeError: The hold was already released.
+        """
+        hold, self._hold = self._hold, None
+        if hold is None:
+            self._inner.release()  # This raises, unless a decorated coroutine has the hold.
+        else:
+            hold.was_released_by_handle = True
+            hold.release(report_loss=True)
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is lost or released.
@@ -107,8 +112,29 @@ class _ThreadHold(Hold[ThreadClaim, LockHandle]):
 
     guard: object = None
 
+    def release(self, *, report_loss: bool) -> None:
+        """End the hold, and release its locks unless another hold shares them."""
+        claim = self.claim
+        try:
+            if self.end():
+                claim.session.release(claim)
+            self.guard = self.handle._hold = None
+        except BaseException:
+            self.abandon()
+            raise
+        if report_loss and self.handle.lost and claim.session.is_in_own_process:
+            raise lease_lost(self.handle.names)
 
-class Lock:
+    def abandon(self) -> None:
+        """End the hold in any state. Its locks are released in the background."""
+        if self.end():
+            self.claim.session.abandon(self.claim)
+        if self.handle is not None:
+            self.handle._hold = None
+        self.guard = None
+
+
+class Lock(LookupTarget):
     """A distributed lock with the interface of `threading.Lock`. `LockClient.lock` creates it.
 
     Use it in a `with` statement, as a decorator, or through `acquire` and `release`. It may be used
@@ -122,29 +148,38 @@ class Lock:
     def __init__(
         self,
         get_session: Callable[[], BlockingSession],
-        create_async_lock: Callable[[SpecSource], locks.Lock],
+        create_async_lock: Callable[[SpecSource, Hashable], locks.Lock],
         source: SpecSource,
+        owner: Hashable = None,
     ) -> None:
         self._get_session = get_session
         self._create_async_lock = create_async_lock
         self._source = source
-        self._holds: list[_ThreadHold] = []
+        self._owner = owner
+        self._lookup = None
+        self._holds: LockHolds[_ThreadHold] = LockHolds()
         # The holds of calls to decorated functions, and of calls to decorated coroutine functions.
-        self._call_holds: list[_ThreadHold] = []
+        self._call_holds: LockHolds[_ThreadHold] = LockHolds()
         self._async_lock: locks.Lock | None = None
 
     @property
     def held(self) -> LockHandle | None:
-        """The handle of the current hold, with its fencing token, or None if there is no hold.
+        """The handle of the caller's hold, with its fencing token, or None if there is no hold.
 
         Inside a function that this lock decorates, it is the handle of the current call.
+
+        Raises:
+            AmbiguousHold: The caller has no hold of its own, and other callers have several.
         """
-        frame = calling_frame()
-        stack = _stack_of(frame)
-        hold = select_own_hold(self._call_holds, stack)
-        if hold is None and self._async_lock and (handle := self._async_lock._call_handle(frame)):
+        caller = self._caller(calling_frame())
+        hold = self._call_holds.select_own(caller, is_reading=True)
+        if (
+            hold is None
+            and self._async_lock
+            and (handle := self._async_lock._call_handle(caller.frame))
+        ):
             return LockHandle(handle)
-        hold = hold or select_hold(self._holds, stack)
+        hold = hold or self._select(caller, is_reading=True)
         return None if hold is None else hold.handle
 
     def locked(self) -> bool:
@@ -155,13 +190,14 @@ class Lock:
         Raises:
             Unavailable: No node responded in time.
         """
-        if any(not hold.handle.lost for hold in list(self._holds)):
+        if self._holds.is_held():
             return True
         protocol = self._get_session().protocol
         return any(
             run_inline(protocol.is_locked(name)) for name in require_spec(self._source).names
         )
 
+    @records_lookup
     def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
         """Acquire the lock, and keep it until `release` is called.
 
@@ -178,28 +214,47 @@ class Lock:
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        spec = require_spec(self._source)
-        try:
-            wait_ms = acquire_wait_ms(spec, blocking, timeout)
-            self._acquire(spec, wait_ms, calling_frame(), is_block=False)
-        except LockError as error:
-            if is_busy(error):
-                return False
-            raise
-        return True
+        return self._try_acquire(self._caller(calling_frame()), blocking, timeout) is not None
 
+    @records_lookup
+    def acquire_handle(
+        self, blocking: bool = True, timeout: Duration | None = -1
+    ) -> LockHandle | None:
+        """Acquire the lock like `acquire`, and return the handle of this grant.
+
+        Args:
+            blocking: See `acquire`.
+            timeout: See `acquire`.
+
+        Returns:
+            A handle whose `release` ends exactly this hold, or None if the lock was not acquired.
+
+        Raises:
+            DeadlockDetected: Waiting would have caused a deadlock.
+            Refused: The server rejected the request.
+            Unavailable: No node responded within the wait plus the client's `timeout`.
+        """
+        return self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+
+    @records_lookup
     def release(self) -> None:
         """Release the lock.
 
         Raises:
             LeaseLost: The lock had been lost, so another client may have held it in the meantime.
+            AmbiguousHold: The caller has no hold of its own, and other callers have several.
             RuntimeError: The lock is not held.
         """
-        self._release(require_hold(self._holds, _stack_of(calling_frame())), report_loss=True)
+        hold = self._select(self._caller(calling_frame()), is_reading=False)
+        if hold is None:
+            raise not_held()
+        hold.release(report_loss=True)
 
     def __enter__(self) -> LockHandle:
         spec = require_spec(self._source)
-        return self._acquire(spec, spec.options.wait_ms, calling_frame(), is_block=True).handle
+        return self._acquire(
+            spec, spec.options.wait_ms, self._caller(calling_frame()), is_block=True
+        ).handle
 
     def _exit(
         self,
@@ -210,8 +265,11 @@ class Lock:
     ) -> None:
         if statement is not None and statement.was_dropped:
             return  # The garbage collector has abandoned the hold, and now closes its generator.
-        hold = select_block(self._holds, _stack_of(calling_frame()), statement)
-        self._release(hold, report_loss=exc_type is None)
+        hold = self._holds.paired_with(statement) or self._holds.select_block(
+            self._caller(calling_frame()), statement
+        )
+        if not hold.was_released_by_handle:
+            hold.release(report_loss=exc_type is None)
 
     __exit__ = PairedExit(_exit)
 
@@ -223,20 +281,21 @@ class Lock:
     def _release_save(self) -> list[_ThreadHold]:
         holds = self._holds_for_condition(calling_frame())
         for hold in reversed(holds):
-            self._release(hold, report_loss=hold is holds[0])
+            hold.release(report_loss=hold is holds[0])
         return holds
 
     def _acquire_restore(self, holds: list[_ThreadHold]) -> None:
-        spec, frame = require_spec(self._source), calling_frame()
+        spec, caller = require_spec(self._source), self._caller(calling_frame())
         for hold in holds:
-            self._acquire(spec, None, frame, is_block=hold.is_block, caller=hold.caller)
+            self._acquire(spec, None, caller, is_block=hold.is_block, owner=hold.owner)
 
     def _holds_for_condition(self, frame: FrameType | None) -> list[_ThreadHold]:
-        stack, holds = _stack_of(frame), list(self._holds)
-        own_holds = [hold for hold in holds if hold.caller.encloses(stack)]
+        own_holds = self._holds.owned_by(self._caller(frame))
         if own_holds or require_spec(self._source).options.reentrant:
             return own_holds
-        return holds[-1:]  # Like a `threading.Lock`, a lock without reentry has no owner.
+        # Like a `threading.Lock`, a lock without reentry has no owner.
+        hold = select_only(list(self._holds.all))
+        return [] if hold is None else [hold]
 
     def __call__(self, function: F) -> F:
         """Decorate a function, a generator or a coroutine function, so that it holds the lock.
@@ -247,12 +306,14 @@ class Lock:
         if isinstance(function, staticmethod | classmethod):
             return cast("F", type(function)(self(function.__func__)))
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-            self._async_lock = self._async_lock or self._create_async_lock(self._source)
+            self._async_lock = self._async_lock or self._create_async_lock(
+                self._source, self._owner
+            )
             return self._async_lock(function)
 
         def new_lock(*args: Any, **kwargs: Any) -> Lock:
             spec = spec_for_call(self._source, args, kwargs)
-            lock = Lock(self._get_session, self._create_async_lock, spec)
+            lock = Lock(self._get_session, self._create_async_lock, spec, self._owner)
             lock._holds = self._call_holds
             return lock
 
@@ -281,77 +342,80 @@ class Lock:
             with new_lock(*args, **kwargs) as handle:
                 generator = function(*args, **kwargs)
                 # While `close` runs the generator's cleanup, this frame is not on the stack.
-                hold = next(each for each in list(self._call_holds) if each.handle is handle)
-                if frame := getattr(generator, "gi_frame", None):
-                    hold.caller.add_block(frame)
+                if handle._hold is not None:
+                    handle._hold.add_block(getattr(generator, "gi_frame", None))
                 return (yield from generator)
 
         wrapper = guarded_generator if inspect.isgeneratorfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))
 
+    def _caller(self, frame: FrameType | None) -> Caller:
+        return Caller(frame, self._owner, self._lookup, is_async=False)
+
+    def _select(self, caller: Caller, *, is_reading: bool) -> _ThreadHold | None:
+        hold = self._holds.select(caller, is_reading=is_reading)
+        if hold is None and self._owner is not None and isinstance(self._source, LockSpec):
+            session = self._get_session()
+            return cast("_ThreadHold | None", session.holds.select_named(caller, self._source))
+        return hold
+
+    def _try_acquire(
+        self, caller: Caller, blocking: bool, timeout: Duration | None
+    ) -> LockHandle | None:
+        spec = require_spec(self._source)
+        try:
+            wait_ms = acquire_wait_ms(spec, blocking, timeout)
+            hold = self._acquire(spec, wait_ms, caller, is_block=False)
+        except LockError as error:
+            if is_busy(error):
+                return None
+            raise
+        return hold.handle
+
     def _acquire(
         self,
         spec: LockSpec,
         wait_ms: int | None,
-        frame: FrameType | None,
+        caller: Caller,
         *,
         is_block: bool,
-        caller: Caller | None = None,
+        owner: Owner | None = None,
     ) -> _ThreadHold:
-        statement = take_statement(frame) if is_block else None
-        session, stack = self._get_session(), _stack_of(frame)
-        caller = caller or Caller(stack, is_statement=statement is not None and statement.is_direct)
-        claims = session.granted_claims()
-        reentered = find_reentered(claims, stack, spec, wait_ms, is_block=is_block)
-        claim = reentered or ThreadClaim(session, spec, caller, is_block=is_block)
-        hold = _ThreadHold(claim, cast("LockHandle", None), caller, is_block=is_block)
+        statement = take_statement(caller.frame) if is_block else None
+        session = self._get_session()
+        owner = owner or Owner(caller, is_statement=statement is not None and statement.is_direct)
+        predecessors = [] if is_block else self._holds.predecessors(caller)
+        candidates = session.holds.candidates(caller)
+        claim = find_reentered(candidates, caller, spec, wait_ms, is_block=is_block)
+        advice, outer = "", None
+        if claim is None:
+            advice = session.holds.warn_if_not_reentered(caller, spec)
+            claim = ThreadClaim(session, spec, is_block=is_block)
+            claim.holding, outer = find_holding(candidates, caller, spec)
+        hold = _ThreadHold(claim, cast("LockHandle", None), owner, is_block=is_block)
         hold.pair_with(statement)
         if statement is not None and statement.is_direct:
-            hold.guard = statement.call_when_dropped(functools.partial(self._abandon, hold))
+            hold.guard = statement.call_when_dropped(hold.abandon)
         try:
-            claim.holds.add(hold)
-            superseded = [] if is_block else find_superseded(self._holds, stack, spec)
-            outer = next((each for each in claims if is_held_by(each, stack)), None)
+            if not hold.join_claim():
+                # Another thread of the same owner has just released the claim.
+                hold.claim = claim = ThreadClaim(session, spec, is_block=is_block)
+                claim.holding, outer = find_holding(candidates, caller, spec)
+                hold.join_claim()
             lease = claim.lease or session.acquire(claim, wait_ms, outer)
             if lease.lost:
                 raise lease_lost(spec.names)
             hold.handle = LockHandle(
                 handles.create_handle(spec.names, lease, claim.spec.options.ttl_ms)
             )
-            hold.handle._claim = claim
-            self._holds.append(hold)
-            for lost_hold in superseded:
-                self._abandon(lost_hold)
-        except BaseException:
-            self._abandon(hold)
+            hold.handle._claim, hold.handle._hold = claim, hold
+            for lost_hold in succeed(hold, predecessors, is_reentrant=spec.options.reentrant):
+                lost_hold.abandon()
+            self._holds.add(hold)
+            session.holds.add(hold)
+            hold.enter_context()
+        except BaseException as error:
+            hold.abandon()
+            add_advice(error, advice)
             raise
         return hold
-
-    def _release(self, hold: _ThreadHold, *, report_loss: bool) -> None:
-        claim = hold.claim
-        try:
-            self._forget(hold)
-            if not claim.holds:
-                claim.session.release(claim)
-        except BaseException:
-            self._abandon(hold)
-            raise
-        hold.guard = None
-        if report_loss and hold.handle.lost and claim.session.is_in_own_process:
-            raise lease_lost(hold.handle.names)
-
-    def _abandon(self, hold: _ThreadHold) -> None:
-        """End a hold in any state. Its locks are released in the background."""
-        self._forget(hold)
-        if not hold.claim.holds:
-            hold.claim.session.abandon(hold.claim)
-        hold.guard = None
-
-    def _forget(self, hold: _ThreadHold) -> None:
-        if hold in self._holds:
-            self._holds.remove(hold)
-        hold.claim.holds.discard(hold)
-
-
-def _stack_of(frame: FrameType | None) -> CallStack:
-    return CallStack(frame, threading.get_ident())

@@ -19,14 +19,16 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from lock_manager.client.callers import Caller
 from lock_manager.client.cluster import Cluster
 from lock_manager.client.errors import Unavailable
+from lock_manager.client.holds import CallerClaim, sweep
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease, lease_time
-from lock_manager.client.protocol import Acquisition, LockProtocol
+from lock_manager.client.nesting import ClientHolds
+from lock_manager.client.protocol import LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client import forking
@@ -44,27 +46,21 @@ MAX_CLEANUP_REQUESTS = 8
 log = logging.getLogger(__name__)
 
 
-class ThreadClaim(Acquisition):
+class ThreadClaim(CallerClaim):
     """One caller's request for locks.
 
     Attributes:
-        caller: The code that requested the locks.
-        is_block: Whether the claim belongs to a `with` block.
-        holds: The holds that share this claim. There are several if the lock was reentered.
+        thread_id: The thread that requested the locks.
         is_ended: Whether the caller no longer has the locks.
         is_abandoned: Whether the claim's cleanup has been scheduled.
         is_released: Whether the claim has ended, and it is known whether its locks were lost.
         end_waiters: The threads that wait in `wait_lost`.
     """
 
-    def __init__(
-        self, session: BlockingSession, spec: LockSpec, caller: Caller, *, is_block: bool
-    ) -> None:
-        super().__init__(spec, session.client_id, holds_other_locks=False)
+    def __init__(self, session: BlockingSession, spec: LockSpec, *, is_block: bool) -> None:
+        super().__init__(spec, session.client_id, is_block=is_block)
         self.session = session
-        self.caller = caller
-        self.is_block = is_block
-        self.holds: set[Any] = set()
+        self.thread_id = threading.get_ident()
         self.is_ended = False
         self.is_abandoned = False
         self.is_released = False
@@ -107,12 +103,17 @@ class BlockingSession:
         self.client_id = client_id
         self.protocol = LockProtocol(Cluster(settings, SocketTransport(lease_time)), timeout_s)
         self.claims: dict[ThreadClaim, None] = {}  # The unsettled claims, as an ordered set.
+        self.holds = ClientHolds()
         self._reservations: dict[tuple[str, str], ThreadClaim] = {}
         self._pid = os.getpid()
         # The remaining attributes are for use on the background loop.
         background_cluster = _BackgroundCluster(settings)
         self._background = LockProtocol(background_cluster, timeout_s)
-        self._renewer = Renewer(self._background, self._call_in_background)
+        self._renewer = Renewer(
+            self._background,
+            self._call_in_background,
+            partial(sweep, self.claims, may_collect=True),
+        )
         self._cleanups: dict[ThreadClaim, asyncio.Task[None]] = {}
         self._uses_background = False
         weakref.finalize(self, _close_in_background, background_cluster, self._pid).atexit = False
@@ -122,25 +123,18 @@ class BlockingSession:
         """False in a forked child, which must leave its parent's locks alone."""
         return os.getpid() == self._pid
 
-    def granted_claims(self) -> list[ThreadClaim]:
-        """Return the claims through which callers hold locks, oldest first."""
-        return [
-            claim for claim in list(self.claims) if claim.lease is not None and not claim.is_ended
-        ]
-
     def acquire(self, claim: ThreadClaim, wait_ms: int | None, outer: ThreadClaim | None) -> Lease:
         """Acquire the locks of a claim. If this fails in any way, the caller must `abandon` it."""
         self.claims[claim] = None
         if outer is not None:
-            # Use the outermost claim's ID, so that the cluster can detect deadlocks.
+            # Use the outermost claim's ID, by which nodes of release 0.4.0 detect deadlocks.
             claim.client_id, claim.holds_other_locks = outer.client_id, True
         while not self._reserve(claim):
-            claim.client_id = derive_client_id(self.client_id)
+            claim.compete_as(derive_client_id(self.client_id))
         lease = run_inline(self.protocol.acquire(claim, wait_ms))
         claim.check_canceled()
         if claim.client_id not in claim.reserved_ids:  # The protocol has switched to a new ID.
             self._reserve(claim)
-        lease.can_be_abandoned = claim.caller.can_be_abandoned
         self._renewer.add(lease, claim.report_end)
         return lease
 
@@ -171,6 +165,8 @@ class BlockingSession:
         if claim not in self.claims or not self.is_in_own_process:
             return
         claim.is_ended = True
+        for hold in list(claim.holds):
+            self.holds.discard(hold)
         if claim.lease is not None:
             self._renewer.remove(claim.lease)
             claim.lease.mark_lost()
@@ -192,7 +188,7 @@ class BlockingSession:
             claim.is_ended = True
             if claim.lease is not None:
                 self.abandon(claim)
-            elif claim.caller.worker != threading.get_ident():  # `close` in a signal handler.
+            elif claim.thread_id != threading.get_ident():  # `close` in a signal handler.
                 waiting.append(claim)
         for claim in waiting:  # Their own threads abandon these claims.
             while claim in self.claims and not claim.is_abandoned and lease_time() < deadline_s:

@@ -56,9 +56,16 @@ class NestedLock(DeadlockDetected, LockTimeout):
             self,
             f"{name!r} is already held by an enclosing block of the caller. Pass reentrant=True "
             "to nest blocks. They must request the same lock in the same way, and no suspended "
-            "generator may share the hold",
+            "generator may share the hold unless all requests pass the same owner=",
         )
         self.cycle = [client_id]
+
+
+class AmbiguousHold(LockError, RuntimeError):
+    """`Lock.held` or `Lock.release` could refer to several holds, so the call had no effect.
+
+    Use the handle that `Lock.acquire_handle` returns, or give each caller its own `owner`.
+    """
 
 
 class LeaseLost(LockError):
@@ -116,6 +123,14 @@ class WrongService(Misconfigured):
 def lease_lost(names: tuple[str, ...]) -> LeaseLost:
     """Return the error for locks that were lost."""
     return LeaseLost(f"lost the lease on {', '.join(names)}")
+
+
+def not_held() -> RuntimeError:
+    """Return the error for a release without a hold."""
+    return RuntimeError(
+        "cannot release a lock that is not held by this caller. To release the hold of another "
+        "caller, use its handle or its owner="
+    )
 
 
 def raise_for_response(status: int, body: dict[str, Any]) -> Never:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from lock_manager.client.errors import lease_lost, not_held
 from lock_manager.client.leases import Lease
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
 
@@ -36,6 +38,7 @@ class LockHandle:
         # `create_handle` sets these.
         self._lease: Lease | None = None
         self._end_futures: tuple[asyncio.Future[None], ...] = ()
+        self._release: Callable[[], Awaitable[None]] | None = None  # Set while the hold lasts.
 
     @property
     def lost(self) -> bool:
@@ -52,6 +55,21 @@ class LockHandle:
         This is 0 once the lock is lost or released, and infinite if it has no lease.
         """
         return math.inf if self._lease is None else self._lease.remaining_s
+
+    def release(self) -> Awaitable[None]:
+        """Start releasing this hold and no other. Any task may call this method.
+
+        Returns:
+            An awaitable like the result of `Lock.release`.
+
+        Raises:
+            LeaseLost: The hold was lost, and has already ended.
+            RuntimeError: The hold was already released.
+        """
+        release, self._release = self._release, None
+        if release is None:
+            raise lease_lost(self.names) if self.lost else not_held()
+        return release()
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is lost or released.

@@ -38,7 +38,6 @@ class Lease:
         self.expires_s = math.inf
         self.renew_at_s = 0.0
         self.block_ended = False  # Once the caller's block has ended, expiry is no longer a loss.
-        self.can_be_abandoned = False  # Whether the holder is a generator that may be dropped.
         self._clock = clock
         self._lost = False
 

@@ -6,7 +6,7 @@ All tasks use the same client ID, so the cluster cannot keep them from holding a
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Sequence
 
 
@@ -16,7 +16,7 @@ class LocalMutexes:
     def __init__(self) -> None:
         # The names that are held, each with its waiters or None. A mutex passes directly to its
         # next waiter, so a name stays here for as long as any task holds or awaits it.
-        self._waiters: dict[str, deque[asyncio.Future[None]] | None] = {}
+        self._waiters: dict[str, OrderedDict[asyncio.Future[None], None] | None] = {}
 
     def are_free(self, names: Sequence[str]) -> bool:
         """Return whether no task holds or awaits any of these names."""
@@ -49,10 +49,10 @@ class LocalMutexes:
         """Pass each mutex to its next waiter, or free it."""
         for name in names:
             waiters = self._waiters[name]
-            while waiters and waiters[0].cancelled():
-                waiters.popleft()
+            while waiters and next(iter(waiters)).cancelled():
+                waiters.popitem(last=False)
             if waiters:
-                waiters.popleft().set_result(None)
+                waiters.popitem(last=False)[0].set_result(None)
             else:
                 del self._waiters[name]
 
@@ -60,14 +60,14 @@ class LocalMutexes:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiters = self._waiters[name]
         if waiters is None:
-            waiters = self._waiters[name] = deque()
-        waiters.append(turn)
+            waiters = self._waiters[name] = OrderedDict()
+        waiters[turn] = None
         try:
             async with asyncio.timeout_at(deadline_s):
                 await turn
         except BaseException:
             if turn in waiters:
-                waiters.remove(turn)
+                del waiters[turn]
             elif not turn.cancelled():  # The task was canceled just after it got the mutex.
                 self.release((name,))
             raise

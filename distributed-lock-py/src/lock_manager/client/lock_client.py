@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Hashable
 from types import TracebackType
 from typing import Self
 
@@ -123,8 +123,8 @@ class LockClient(BaseClient[Lock], AsyncOnly):
         """Wait until the cluster no longer has a hold. The `run` and `elect` commands use this."""
         await self._reads.wait_until_released(name, fencing_token)
 
-    def _create_lock(self, source: SpecSource) -> Lock:
-        return Lock(self._get_session, source)
+    def _create_lock(self, source: SpecSource, owner: Hashable) -> Lock:
+        return Lock(self._get_session, source, owner)
 
     def _detach_after_fork(self) -> None:
         if self._session is not None:

@@ -5,28 +5,19 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable
 from contextlib import aclosing
-from contextvars import ContextVar
 from types import FrameType, TracebackType
 from typing import Any, TypeVar, cast
 
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
-from lock_manager.client.callers import Caller, CallStack, calling_frame
 from lock_manager.client.cancellation import BlockCanceler
-from lock_manager.client.errors import LockError, lease_lost
+from lock_manager.client.errors import LockError, lease_lost, not_held
 from lock_manager.client.handles import LockHandle, create_handle
-from lock_manager.client.holds import (
-    Hold,
-    acquire_wait_ms,
-    find_reentered,
-    find_superseded,
-    is_busy,
-    require_hold,
-    select_block,
-    select_hold,
-    select_own_hold,
-)
+from lock_manager.client.holds import Hold, acquire_wait_ms, is_busy
+from lock_manager.client.nesting import add_advice, find_holding, find_reentered
+from lock_manager.client.owners import Caller, LookupTarget, Owner, calling_frame, records_lookup
+from lock_manager.client.selection import LockHolds, succeed
 from lock_manager.client.session import Claim, Session
 from lock_manager.client.specs import LockSpec
 from lock_manager.client.statements import PairedExit, Statement, take_statement
@@ -35,16 +26,37 @@ from lock_manager.vendor.nodekit.client.async_only import AsyncOnly
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_enclosing_claims: ContextVar[tuple[Claim, ...]] = ContextVar("claims", default=())
-"""The claims of the running task and of its parent tasks. Some may have ended."""
-
 
 class _TaskHold(Hold[Claim, LockHandle]):
-    """A hold by a task. If it belongs to a block, the task is canceled when the lock is lost."""
+    """A hold by a task. `handle` is set once the lock is granted.
 
-    def __init__(self, claim: Claim, handle: LockHandle, caller: Caller, *, is_block: bool) -> None:
-        super().__init__(claim, handle, caller, is_block=is_block)
-        self.canceler = BlockCanceler(caller, claim) if is_block else None
+    Attributes:
+        canceler: For a block, the object that cancels its task when the lock is lost.
+        was_canceled_by_loss: Whether the loss alone has canceled the task. Set by `release`.
+    """
+
+    canceler: BlockCanceler | None = None
+    was_canceled_by_loss = False
+
+    def release(self) -> _Release:
+        """End the hold, and start releasing its locks unless another hold shares them."""
+        claim, handle = self.claim, self.handle
+        if not self.indexes:  # The hold has already ended.
+            return _Release(self, needs_wait=False)
+        handle._release = None
+        self.was_canceled_by_loss = self.canceler is not None and self.canceler.stop()
+        is_last = self.end()
+        release = _Release(self, needs_wait=is_last and not handle.lost)
+        if is_last:
+            if claim.lease is not None:
+                claim.lease.block_ended = True
+            claim.session.end(claim)
+        return release
+
+    def release_by_handle(self) -> _Release:
+        """Release the hold, and leave nothing for the end of its block to release."""
+        self.was_released_by_handle = True
+        return self.release()
 
 
 class _Release:
@@ -65,20 +77,7 @@ class _Release:
             raise lease_lost(self._hold.handle.names)
 
 
-def _start_release(hold: _TaskHold) -> _Release:
-    """End a hold, and release its claim unless an enclosing hold still uses it."""
-    claim = hold.claim
-    claim.holds.discard(hold)
-    release = _Release(hold, needs_wait=not claim.holds and not hold.handle.lost)
-    if not claim.holds:
-        claim.session.movable_claims.pop(claim, None)
-        if claim.lease is not None:
-            claim.lease.block_ended = True
-        claim.session.end(claim)
-    return release
-
-
-class Lock(AsyncOnly):
+class Lock(LookupTarget, AsyncOnly):
     """A distributed lock with the interface of `asyncio.Lock`. `LockClient.lock` creates it.
 
     Use it in an `async with` statement, as a decorator, or through `acquire` and `release`. It may
@@ -89,26 +88,35 @@ class Lock(AsyncOnly):
     or `Unavailable` if the lock cannot be acquired, and `RuntimeError` if the client is not open.
     """
 
-    def __init__(self, get_session: Callable[[], Session], source: SpecSource) -> None:
+    def __init__(
+        self, get_session: Callable[[], Session], source: SpecSource, owner: Hashable = None
+    ) -> None:
         self._get_session = get_session
         self._source = source
-        self._holds: list[_TaskHold] = []
-        self._call_holds: list[_TaskHold] = []  # The holds of calls to decorated functions.
+        self._owner = owner
+        self._lookup = None
+        self._holds: LockHolds[_TaskHold] = LockHolds()
+        self._call_holds: LockHolds[_TaskHold] = LockHolds()  # Those of decorated functions.
 
     @property
     def held(self) -> LockHandle | None:
-        """The handle of the current hold, with its fencing token, or None if there is no hold.
+        """The handle of the caller's hold, with its fencing token, or None if there is no hold.
 
         Inside a function that this lock decorates, it is the handle of the current call.
+
+        Raises:
+            AmbiguousHold: The caller has no hold of its own, and other callers have several.
         """
-        stack = _stack_of(calling_frame())
-        hold = select_own_hold(self._call_holds, stack) or select_hold(self._holds, stack)
+        caller = self._caller(calling_frame())
+        hold = self._call_holds.select_own(caller, is_reading=True)
+        hold = hold or self._select(caller, is_reading=True)
         return None if hold is None else hold.handle
 
     def locked(self) -> bool:
         """Return whether this object holds the lock. `LockClient.holders` queries the cluster."""
-        return any(not hold.handle.lost for hold in self._holds)
+        return self._holds.is_held()
 
+    @records_lookup
     async def acquire(
         self,
         blocking: bool = True,
@@ -131,16 +139,29 @@ class Lock(AsyncOnly):
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        spec = require_spec(self._source)
-        try:
-            wait_ms = acquire_wait_ms(spec, blocking, timeout)
-            await self._acquire(spec, wait_ms, calling_frame(), is_block=False)
-        except LockError as error:
-            if is_busy(error):
-                return False
-            raise
-        return True
+        return await self._try_acquire(self._caller(calling_frame()), blocking, timeout) is not None
 
+    @records_lookup
+    async def acquire_handle(
+        self, blocking: bool = True, timeout: Duration | None = None
+    ) -> LockHandle | None:
+        """Acquire the lock like `acquire`, and return the handle of this grant.
+
+        Args:
+            blocking: See `acquire`.
+            timeout: See `acquire`.
+
+        Returns:
+            A handle whose `release` ends exactly this hold, or None if the lock was not acquired.
+
+        Raises:
+            DeadlockDetected: Waiting would have caused a deadlock.
+            Refused: The server rejected the request.
+            Unavailable: No node responded within the wait plus the client's `timeout`.
+        """
+        return await self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+
+    @records_lookup
     def release(self) -> Awaitable[None]:
         """Start releasing the lock.
 
@@ -149,13 +170,19 @@ class Lock(AsyncOnly):
             if the lock had been lost. The release also completes if the result is not awaited.
 
         Raises:
+            AmbiguousHold: The caller has no hold of its own, and other callers have several.
             RuntimeError: The lock is not held.
         """
-        return self._end(require_hold(self._holds, _stack_of(calling_frame())))[0]
+        hold = self._select(self._caller(calling_frame()), is_reading=False)
+        if hold is None:
+            raise not_held()
+        return hold.release()
 
     async def __aenter__(self) -> LockHandle:
         spec = require_spec(self._source)
-        hold = await self._acquire(spec, spec.options.wait_ms, calling_frame(), is_block=True)
+        hold = await self._acquire(
+            spec, spec.options.wait_ms, self._caller(calling_frame()), is_block=True
+        )
         return hold.handle
 
     async def _exit(
@@ -165,9 +192,11 @@ class Lock(AsyncOnly):
         traceback: TracebackType | None,
         statement: Statement | None = None,
     ) -> None:
-        hold = select_block(self._holds, _stack_of(calling_frame()), statement)
-        release, was_canceled_by_loss = self._end(hold)
-        await release.wait()
+        hold = self._holds.paired_with(statement) or self._holds.select_block(
+            self._caller(calling_frame()), statement
+        )
+        await hold.release().wait()
+        was_canceled_by_loss = hold.was_canceled_by_loss
         # If the body of a loop was canceled, `aclosing` closes the generator in the same task.
         is_closed_by_loop = (
             isinstance(error, GeneratorExit)
@@ -193,7 +222,7 @@ class Lock(AsyncOnly):
             raise TypeError("use lock_manager.blocking.LockClient to guard a synchronous generator")
 
         async def guarded(*args: Any, **kwargs: Any) -> Any:
-            lock = Lock(self._get_session, spec_for_call(self._source, args, kwargs))
+            lock = Lock(self._get_session, spec_for_call(self._source, args, kwargs), self._owner)
             lock._holds = self._call_holds
             async with lock:
                 return await function(*args, **kwargs)
@@ -201,16 +230,15 @@ class Lock(AsyncOnly):
         async def guarded_generator(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
             # `async with` would cancel the consumer while the generator is suspended.
             spec = spec_for_call(self._source, args, kwargs)
-            lock = Lock(self._get_session, spec)
+            lock = Lock(self._get_session, spec, self._owner)
+            lock._holds = self._call_holds
             hold = await lock._acquire(
-                spec, spec.options.wait_ms, inspect.currentframe(), is_block=False
+                spec, spec.options.wait_ms, lock._caller(inspect.currentframe()), is_block=False
             )
-            self._call_holds.append(hold)
             try:
                 async with aclosing(function(*args, **kwargs)) as generator:
                     # While the generator is being canceled, this frame may not be on the stack.
-                    if frame := getattr(generator, "ag_frame", None):
-                        hold.caller.add_block(frame)
+                    hold.add_block(getattr(generator, "ag_frame", None))
                     # Async generators have no `yield from`, so pass on each value or exception
                     # that the consumer sends.
                     resume = functools.partial(generator.asend, None)
@@ -226,9 +254,10 @@ class Lock(AsyncOnly):
                         else:
                             resume = functools.partial(generator.asend, sent_value)
             finally:
-                self._call_holds.remove(hold)
-                await lock._end(hold)[0].wait()
-            if hold.handle.lost:
+                handle = hold.handle
+                await hold.release().wait()
+                del hold  # It refers to this frame.
+            if handle.lost:
                 raise lease_lost(spec.names)
 
         wrapper = guarded_generator if inspect.isasyncgenfunction(function) else guarded
@@ -236,58 +265,82 @@ class Lock(AsyncOnly):
 
     def _call_handle(self, frame: FrameType | None) -> LockHandle | None:
         """Return the handle of the decorated call in which `frame` runs, if any."""
-        hold = select_own_hold(self._call_holds, _stack_of(frame))
+        hold = self._call_holds.select_own(self._caller(frame), is_reading=True)
         return None if hold is None else hold.handle
 
-    async def _acquire(
-        self, spec: LockSpec, wait_ms: int | None, frame: FrameType | None, *, is_block: bool
-    ) -> _TaskHold:
-        statement = take_statement(frame) if is_block else None
-        session, stack = self._get_session(), _stack_of(frame)
-        caller = Caller(stack, is_statement=statement is not None and statement.is_direct)
-        enclosing = [claim for claim in _enclosing_claims.get() if claim.holds]
-        claims = [each for each in enclosing if each.session is session]
-        claims += list(session.movable_claims)
-        claim = find_reentered(claims, stack, spec, wait_ms, is_block=is_block)
-        superseded = [] if is_block else find_superseded(self._holds, stack, spec)
-        del stack, frame  # The frames must not outlive their calls while this one waits.
-        if claim is None:
-            claim = Claim(session, spec, wait_ms, enclosing, is_block=is_block)
-            session.begin(claim)
-            _enclosing_claims.set((*enclosing, claim))
-        try:
-            lease = await claim.granted
-        except asyncio.CancelledError:
-            if claim.granted.done() and not claim.granted.cancelled():
-                claim.granted.exception()  # Mark any exception as retrieved.
-            session.end(claim)
-            await claim.wait_settled()
-            raise
-        ttl_ms = claim.spec.options.ttl_ms
-        handle = create_handle(spec.names, lease, ttl_ms, claim.lost, claim.settled)
-        hold = _TaskHold(claim, handle, caller, is_block=is_block)
-        hold.pair_with(statement)
-        if caller.can_move:
-            session.movable_claims[claim] = None
-        claim.holds.add(hold)
-        self._holds.append(hold)
-        if handle.lost:
-            self._end(hold)
-            raise lease_lost(spec.names)
-        for lost_hold in superseded:
-            if lost_hold in self._holds:
-                self._end(lost_hold)
+    def _caller(self, frame: FrameType | None) -> Caller:
+        return Caller(frame, self._owner, self._lookup, is_async=True)
+
+    def _select(self, caller: Caller, *, is_reading: bool) -> _TaskHold | None:
+        hold = self._holds.select(caller, is_reading=is_reading)
+        if hold is None and self._owner is not None and isinstance(self._source, LockSpec):
+            try:
+                session = self._get_session()
+            except RuntimeError:  # A closed client holds nothing.
+                return None
+            return cast("_TaskHold | None", session.holds.select_named(caller, self._source))
         return hold
 
-    def _end(self, hold: _TaskHold) -> tuple[_Release, bool]:
-        """Start releasing a hold. Also return whether its loss alone has canceled the task."""
-        self._holds.remove(hold)
-        was_canceled_by_loss = hold.canceler is not None and hold.canceler.stop()
-        return _start_release(hold), was_canceled_by_loss
+    async def _try_acquire(
+        self, caller: Caller, blocking: bool, timeout: Duration | None
+    ) -> LockHandle | None:
+        spec = require_spec(self._source)
+        try:
+            wait_ms = acquire_wait_ms(spec, blocking, timeout)
+            hold = await self._acquire(spec, wait_ms, caller, is_block=False)
+        except LockError as error:
+            if is_busy(error):
+                return None
+            raise
+        return hold.handle
+
+    async def _acquire(
+        self, spec: LockSpec, wait_ms: int | None, caller: Caller, *, is_block: bool
+    ) -> _TaskHold:
+        statement = take_statement(caller.frame) if is_block else None
+        session = self._get_session()
+        owner = Owner(caller, is_statement=statement is not None and statement.is_direct)
+        predecessors = [] if is_block else self._holds.predecessors(caller)
+        candidates = session.holds.candidates(caller)
+        claim = find_reentered(candidates, caller, spec, wait_ms, is_block=is_block)
+        hold = _TaskHold(claim, cast("LockHandle", None), owner, is_block=is_block)
+        if claim is None or not hold.join_claim():
+            advice = session.holds.warn_if_not_reentered(caller, spec)
+            holding, outer = find_holding(candidates, caller, spec)
+            hold.claim = claim = Claim(session, spec, wait_ms, outer, is_block=is_block)
+            claim.holding = holding
+            caller.drop_frames()
+            del candidates
+            await _wait_for_grant(claim, advice)
+            hold.join_claim()
+        ttl_ms = claim.spec.options.ttl_ms
+        hold.handle = create_handle(spec.names, claim.lease, ttl_ms, claim.lost, claim.settled)
+        hold.handle._release = hold.release_by_handle
+        if is_block:
+            hold.canceler = BlockCanceler(owner.scope, claim)
+        hold.pair_with(statement)
+        self._holds.add(hold)
+        session.holds.add(hold)
+        hold.enter_context()
+        if hold.handle.lost:
+            hold.release()
+            raise lease_lost(spec.names)
+        for lost_hold in succeed(hold, predecessors, is_reentrant=spec.options.reentrant):
+            lost_hold.release()
+        return hold
 
 
-def _stack_of(frame: FrameType | None) -> CallStack:
+async def _wait_for_grant(claim: Claim, advice: str) -> None:
+    """Start a claim and wait for its locks. Withdraw it if the task is canceled."""
+    claim.session.begin(claim)
     try:
-        return CallStack(frame, asyncio.current_task())
-    except RuntimeError:  # No event loop is running.
-        return CallStack(frame, None)
+        await claim.granted
+    except asyncio.CancelledError:
+        if claim.granted.done() and not claim.granted.cancelled():
+            claim.granted.exception()  # Mark any exception as retrieved.
+        claim.session.end(claim)
+        await claim.wait_settled()
+        raise
+    except LockError as error:
+        add_advice(error, advice)
+        raise

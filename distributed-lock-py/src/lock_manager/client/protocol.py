@@ -12,6 +12,7 @@ import secrets
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import Any
 from urllib.parse import quote
@@ -20,6 +21,7 @@ from lock_manager.client.cluster import Cluster, Reply
 from lock_manager.client.errors import (
     LockError,
     LockTimeout,
+    Misconfigured,
     Unavailable,
     lease_lost,
     raise_for_response,
@@ -38,6 +40,9 @@ RELEASE_TIMEOUT_S = 5.0
 MIN_ABORT_TIMEOUT_S = 0.02
 MAX_ABORT_TIMEOUT_S = 2.0
 RETRY_PAUSE_S = 0.5  # The pause after an error that a retry is unlikely to fix.
+MAX_LISTED_LOCKS = 500  # This keeps an acquire below 1 MiB, even with the longest names.
+UPGRADE_CHECK_INTERVAL_S = 60.0  # How long to omit a field that a node has rejected as unknown.
+REPLY_RETENTION_S = 300.0  # Half the time for which the cluster remembers a request ID.
 
 log = logging.getLogger(__name__)
 
@@ -59,25 +64,49 @@ class Holder:
     lock_type: str = "exclusive"
 
 
+@dataclass(slots=True)
+class Holding:
+    """The fencing tokens of the locks that stay held while a caller waits, by lock name.
+
+    Attributes:
+        own: The caller's own locks.
+        inherited: The locks of its parent tasks, which are assumed to wait for the caller.
+    """
+
+    own: dict[str, int]
+    inherited: dict[str, int]
+
+
 class Acquisition:
     """One attempt to get locks, and what it may have left on the cluster.
 
     Attributes:
         client_id: The ID under which the locks are requested.
         holds_other_locks: Whether the caller holds a lock while it waits for these.
+        holding: Those locks. With None, the cluster assumes that they are all of the client's.
+        sent_s: When the latest acquire request was created.
         request_body: The acquire request, for as long as it may have granted locks.
         rejection: The response to that request, if it was an error.
         lease: The grant, once it has arrived.
     """
 
+    holds_other_locks = False
+    holding: Holding | None = None
+    sent_s = 0.0
     request_body: dict[str, Any] | None = None
     rejection: Reply | None = None
     lease: Lease | None = None
 
-    def __init__(self, spec: LockSpec, client_id: str, *, holds_other_locks: bool) -> None:
+    def __init__(self, spec: LockSpec, client_id: str) -> None:
         self.spec = spec
         self.client_id = client_id
-        self.holds_other_locks = holds_other_locks
+
+    def compete_as(self, client_id: str) -> None:
+        """Switch to a separate ID, because another caller of this client uses the same lock."""
+        self.client_id = client_id
+        if self.holding is not None:
+            # That caller may be waiting for a parent task that does not wait for its children.
+            self.holding.inherited.clear()
 
     def check_canceled(self) -> None:
         """Raise an exception if the attempt must stop. A task is canceled directly instead."""
@@ -98,6 +127,7 @@ class LockProtocol:
         self._request_counter = count(1)
         self._close_count = 0  # How often `end_observers` was called.
         self._id = secrets.token_hex(8)  # Makes request IDs unique across clients.
+        self._omit_holding_until_s = -math.inf
 
     # Acquiring
 
@@ -127,9 +157,8 @@ class LockProtocol:
             acquisition.rejection = reply
             status = reply.body.get("status")
             if status == "deadlock" and not acquisition.holds_other_locks:
-                # The cluster treats all callers that share a client ID as one client. This caller
-                # holds no locks, so the cycle involves locks of other callers and is not a real
-                # deadlock. Retry once under a separate client ID.
+                # Release 0.4.0 treats all callers that share a client ID as one. This caller holds
+                # no locks, so the cycle is not a real deadlock. Retry once under a separate ID.
                 acquisition.client_id = derive_client_id(acquisition.client_id)
                 acquisition.holds_other_locks = True
             elif status != "timeout" or remaining_ms <= MAX_WAIT_MS:
@@ -149,19 +178,29 @@ class LockProtocol:
         def on_send() -> None:
             acquisition.request_body = body  # Until now, there was nothing to clean up.
 
+        post = partial(
+            self.cluster.post,
+            "/acquire",
+            wait_s=wait_ms / 1000,
+            timeout_s=self._timeout_s,
+            check_canceled=acquisition.check_canceled,
+            on_send=on_send,
+        )
+        holding, acquisition.sent_s = acquisition.holding, self._now()
         try:
-            return await self.cluster.post(
-                "/acquire",
-                body,
-                wait_s=wait_ms / 1000,
-                timeout_s=self._timeout_s,
-                check_canceled=acquisition.check_canceled,
-                on_send=on_send,
-            )
+            if not wait_ms or holding is None or acquisition.sent_s < self._omit_holding_until_s:
+                return await post(body)
+            reply = await post({**body, "holding": holding.inherited | holding.own})
         except Unavailable as error:
             if error.definite:
                 acquisition.request_body = None
             raise
+        if reply.status == 400 and reply.body.get("field") == "holding":
+            # Nodes of release 0.4.0 reject the field. A newer node may have received a copy before,
+            # so the request keeps its ID, and needs a cleanup however the next attempt fails.
+            self._omit_holding_until_s = self._now() + UPGRADE_CHECK_INTERVAL_S
+            return await post(body)
+        return reply
 
     async def _begin_lease(self, acquisition: Acquisition, reply: Reply) -> Lease:
         """Create the lease for a grant.
@@ -233,7 +272,7 @@ class LockProtocol:
             await self._release_tokens(acquisition.lease.owner, acquisition.lease.tokens)
         elif body is not None and acquisition.rejection is not None:
             await self._release_remaining(names, body["client_id"], acquisition.rejection)
-        elif body is not None:
+        elif body is not None and not await self._withdraw(acquisition, body):
             await self._abort_acquire(names, body)
 
     @staticmethod
@@ -266,8 +305,23 @@ class LockProtocol:
             for name in sorted(set(names).difference(rejection.body.get("lost", ()))):
                 await self._release(owner, name)
 
+    async def _withdraw(self, acquisition: Acquisition, acquire_body: dict[str, Any]) -> bool:
+        """Undo an acquire whose outcome is unknown. Return false if the cluster cannot do that."""
+        names, owner = acquisition.spec.names, acquire_body["client_id"]
+        body = {"client_id": owner, "request_id": acquire_body["request_id"]}
+        try:
+            reply = await self._post_until_decided("/withdraw", body, names[0], (Misconfigured,))
+        except Misconfigured:  # The 404 of an early release looks like that of another service.
+            return False
+        if reply.status != 200:
+            return False
+        if not reply.body["found"] and self._now() - acquisition.sent_s > REPLY_RETENTION_S:
+            for name in names:  # The cluster may have granted the request, and forgotten its ID.
+                await self._release(owner, name)
+        return True
+
     async def _abort_acquire(self, names: tuple[str, ...], acquire_body: dict[str, Any]) -> None:
-        """Abort an acquire whose outcome is unknown.
+        """Abort an acquire on a cluster with nodes of release 0.4.0, which lack `/withdraw`.
 
         First send a release with the acquire's own request ID. This consumes the ID, so any copy of
         the acquire that arrives later has no effect.
@@ -282,6 +336,8 @@ class LockProtocol:
             try:
                 result = await self.cluster.post("/acquire", acquire_body, timeout_s=timeout_s)
             except Unavailable:
+                # The leader must notice the disconnect before the next release arrives.
+                await self.cluster.sleep(timeout_s)
                 timeout_s = min(timeout_s * 2, MAX_ABORT_TIMEOUT_S)
                 continue
             if result.status == 200:
@@ -304,22 +360,32 @@ class LockProtocol:
             "request_id": self._new_request_id(),
             **fields,
         }
+        final_errors = () if keep_trying else (Unavailable,)
+        reply = await self._post_until_decided("/release", body, name, final_errors)
+        # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
+        if reply.status not in (200, 409, 422):
+            log.warning("could not release %s: %s", name, reply.body.get("error"))
+        return reply
+
+    async def _post_until_decided(
+        self,
+        path: str,
+        body: Mapping[str, Any],
+        name: str,
+        final_errors: tuple[type[Unavailable], ...],
+    ) -> Reply:
+        """Send a request that frees the lock `name`, and retry after all but `final_errors`."""
         while True:
             next_attempt_s = self._now() + RETRY_PAUSE_S
             try:
-                reply = await self.cluster.post("/release", body, timeout_s=RELEASE_TIMEOUT_S)
+                return await self.cluster.post(path, body, timeout_s=RELEASE_TIMEOUT_S)
+            except final_errors:
+                raise
             except Unavailable as error:
-                if not keep_trying:
-                    raise
                 log.warning("could not release %s, retrying: %s", name, error)
                 # Some failures are immediate, such as a wrong CA or a long `Retry-After`.
                 if (pause_s := next_attempt_s - self._now()) > 0:
                     await self.cluster.sleep(pause_s)
-                continue
-            # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
-            if reply.status not in (200, 409, 422):
-                log.warning("could not release %s: %s", name, reply.body.get("error"))
-            return reply
 
     # Watching
 

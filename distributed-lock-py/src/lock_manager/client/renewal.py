@@ -8,7 +8,6 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
-from lock_manager.client.collector import collector
 from lock_manager.client.errors import LockError, Misconfigured, Unavailable
 from lock_manager.client.leases import KEEPALIVES_PER_LEASE, Lease
 from lock_manager.client.protocol import RETRY_PAUSE_S, LockProtocol
@@ -31,11 +30,18 @@ class Renewer:
     Args:
         protocol: The protocol to use on the background loop.
         call_soon: Schedules a callback on the background loop from any thread.
+        after_renewal: Called on the background loop after each round of keepalives.
     """
 
-    def __init__(self, protocol: LockProtocol, call_soon: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        protocol: LockProtocol,
+        call_soon: Callable[..., None],
+        after_renewal: Callable[[], None],
+    ) -> None:
         self._protocol = protocol
         self._call_soon = call_soon
+        self._after_renewal = after_renewal
         self._leases: dict[Lease, Callable[[], None]] = {}
         # The remaining attributes are written only by the background thread.
         self._due_s = math.inf  # When the leases are next examined.
@@ -87,8 +93,7 @@ class Renewer:
             soon_s = self._protocol.cluster.transport.now() + 0.001
             if any(lease.renew_at_s <= soon_s for lease in leases):
                 await self._renew(leases)
-                if any(lease.can_be_abandoned and not lease.block_ended for lease in leases):
-                    collector.collect_if_due()
+                self._after_renewal()
             for lease, on_lost in list(self._leases.items()):
                 if lease.lost:
                     self.remove(lease)

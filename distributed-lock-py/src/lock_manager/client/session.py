@@ -9,7 +9,8 @@ caller may be canceled at any time. The task still settles the claim, and only t
 local mutex. A delayed request therefore never affects the hold of a later claim.
 
 A claim on a shared lock or a semaphore does not wait for the local mutex. If the mutex is taken,
-the claim uses a separate client ID, so that the cluster treats it as a separate holder.
+the claim uses a separate client ID, so that the cluster treats it as a separate holder. A claim
+whose caller holds other locks does the same, because deadlock detection must see its wait.
 """
 
 from __future__ import annotations
@@ -17,16 +18,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from lock_manager.client.background import CallerLoop, ClientThread
 from lock_manager.client.cluster import Cluster
 from lock_manager.client.errors import LockError, LockHeld, LockTimeout, Unavailable
+from lock_manager.client.holds import CallerClaim, sweep
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease
 from lock_manager.client.local_mutex import LocalMutexes
-from lock_manager.client.protocol import RELEASE_TIMEOUT_S, Acquisition, LockProtocol
+from lock_manager.client.nesting import ClientHolds
+from lock_manager.client.protocol import RELEASE_TIMEOUT_S, LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
@@ -40,7 +44,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Claim(Acquisition):
+class Claim(CallerClaim):
     """One task's request for locks, and the futures that report its progress.
 
     A claim is created on the caller's event loop, to which its futures belong.
@@ -49,7 +53,7 @@ class Claim(Acquisition):
         session: The session that carries out the claim.
         spec: The locks to acquire.
         wait_ms: How long to wait for them, or None for no limit.
-        enclosing: The claims that the caller and its parent tasks hold, outermost first.
+        outer: The first claim that the caller or one of its parent tasks holds, if any.
         is_block: Whether the claim belongs to an `async with` block.
     """
 
@@ -58,28 +62,24 @@ class Claim(Acquisition):
         session: Session,
         spec: LockSpec,
         wait_ms: int | None,
-        enclosing: list[Claim],
+        outer: Claim | None,
         *,
         is_block: bool,
     ) -> None:
-        # A nested claim uses the client ID of the outermost one, so that the cluster can detect
-        # deadlocks that involve both.
-        outer: Claim | Session = session
-        for claim in enclosing:
-            if claim.session is session:
-                outer = claim
-                break
-        super().__init__(spec, outer.client_id, holds_other_locks=bool(enclosing))
-        self.mutexes: LocalMutexes = outer.mutexes  # They serialize the claims under `client_id`.
+        # A nested claim uses the client ID of the outermost one, by which nodes of release 0.4.0
+        # detect deadlocks.
+        super().__init__(spec, (outer or session).client_id, is_block=is_block)
+        self.holds_other_locks = outer is not None
+        # The mutexes serialize the claims under `client_id`.
+        self.mutexes: LocalMutexes = (outer or session).mutexes
         self.session: Session = session
         self.wait_ms = wait_ms
-        self.is_block = is_block
-        self.holds: set[Any] = set()  # There are several if the lock was reentered.
         self._caller_loop = session.caller_loop()
         loop = self._caller_loop.loop
         self.granted: asyncio.Future[Lease] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
         self.settled: asyncio.Future[None] = loop.create_future()
+        self.loss_callbacks: dict[Callable[[], None], None] = {}  # An ordered set.
         # The remaining attributes belong to the background thread.
         self.task: asyncio.Task[None] | None = None
         self.timer: SharedTimer | None = None  # Runs `on_timeout` when the lease is due to expire.
@@ -94,6 +94,12 @@ class Claim(Acquisition):
     def resolve(self, future: asyncio.Future[T], result: T) -> None:
         """Set the result of one of this claim's futures from the background thread."""
         self._caller_loop.call_soon(_resolve, future, result, None)
+
+    def report_loss(self) -> None:
+        """Resolve `lost` and run `loss_callbacks`, from the background thread."""
+        self.resolve(self.lost, None)
+        for callback in list(self.loss_callbacks):
+            callback()
 
     def fail(self, error: Exception) -> None:
         """Fail `granted` from the background thread."""
@@ -126,15 +132,17 @@ class Session:
         self.closed = False
         self.unsettled: set[Claim] = set()
         """The claims that may still have a request in flight, even after `close`."""
-        self.movable_claims: dict[Claim, None] = {}
-        """The granted claims that belong to generators, which any task may resume."""
+        self.holds = ClientHolds()
         self._background = background
         self._protocol = LockProtocol(
             Cluster(settings, AsyncioTransport(background.now)), timeout_s
         )
-        self._renewer = Renewer(self._protocol, background.call_soon)
         # An ordered set, so that simulations are deterministic.
         self._claims: dict[Claim, None] = {}
+        self._ending: dict[str, set[Claim]] = {}  # The ended claims among them, by lock name.
+        self._renewer = Renewer(
+            self._protocol, background.call_soon, partial(sweep, self._claims, may_collect=False)
+        )
         self._closing: asyncio.Task[None] | None = None
         self._lease_timeouts: Timeouts | None = None  # Created on the background loop.
         self._caller: CallerLoop | None = None  # Cached for the most recent caller.
@@ -194,6 +202,9 @@ class Session:
 
     def _end(self, claim: Claim) -> None:
         claim.has_ended = True
+        if claim in self._claims:
+            for name in claim.spec.names:
+                self._ending.setdefault(name, set()).add(claim)
         if claim.end_waiter is not None:
             _resolve(claim.end_waiter, None, None)
         if claim.is_acquiring and claim.task is not None:
@@ -204,6 +215,13 @@ class Session:
 
     def _settle(self, claim: Claim) -> None:
         self._claims.pop(claim, None)
+        for name in claim.spec.names:
+            ending = self._ending.get(name, set())
+            ending.discard(claim)
+            if not ending:
+                self._ending.pop(name, None)
+        for hold in list(claim.holds):  # The caller may never release a lost hold.
+            self.holds.unlink(hold)
         if not claim.abandoned:
             self.unsettled.discard(claim)
         claim.resolve(claim.settled, None)
@@ -233,12 +251,12 @@ class Session:
             # This is a bug in the client. Do not leave the caller waiting forever.
             log.exception("unexpected error in the lock client")
             claim.fail(error)
-            claim.resolve(claim.lost, None)
+            claim.report_loss()
         finally:
             self._settle(claim)
 
     async def _wait_for_mutexes(self, claim: Claim) -> int | None:
-        """Take the local mutexes for a claim, or switch a shareable claim to a new client ID.
+        """Take the local mutexes for a claim, or switch the claim to a new client ID.
 
         Returns:
             The remaining part of the claim's wait.
@@ -246,8 +264,10 @@ class Session:
         names, wait_ms, started_s = claim.spec.names, claim.wait_ms, self._background.now()
         if wait_ms == 0:
             await self._wait_for_releases(names)
-        if claim.spec.is_shareable and not claim.mutexes.are_free(names):
-            claim.client_id, claim.mutexes = derive_client_id(self.client_id), LocalMutexes()
+        can_deadlock = wait_ms != 0 and claim.holding is not None and claim.holding.own
+        if (claim.spec.is_shareable or can_deadlock) and not claim.mutexes.are_free(names):
+            claim.compete_as(derive_client_id(self.client_id))
+            claim.mutexes = LocalMutexes()
         try:
             await claim.mutexes.acquire(names, None if wait_ms is None else wait_ms / 1000)
         except TimeoutError:
@@ -260,11 +280,7 @@ class Session:
     async def _wait_for_releases(self, names: tuple[str, ...]) -> None:
         """Let the releases of these locks finish, because their callers need not await them."""
         releases = [
-            claim.task
-            for claim in self._claims
-            if claim.task is not None
-            and claim.has_ended
-            and any(name in claim.spec.types for name in names)
+            claim.task for name in names for claim in self._ending.get(name, ()) if claim.task
         ]
         if releases:
             await asyncio.wait(releases, timeout=RELEASE_TIMEOUT_S)
@@ -289,7 +305,7 @@ class Session:
         if lease.lost:
             self._untrack_lease(claim, lease)
             claim.loss_reported = True
-            claim.resolve(claim.lost, None)
+            claim.report_loss()
             if not claim.is_block:  # The caller need not release a lost lock to acquire it again.
                 self._end(claim)
         elif lease.expires_s < math.inf:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import FrameType, TracebackType
 from typing import Any, Generic, TypeVar
 
-from lock_manager.client.callers import calling_frame
+from lock_manager.client.owners import calling_frame
 
 R = TypeVar("R")
 ExitMethod = Callable[[type[BaseException] | None, BaseException | None, TracebackType | None], R]

@@ -37,6 +37,7 @@ from lock_manager.core.locks.commands import (
     DATA_LOSS_COMMANDS,
     Acquire,
     Batch,
+    CallerAcquire,
     Command,
     ForceRelease,
     LeaderStarted,
@@ -733,6 +734,10 @@ class LockNode:
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if self._awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
             raise awaiting_restore_error()
+        if type(command) is CallerAcquire and not self._upgrade_gate.allows(
+            COMMAND_RULES[CallerAcquire]
+        ):
+            command = command.without_holding()
         if (rules := COMMAND_RULES.get(type(command))) is not None:
             self._upgrade_gate.check_members(rules)
             self._upgrade_gate.exclude_peers_below(rules)

@@ -16,6 +16,7 @@ from lock_manager.core.locks.replies import (
     ReleasedMany,
     Reply,
     TimedOut,
+    WithdrawDone,
 )
 from lock_manager.core.raft import (
     CommitAdvanced,
@@ -171,6 +172,8 @@ class Reporter:
         elif isinstance(reply, ReleasedMany):
             self._metrics.releases += reply.count
             self._has_retained_event = True
+        elif isinstance(reply, WithdrawDone):
+            self._metrics.releases += len(reply.releases)
         elif reply_type is TimedOut:
             self._metrics.timeouts += 1
         elif reply_type is Deadlock:
@@ -187,6 +190,9 @@ class Reporter:
                     publish("waiting", client_id=command.client_id, locks=names)
             case Released(lock_name, client_id):
                 publish("released", lock_name=lock_name, client_id=client_id)
+            case WithdrawDone(releases=releases):
+                for release in releases:
+                    self._publish(command, release)
             case ReleasedMany(count):
                 publish("released_many", count=count)
                 if isinstance(command, ForceRelease):

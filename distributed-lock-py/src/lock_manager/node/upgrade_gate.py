@@ -30,8 +30,14 @@ class UpgradeGate:
         """Return the newest rules version that all members support."""
         return min([RULES_VERSION, *self._peer_rules().values()])
 
+    def allows(self, rules: int) -> bool:
+        """Return whether a new entry may depend on this rules version."""
+        return rules <= self._machine().required_rules or rules <= self.common_rules()
+
     def check_members(self, rules: int) -> None:
         """Raise `ApiError` (409) unless all members support this rules version."""
+        if self.allows(rules):
+            return
         peers = self._peer_rules()
         self._reject_if_any([position for position in peers if peers[position] < rules])
 

@@ -15,7 +15,7 @@ from hypothesis.stateful import (
     precondition,
     rule,
 )
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from lock_manager.core.locks import invariants, machine, snapshot, views
 from lock_manager.core.locks.commands import (
@@ -23,6 +23,7 @@ from lock_manager.core.locks.commands import (
     Acquire,
     AcquireWithOptions,
     Batch,
+    CallerAcquire,
     Cancel,
     ForceRelease,
     HoldOptions,
@@ -36,6 +37,7 @@ from lock_manager.core.locks.commands import (
     Restore,
     Revoke,
     Undelivered,
+    Withdraw,
     decode_batch,
     encode_batch,
     fingerprint,
@@ -56,6 +58,8 @@ from lock_manager.core.locks.replies import (
     RequestReused,
     Restored,
     TimedOut,
+    WithdrawDone,
+    Withdrawn,
 )
 from lock_support.reference_model import LockSpec, Options, ReferenceModel
 
@@ -105,6 +109,10 @@ def to_model_reply(reply: Any) -> tuple[Any, ...]:
             return ("held",)
         case TimedOut():
             return ("timeout",)
+        case Withdrawn():
+            return ("withdrawn",)
+        case WithdrawDone():
+            return ("withdraw done", reply.found)
         case LeaseLost():
             return ("lost",)
         case KindMismatch():
@@ -198,7 +206,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
             assert actual == expected
 
     def check_cycle(self, cycle: tuple[str, ...], edges: set[tuple[str, str]]) -> None:
-        assert len(set(cycle)) == len(cycle) > 1
+        # Only callers that list their holds can appear under one client ID.
+        assert self.model.caller_count or len(set(cycle)) == len(cycle) > 1
         for client, next_client in zip(cycle, cycle[1:] + cycle[:1], strict=True):
             assert (client, next_client) in edges
 
@@ -243,8 +252,31 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def acquire_anything(self, **arguments: Any) -> None:
         self.acquire(**arguments)
 
+    @rule(
+        calls=st.lists(
+            st.tuples(clients, specs, request_ids, st.none() | st.sets(lock_names)), max_size=5
+        )
+    )
+    def acquire_as_callers(self, calls: Any) -> None:
+        """Send requests that list one hold, of any client, for each of some locks."""
+        self.apply_empty_batch(0)
+        for client, lock_specs, request, listed in calls:
+            self.acquire(client, lock_specs, 30_000, 0, Options(), request, listed)
+
+    @rule(client=clients, request=st.sampled_from(["r1", "r2"]))
+    def withdraw(self, client: str, request: str) -> None:
+        self.compare(self.apply(Withdraw(client, request))[0], self.model.withdraw(client, request))
+        self.compare_side_effects()
+
     def acquire(
-        self, client: str, specs: Any, wait: int, ttl: int, options: Options, request: str
+        self,
+        client: str,
+        specs: Any,
+        wait: int,
+        ttl: int,
+        options: Options,
+        request: str,
+        listed: Any = None,
     ) -> None:
         lock_requests = tuple(
             LockRequest(spec.lock, LockType(spec.type), spec.permits, spec.limit) for spec in specs
@@ -255,9 +287,20 @@ class MachineAgainstModel(RuleBasedStateMachine):
                 client, lock_requests, wait, ttl, request, options=HoldOptions(*options)
             )
         command = replace(command, fingerprint=fingerprint(command))
+        holding = None
+        if listed is not None:
+            holds = {
+                hold.lock_name: hold
+                for hold in self.holds()
+                if hold.lock_name in listed and not hold.is_reservation
+            }
+            holding = [self.model.find_holding(name, holds[name].client_id) for name in holds]
+            command = CallerAcquire(
+                *astuple(command), holding={name: holds[name].token for name in holds}
+            )
         ticket = self.machine.next_ticket
         reply = self.apply(command)[0]
-        expected = self.model.acquire(client, specs, wait, ttl, options, request, ticket)
+        expected = self.model.acquire(client, specs, wait, ttl, options, request, ticket, holding)
         self.compare(reply, expected)
         self.compare_side_effects()
         if isinstance(reply, Deadlock) and request:
@@ -393,6 +436,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def recover(self, distance: int) -> None:
         """Raise the tokens. Waiters that the same batch serves must get raised tokens too."""
         token_floor = self.machine.table.last_token + distance
+        for hold in self.model.holdings:
+            hold.predates_recovery = True
         self.apply(RaiseTokens(token_floor))
         self.model.record_data_loss()
         self.previous_token = token_floor

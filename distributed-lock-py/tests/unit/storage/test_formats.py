@@ -23,6 +23,9 @@ uses `auto_vacuum`. Its log grants ann the lock `a`.
 `sixth-format.zip` contains a salvaged single node with the same lock. It has `salvaged.json`,
 `directory.json` and `sightings.json`.
 
+`seventh-format.zip` contains a single node with rules version 4. Its snapshot has a waiter with
+`holding` and the withdrawn request `early`. Its log has another such waiter, and withdraws `late`.
+
 Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
@@ -47,7 +50,7 @@ from lock_manager.core.locks.commands import (
     fingerprint,
 )
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.replies import Acquired, LeaseLost, Queued, Renewed
+from lock_manager.core.locks.replies import Acquired, LeaseLost, Queued, Renewed, Withdrawn
 from lock_manager.core.raft import EntryKind, RaftConfig, RaftCore, RestoredState
 from lock_manager.core.raft.messages import Configuration
 from lock_manager.storage import Owner, Store
@@ -257,3 +260,17 @@ async def test_latest_formats_are_readable(tmp_path: Path, name: str, token_floo
         machine.apply(index, batch)
     await store.close()
     assert describe_holds(machine) == [("a", "ann", "", False)]
+
+
+async def test_seventh_format_is_readable(tmp_path: Path) -> None:
+    shutil.unpack_archive(FIXTURES / "seventh-format.zip", tmp_path)
+    store = open_store(tmp_path / "node1")
+    machine = snapshot.restore(store.restored.snapshot.data)
+    assert list(machine.table.keepers) == [("a", 1)]
+    for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
+        machine.apply(index, batch)
+    await store.close()
+    assert [waiter.holding for waiter in machine.table.waiters.values()] == [{"a": 1}, {}]
+    copies = [Acquire("ann", (LockRequest("c"),), request_id=name) for name in ("early", "late")]
+    outcomes = machine.apply(machine.applied_index + 1, Batch(machine.now_ms, copies))
+    assert outcomes.replies == [Withdrawn()] * 2

@@ -81,6 +81,31 @@ class AcquireWithOptions(Acquire, frozen=True, tag=9):
     options: HoldOptions = NO_OPTIONS
 
 
+class CallerAcquire(Acquire, frozen=True, tag=13):
+    """An `Acquire` by one of several independent callers that share a client ID.
+
+    Attributes:
+        options: As in `AcquireWithOptions`, or None if there are none.
+        holding: The tokens of the holds that cannot be released while this request waits, by lock
+            name. They are not part of the fingerprint, so a retry may omit them.
+    """
+
+    options: HoldOptions | None = None
+    holding: dict[str, int] = {}
+
+    def without_holding(self) -> Acquire:
+        """Return the same request as a command that earlier releases support."""
+        fields = msgspec.structs.astuple(self)
+        return Acquire(*fields[:-2]) if self.options is None else AcquireWithOptions(*fields[:-1])
+
+
+class Withdraw(msgspec.Struct, frozen=True, array_like=True, tag=14):
+    """A command to undo an acquire, whether it is waiting, was granted or has yet to arrive."""
+
+    client_id: str
+    request_id: str
+
+
 class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """A command to release a lock. A nonzero `fencing_token` must match the holder's token.
 
@@ -194,6 +219,8 @@ class Restore(msgspec.Struct, frozen=True, array_like=True, tag=11):
 Command = (
     Acquire
     | AcquireWithOptions
+    | CallerAcquire
+    | Withdraw
     | Release
     | Revoke
     | ReleaseAll
@@ -207,7 +234,7 @@ Command = (
 )
 
 
-RULES_VERSION = 3
+RULES_VERSION = 4
 """The newest version of the state machine's behavior.
 
 The leader records in each batch the newest version that all members support. Any change in the
@@ -223,6 +250,8 @@ COMMAND_RULES: dict[type[Command], int] = {
     RaiseTokens: 2,
     Restore: 2,
     Revoke: 3,
+    CallerAcquire: 4,
+    Withdraw: 4,
 }
 DATA_LOSS_COMMANDS = (RaiseTokens, Restore)
 DATA_LOSS_RULES = 3

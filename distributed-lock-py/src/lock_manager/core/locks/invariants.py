@@ -136,5 +136,5 @@ def _check_no_grantable_waiters(machine: LockMachine) -> None:
 def _check_no_deadlock(machine: LockMachine) -> None:
     """Check guarantee 7: no waiter is part of a deadlock."""
     for waiter in machine.table.waiters.values():
-        cycle = find_cycle(machine.table, waiter.client_id)
+        cycle = find_cycle(machine.table, waiter)
         assert not cycle, f"deadlock: {cycle}"

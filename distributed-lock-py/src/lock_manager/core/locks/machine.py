@@ -29,6 +29,7 @@ from lock_manager.core.locks.commands import (
     Acquire,
     AcquireWithOptions,
     Batch,
+    CallerAcquire,
     Cancel,
     Command,
     ForceRelease,
@@ -41,6 +42,7 @@ from lock_manager.core.locks.commands import (
     Restore,
     Revoke,
     Undelivered,
+    Withdraw,
     validation_error,
 )
 from lock_manager.core.locks.data_loss import DataLoss
@@ -71,6 +73,8 @@ from lock_manager.core.locks.replies import (
     RestoreInProgress,
     TimedOut,
     TooManyRequests,
+    WithdrawDone,
+    Withdrawn,
 )
 from lock_manager.core.locks.state import Hold, Ticket, Waiter, holder_views, weight_of
 from lock_manager.core.locks.table import GRACE_MS, LockTable
@@ -80,7 +84,7 @@ from lock_manager.core.locks.timers import NO_LIMIT, TimerHeap
 # to later entries, so that a mass expiry does not block the event loop.
 MAX_EXPIRATIONS_PER_BATCH = 1_000
 MAX_EVICTIONS_PER_BATCH = 20_000
-_CLIENT_COMMANDS = (Acquire, Release, ReleaseAll, Keepalive, ForceRelease)
+_CLIENT_COMMANDS = (Acquire, Release, ReleaseAll, Keepalive, ForceRelease, Withdraw)
 
 
 class LockMachine:
@@ -166,6 +170,8 @@ class LockMachine:
                 return self._release_all(command)
             case Keepalive():
                 return self._keepalive(command)
+            case Withdraw():
+                return self._withdraw(command)
             case Cancel():
                 return self._cancel(command)
             case Undelivered():
@@ -237,8 +243,8 @@ class LockMachine:
                 self._expire_overdue((client_id,), [request.lock_name for request in lock_requests])
             case Release(client_id=client_id, lock_name=lock_name):
                 self._expire_overdue((client_id,), (lock_name,))
-            case ReleaseAll(client_id=client_id) | Keepalive(client_id=client_id):
-                self._expire_overdue((client_id,))
+            case ReleaseAll() | Keepalive() | Withdraw():
+                self._expire_overdue((command.client_id,))
             case ForceRelease(lock_name=lock_name):
                 self._expire_overdue((), (lock_name,))
             case Cancel() | Undelivered() | LeaderStarted() | RaiseTokens() | Restore():
@@ -301,9 +307,9 @@ class LockMachine:
 
     def _acquire(self, command: Acquire) -> Reply | Queued:
         options = None
-        if type(command) is AcquireWithOptions:
+        if isinstance(command, (AcquireWithOptions, CallerAcquire)):
             options = command.options
-            self._require_rules(COMMAND_RULES[AcquireWithOptions])
+            self._require_rules(COMMAND_RULES[type(command)])
         cache_key = request_key(command.client_id, command.request_id)
         if cache_key:
             cached = self.reply_cache.get(cache_key)
@@ -391,14 +397,25 @@ class LockMachine:
             command.ttl_ms,
             {},
             options,
+            self._holding_of(command),
         )
         table.enqueue(waiter)
         # A cycle may depend on overdue holds. If so, expire them and search again.
-        while cycle := find_cycle(table, command.client_id):
+        while cycle := find_cycle(table, waiter):
             if not (self._has_overdue_holds and self._expire_overdue(cycle)):
                 table.dequeue(waiter)
                 return Deadlock(cycle)
         return self._issue_ticket(waiter, cache_key, command.wait_ms)
+
+    def _holding_of(self, command: Acquire) -> dict[str, int] | None:
+        """Return `Waiter.holding` for a request that has to wait."""
+        table = self.table
+        if not isinstance(command, CallerAcquire) or any(
+            table.hold_of(request.lock_name, command.client_id) for request in command.lock_requests
+        ):
+            return None
+        # A token that is issued later could close a cycle without a new wait.
+        return {name: token for name, token in command.holding.items() if token <= table.last_token}
 
     def _join_waiter(
         self,
@@ -437,6 +454,8 @@ class LockMachine:
 
     def _replay_acquire(self, command: Acquire, cached: CachedReply) -> Reply | Queued:
         """Handle a retried acquire without executing it again (guarantee 5)."""
+        if isinstance(cached.reply, Withdrawn):
+            return cached.reply
         if cached.fingerprint != command.fingerprint:
             return RequestReused(command.request_id)
         if cached.reply is None:
@@ -599,6 +618,27 @@ class LockMachine:
             if not hold.deliveries:
                 self.table.claim(hold)  # The client knows the token, so the grant did arrive.
         return Renewed(self.table.renew(holds, command.ttl_ms), tuple(lost_names))
+
+    def _withdraw(self, command: Withdraw) -> Reply:
+        """Undo an acquire. Its ID stays in the reply cache, so a delayed copy has no effect."""
+        self._require_rules(COMMAND_RULES[Withdraw])
+        cache_key = request_key(command.client_id, command.request_id)
+        cached = self.reply_cache.get(cache_key)
+        releases = []
+        if cached is None:
+            if self.reply_cache.is_full:
+                return TooManyRequests()
+            self.reply_cache.add_reply(cache_key, b"", Withdrawn(), self.now_ms)
+        elif cached.reply is None:
+            self._end_ticket(self.tickets[cached.ticket], Withdrawn())
+        elif isinstance(cached.reply, Acquired):
+            for grant in cached.reply.locks:
+                hold = self.table.hold_of(grant.lock_name, command.client_id)
+                if hold is not None and hold.first_token == grant.first_token:
+                    self._reserve_if_early(hold)
+                    self._drop_hold(hold)
+                    releases.append(Released(hold.lock_name, hold.client_id))
+        return WithdrawDone(cached is not None and bool(cached.fingerprint), tuple(releases))
 
     def _cancel(self, command: Cancel) -> Reply:
         ticket = self.tickets.get(command.ticket)

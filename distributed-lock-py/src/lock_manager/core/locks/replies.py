@@ -175,6 +175,17 @@ class RestoreInProgress(msgspec.Struct, frozen=True, array_like=True, tag=18, gc
     """The command had no effect, because a backup is only partly loaded."""
 
 
+class Withdrawn(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
+    """The reply to an acquire that its client has withdrawn."""
+
+
+class WithdrawDone(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
+    """The reply to `Withdraw`. `found` is whether the reply cache contained the request."""
+
+    found: bool
+    releases: tuple[Released, ...] = ()  # The locks that the request had been granted.
+
+
 Reply = (
     Acquired
     | LockBusy
@@ -194,6 +205,8 @@ Reply = (
     | Restored
     | NotEmpty
     | RestoreInProgress
+    | Withdrawn
+    | WithdrawDone
 )
 
 

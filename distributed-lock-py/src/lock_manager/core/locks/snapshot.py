@@ -79,6 +79,7 @@ class _WaiterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ttl_ms: int
     tickets: list[int]
     options: HoldOptions | None = None
+    holding: dict[str, int] | None = None
 
 
 class _TicketRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -156,6 +157,7 @@ class SnapshotWriter:
                     waiter.ttl_ms,
                     list(waiter.tickets),
                     waiter.options,
+                    waiter.holding,
                 )
                 for waiter in table.waiters.values()
             ],
@@ -295,6 +297,7 @@ class SnapshotReader:
                 waiter_row.ttl_ms,
                 dict.fromkeys(waiter_row.tickets),
                 waiter_row.options,
+                waiter_row.holding,
             )
         for chunk in snapshot.locks:
             locks = [_rebuild_lock(machine, row) for row in _lock_rows_decoder.decode(chunk)]
@@ -310,6 +313,7 @@ class SnapshotReader:
             client = table.get_or_create_client(waiter.client_id)
             client.waits = client.waits or {}
             client.waits.update({request.lock_name: waiter for request in waiter.lock_requests})
+            table.index_holding(waiter)
         for ticket_row in snapshot.tickets:
             ticket = Ticket(
                 ticket_row.ticket_id,

@@ -92,6 +92,9 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     ttl_ms: int  # The lease that the grant will have, or 0 for none.
     tickets: dict[int, None]  # The IDs of its tickets, as an ordered set.
     options: HoldOptions | None = None  # None if it has neither a value nor a minimum hold time.
+    # The tokens of the holds that stay held while it waits, by lock name. With None, all holds of
+    # its client do. It is always None for a conversion.
+    holding: dict[str, int] | None = None
 
 
 class Ticket(msgspec.Struct, gc=False, eq=False):
@@ -229,6 +232,7 @@ class Client(msgspec.Struct, gc=False, eq=False):
     waits: dict[str, Waiter] | None = None  # By lock name.
     # Lock name -> the time until which keepalives report the loss.
     lost: dict[str, int] | None = None
+    caller_wait_count: int = 0  # The number of entries in `waits` whose waiter has `holding`.
 
     def iter_holds(self) -> Iterator[Hold]:
         """Iterate over the client's holds."""

@@ -42,6 +42,8 @@ class LockTable:
         self.locks: dict[str, Lock] = {}  # By name. Idle locks are deleted.
         self.clients: dict[str, Client] = {}  # The same holds and waiters, by client ID.
         self.waiters: dict[int, Waiter] = {}  # By waiter ID.
+        # The waiters that list a hold in `holding`, by its lock name and token, and by waiter ID.
+        self.keepers: dict[tuple[str, int], dict[int, Waiter]] = {}
         self.expirations: TimerHeap[Hold] = TimerHeap()  # For leases and undelivered grants.
         self.delays: TimerHeap[Lock] = TimerHeap()  # The locks that are in a lock delay.
         # Called before a lock or one of its holds changes. SnapshotWriter uses this hook.
@@ -424,12 +426,26 @@ class LockTable:
                 )
                 lock.conversions[waiter.waiter_id] = entry
             client.waits[request.lock_name] = waiter
+        self.index_holding(waiter)
+
+    def index_holding(self, waiter: Waiter) -> None:
+        """Record which holds a new waiter keeps. `dequeue` reverses this."""
+        if waiter.holding is not None:
+            self.clients[waiter.client_id].caller_wait_count += len(waiter.lock_requests)
+            for key in waiter.holding.items():
+                self.keepers.setdefault(key, {})[waiter.waiter_id] = waiter
 
     def dequeue(self, waiter: Waiter) -> None:
         """Remove a waiter from all its queues."""
         client = self.clients[waiter.client_id]
         waits = client.waits or {}
         del self.waiters[waiter.waiter_id]
+        if waiter.holding is not None:
+            client.caller_wait_count -= len(waiter.lock_requests)
+            for key in waiter.holding.items():
+                del self.keepers[key][waiter.waiter_id]
+                if not self.keepers[key]:
+                    del self.keepers[key]
         for request in waiter.lock_requests:
             lock = self.locks[request.lock_name]
             self._notify_before_change(lock)

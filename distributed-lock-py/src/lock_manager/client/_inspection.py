@@ -1,0 +1,519 @@
+"""Compatibility with release 0.4.0, in which one thread or task can run several callers.
+
+That release promises that the jobs of a pool and suspended generators do not share a hold, even on
+one thread and in one context. Only the call stack shows these boundaries. This module contains all
+inspection of the application, and a lock with `owner=` does not use it.
+
+Jobs are recognized by the identity of frames and by the names in code objects. Bytecode is read,
+and garbage is collected, only while a suspended generator has a hold. No frame is ever modified.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import gc
+import inspect
+import logging
+import queue
+import threading
+import time
+import weakref
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
+from concurrent.futures import Future
+from functools import lru_cache, partial
+from itertools import groupby, islice
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType, MethodType
+from typing import Any
+
+from lock_manager.vendor.nodekit.client.background import start_native_thread
+
+MIN_COLLECTION_INTERVAL_S = 1.0
+MAX_COLLECTION_CPU_SHARE = 0.02
+
+_GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+_RESUMABLE_FLAGS = _GENERATOR_FLAGS | _ASYNC_FLAGS
+# These modules run unrelated jobs, so a hold never passes to them.
+_SCHEDULER_MODULES = ("asyncio.", "concurrent.futures.", "multiprocessing.pool")
+# The loops in these modules run the hooks of one request.
+_REQUEST_MODULES = ("flask.app", "django.core.handlers.base")
+# This module carries the context of one request from each of its jobs to the next.
+_CONTEXT_CARRYING_MODULE = "asgiref.sync"
+_ENTER_METHODS = ("__enter__", "__aenter__")
+_EXIT_STACK_METHODS = ("enter_context", "enter_async_context")
+_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
+# The names that a pool uses for its own purposes. A job may happen to have one of them.
+_POOL_NAMES = frozenset().union(
+    *map(dir, (queue.Queue, deque, Future, threading.Semaphore, threading.Event, threading.Thread))
+)
+
+log = logging.getLogger(__name__)
+
+Stack = dict[int, FrameType]
+"""The running frames by their IDs. Top-level code is also listed by the ID of its globals."""
+
+
+def read_stack(frame: FrameType | None, *, is_async: bool) -> Stack:
+    """Return the calls that are in progress. For the asyncio client, return those of one task."""
+    stack = {}
+    # An eager task starts on the stack of its parent, but is a separate caller.
+    while frame is not None and not (is_async and _is_scheduler(frame)):
+        stack[id(frame)] = frame
+        if frame.f_code.co_name == "<module>":
+            stack[id(frame.f_globals)] = frame
+        frame = frame.f_back
+    return stack
+
+
+def is_generator(frame: FrameType | None) -> bool:
+    """Return whether a frame can be suspended while its thread or task runs other code."""
+    return frame is not None and bool(frame.f_code.co_flags & _GENERATOR_FLAGS)
+
+
+# Jobs
+
+
+class _Call:
+    """One call that was in progress when a lock was requested.
+
+    Attributes:
+        offset: The instruction that the call was executing.
+        is_pinned: Whether `frame` identifies the call. Otherwise only its address does, which a
+            later call can reuse.
+        frame: The frame of a pinned call. It is dropped some time after the call has returned.
+        is_acquirer: Whether the function acquires the lock for itself, instead of running a job.
+        is_stream: Whether it is a generator that does not implement a context manager.
+    """
+
+    def __init__(self, frame: FrameType, *, is_pinned: bool, is_acquirer: bool) -> None:
+        self.frame_id = id(frame)
+        self.code = frame.f_code
+        self.offset = frame.f_lasti
+        self.module = frame.f_globals.get("__name__")
+        self.namespace_id = id(frame.f_globals) if self.code.co_name == "<module>" else None
+        self.is_pinned = is_pinned
+        self.frame = frame if is_pinned else None
+        self.is_acquirer = is_acquirer
+        self.is_stream = _is_stream(frame)
+
+    @property
+    def has_returned(self) -> bool:
+        frame = self.frame
+        if frame is None:
+            return self.is_pinned
+        if self.code.co_flags & _RESUMABLE_FLAGS and hasattr(frame, "f_generator"):  # Python 3.14
+            return frame.f_generator is None
+        # CPython starts to track a frame when its call ends and it takes over the variables.
+        return gc.is_tracked(frame)
+
+    def find(self, stack: Stack) -> FrameType | None:
+        frame = stack.get(self.frame_id)
+        is_same = frame is self.frame if self.is_pinned else frame and frame.f_code is self.code
+        return frame if is_same else None
+
+    def is_same_job(self, frame: FrameType) -> bool:
+        """Return whether the running call still does the work for which the lock was acquired.
+
+        A function that calls what it was given, again from the same place, is the loop of a pool.
+        """
+        return (
+            self.is_acquirer
+            or self.module in _REQUEST_MODULES
+            or _site(self.code, self.offset) != _site(self.code, frame.f_lasti)
+        )
+
+
+class Scope:
+    """The code that shares one hold.
+
+    Args:
+        frame: The frame that requests the lock.
+        is_statement: Whether that frame is entering a `with` statement on the lock itself.
+        acquirer: The function of this thread or task that has looked up `acquire`, if any.
+
+    Attributes:
+        can_move: Whether a generator is involved, which any thread or task may resume.
+        keys: The keys of a `Stack` that can share the hold from another context.
+    """
+
+    def __init__(
+        self, frame: FrameType | None, *, is_statement: bool, acquirer: CodeType | None
+    ) -> None:
+        self.can_move = False
+        self.keys: list[int] = []
+        self._blocks: dict[int, CodeType] = {}  # The frames that outlive the hold, by their IDs.
+        self._calls: list[_Call] = []  # The calls that the hold may outlive, innermost first.
+        self._streams: list[_Call] = []  # Those that have `is_stream`.
+        self._job: _Call | None = None  # The call with which a standard pool runs the job.
+        self._exit_stacks: list[weakref.ref[object]] = []  # Those that have entered the block.
+        if is_statement and frame is not None:
+            self.add_block(frame)
+            if not self.can_move:
+                return  # No other code of this thread or task runs until the block ends.
+        self._add_calls(frame, acquirer)
+
+    def add_block(self, frame: FrameType) -> None:
+        """Share the hold with everything that runs in `frame`, which must outlive the hold."""
+        self._blocks[id(frame)] = frame.f_code
+        self.keys.append(id(frame))
+        self.can_move |= is_generator(frame)
+
+    def _add_calls(self, innermost: FrameType | None, acquirer: CodeType | None) -> None:
+        """Record the enclosing calls, and pin as few as possible.
+
+        A pinned frame keeps its variables after it has returned, until `Sweeper` drops it. The
+        consumer of a generator is not pinned, so that dropping the generator releases the lock.
+        """
+        calls, may_pin = self._calls, True
+        callee: CodeType | None = None  # A function that names this one is also an acquirer.
+        for frame in _job_frames(innermost):
+            code, can_move = frame.f_code, is_generator(frame)
+            if _is_scheduler(frame):
+                if calls and not calls[-1].is_stream:
+                    self._job = _Call(frame, is_pinned=True, is_acquirer=False)
+                return
+            if frame.f_globals.get("__name__") == "contextlib":
+                if code.co_name in _EXIT_STACK_METHODS:
+                    callee = code
+                    # A context manager keeps the hold in its own block, even after `pop_all`.
+                    if not _is_called_by_enter(frame):
+                        self._exit_stacks.append(weakref.ref(frame.f_locals["self"]))
+                continue
+            is_acquirer = _is_acquirer(frame, acquirer, callee) or (
+                frame is innermost and acquirer is not None and "acquire" in code.co_names
+            )
+            if is_acquirer and len(calls) == 1 and calls[0].is_acquirer and not self.keys:
+                calls.clear()  # This function stands for the helper that it has called.
+            call = _Call(frame, is_pinned=may_pin or can_move, is_acquirer=is_acquirer)
+            calls.append(call)
+            if is_acquirer or code.co_name == "acquire":
+                callee, acquirer = code, None
+            if call.namespace_id is not None:
+                self.keys.append(call.namespace_id)
+            if call.is_stream:
+                self._streams.append(call)
+            if can_move:
+                self.can_move = True
+                self.keys.append(call.frame_id)
+                if code.co_name != "<genexpr>":  # Closing an expression releases nothing.
+                    callee = acquirer = None
+                    may_pin = may_pin and not call.is_stream
+
+    @property
+    def function(self) -> CodeType | None:
+        """The function that has acquired the lock for itself, or None if it has returned."""
+        for call in self._calls:
+            if call.code.co_name not in _ENTER_METHODS and (
+                call.is_stream or not call.code.co_flags & _GENERATOR_FLAGS
+            ):
+                return None if call.has_returned else call.code
+        return next(iter(self._blocks.values()), None)
+
+    @property
+    def spans_task(self) -> bool:
+        """Whether all code that the acquiring task can run now shares the hold."""
+        if self.can_move or self._exit_stacks:
+            return False
+        calls = self._calls
+        return calls[0].is_acquirer and not calls[0].has_returned if calls else bool(self._blocks)
+
+    @property
+    def has_left_context(self) -> bool:
+        """Whether the hold's job has ended, so that later code in its context cannot share it."""
+        if self._job is None:
+            return not self._calls and not self._blocks
+        return self._job.has_returned and all(
+            call.module != _CONTEXT_CARRYING_MODULE for call in self._calls
+        )
+
+    @property
+    def stream(self) -> FrameType | None:
+        """The frame of the unfinished generator to which the hold belongs, if there is one."""
+        return next((call.frame for call in self._streams if not call.has_returned), None)
+
+    def includes(self, stack: Stack, *, is_same_worker: bool, is_in_context: bool) -> bool:
+        """Return whether the calls on `stack` share the hold."""
+        if any(key in stack and stack[key].f_code is code for key, code in self._blocks.items()):
+            return True
+        if self._exit_stacks:
+            self.unpin_returned_calls()  # Their variables may refer to the exit stacks.
+            if any(exit_stack() is None for exit_stack in self._exit_stacks):
+                return False  # `pop_all` has moved the hold to a stack that any thread may own.
+        is_owner = is_same_worker and is_in_context
+        steps_stream = False
+        for call in self._calls:
+            body = _loop_body(call.code, call.offset) if steps_stream else None
+            if steps_stream and body is None:
+                return False  # After `next`, the generator may have passed to another thread.
+            if frame := call.find(stack):
+                # A pool may run each step of a generator in a different context.
+                if not is_generator(frame) and not is_owner:
+                    return False
+                if not call.is_pinned and self._job is not None and self._job.has_returned:
+                    return False
+                return call.is_same_job(frame) if body is None else frame.f_lasti in body
+            if steps_stream and not call.is_stream:
+                return False
+            if call.namespace_id in stack and is_same_worker:
+                return True  # An interactive shell runs a later input.
+            if call.module == _CONTEXT_CARRYING_MODULE:
+                return is_owner
+            steps_stream = call.is_stream and (steps_stream or not call.has_returned)
+        return False
+
+    def unpin_returned_calls(self) -> list[FrameType | None]:
+        """Remove and return the frames of calls that have ended. Dropping them runs finalizers."""
+        frames: list[FrameType | None] = []
+        for call in (*self._calls, self._job):
+            if call is not None and call.frame is not None and call.has_returned:
+                frames.append(call.frame)
+                call.frame = None
+        return frames
+
+    def find_task(self, first_task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
+        """Return the task that runs the block of `stream` now. `first_task` has entered it."""
+        stream = self.stream
+        exit_stack_ids = {id(each()) for each in self._exit_stacks if each() is not None}
+        for coroutine, frame in _active_calls(first_task and first_task.get_coro()):
+            # The generator may have filled an exit stack that belongs to its consumer.
+            if frame is stream or exit_stack_ids.intersection(map(id, gc.get_referents(coroutine))):
+                return first_task
+        for task in asyncio.all_tasks():
+            if any(frame is stream for _, frame in _active_calls(task.get_coro())):
+                return task
+        return None
+
+
+def _job_frames(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield the frames of the current thread or task, from the innermost outward."""
+    is_in_task = False
+    while frame is not None:
+        flags = frame.f_code.co_flags
+        if is_in_task and not flags & _RESUMABLE_FLAGS:
+            return  # A plain function that resumes a coroutine is an event loop.
+        is_in_task = is_in_task or bool(flags & _ASYNC_FLAGS)
+        yield frame
+        frame = frame.f_back
+
+
+def _is_scheduler(frame: FrameType) -> bool:
+    if frame.f_code.co_flags & _RESUMABLE_FLAGS:
+        return False  # For example `asyncio.wait_for`, which runs in the task of its caller.
+    return str(frame.f_globals.get("__name__")).startswith(_SCHEDULER_MODULES)
+
+
+def _is_called_by_enter(frame: FrameType) -> bool:
+    return frame.f_back is not None and frame.f_back.f_code.co_name in _ENTER_METHODS
+
+
+def _is_stream(frame: FrameType) -> bool:
+    code = frame.f_code
+    if not code.co_flags & _GENERATOR_FLAGS:
+        return False
+    is_awaitable = code.co_name == "__await__" or code.co_flags & inspect.CO_ITERABLE_COROUTINE
+    return not is_awaitable and not _is_called_by_enter(frame)
+
+
+def _is_acquirer(frame: FrameType, acquirer: CodeType | None, callee: CodeType | None) -> bool:
+    """Return whether a frame runs `acquirer` or names `callee`. A pool does not name its jobs."""
+    if frame.f_code is acquirer or (callee is not None and _names(frame, callee)):
+        return True
+    # A comprehension is part of its function, whether or not the compiler has inlined it.
+    outer = frame.f_back if frame.f_code.co_name in _COMPREHENSIONS else None
+    return outer is not None and _is_acquirer(outer, acquirer, callee)
+
+
+def _names(frame: FrameType, callee: CodeType) -> bool:
+    code = frame.f_code
+    parent, _, name = callee.co_qualname.removesuffix(".__init__").rpartition(".")
+    if name in code.co_freevars or (parent or "<module>").removesuffix(".<locals>") == (
+        code.co_qualname
+    ):
+        return True
+    if name not in code.co_names or parent.endswith("<locals>"):
+        return False
+    return name not in _POOL_NAMES or not any(
+        _runs(value, callee) for value in list(frame.f_locals.values())
+    )
+
+
+def _runs(value: Any, code: CodeType) -> bool:
+    # `isinstance` would evaluate the lazy proxies among the application's variables.
+    while type(value) in (partial, MethodType):
+        value = value.func if type(value) is partial else value.__func__
+    return type(value) is type(_runs) and value.__code__ is code
+
+
+@lru_cache(maxsize=1024)
+def _site(code: CodeType, offset: int) -> object:
+    """Return a value that identifies the place in the source of the instruction at `offset`.
+
+    One call can have several offsets, because the compiler duplicates the conditions of loops and
+    the interpreter specializes calls. The items of a `with` statement can share one position, so
+    the preceding position is part of the result.
+    """
+    positions = islice(code.co_positions(), offset // 2 + 1)
+    return [position for position, _ in groupby(positions)][-2:]
+
+
+# Loops over generators
+
+
+class _FlowGraph:
+    """The instructions of a function, and the ways in which control passes between them."""
+
+    _FINAL = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE")
+    _UNCONDITIONAL = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
+
+    def __init__(self, code: CodeType) -> None:
+        bytecode: Any = dis.Bytecode(code)
+        self.instructions: list[dis.Instruction] = list(bytecode)
+        self.offsets = [*(each.offset for each in self.instructions), len(code.co_code)]
+        self._handlers = bytecode.exception_entries
+
+    def index_at(self, offset: int) -> int:
+        return bisect_right(self.offsets, offset) - 1
+
+    def trace(self, start: int, depth: int, floor: int, stop: int | None) -> dict[int, int]:
+        """Return the depth of the value stack before each instruction that `start` leads to.
+
+        A path ends at `stop`, or when it removes one of the lowest `floor` values.
+        """
+        depths: dict[int, int] = {}
+        pending = [(start, depth)]
+        while pending:
+            index, depth = pending.pop()
+            if index not in depths and index != stop and depth >= floor:
+                depths[index] = depth
+                pending += self._successors(index, depth, floor)
+        return depths
+
+    def _successors(self, index: int, depth: int, floor: int) -> Iterator[tuple[int, int]]:
+        step = self.instructions[index]
+        for handler in self._handlers:
+            if handler.start <= step.offset < handler.end and handler.depth >= floor:
+                yield self.index_at(handler.target), handler.depth + 1 + handler.lasti
+        if step.opname in self._FINAL or (step.opname == "SWAP" and depth - step.argval < floor):
+            return
+        effect = partial(dis.stack_effect, step.opcode, step.arg)
+        if step.opcode in dis.hasjrel and step.opname != "END_ASYNC_FOR":
+            yield self.index_at(step.argval), depth + effect(jump=True)
+        if step.opname not in self._UNCONDITIONAL:
+            # Before Python 3.13, the effect omits the value with which a generator is started.
+            yield (
+                index + 1,
+                depth + (1 if step.opname == "RETURN_GENERATOR" else effect(jump=False)),
+            )
+
+
+@lru_cache(maxsize=1024)
+def _loop_body(code: CodeType, offset: int) -> frozenset[int] | None:
+    """Return the offsets that run on behalf of the generator which is stepped at `offset`.
+
+    The result is the body of a loop, an empty set for `yield from`, and otherwise None. The body is
+    the code that runs while the iterator is on the value stack, wherever the compiler has put it.
+    """
+    graph = _FlowGraph(code)
+    head = graph.index_at(offset)
+    step, start = graph.instructions[head], head + 1
+    if step.opname == "SEND":
+        start = graph.index_at(step.argval)
+        while graph.instructions[head].opname in ("SEND", "LOAD_CONST", "EXTENDED_ARG"):
+            head -= 1
+    kind = graph.instructions[head].opname
+    if kind not in ("FOR_ITER", "GET_ANEXT"):
+        return frozenset() if kind == "GET_YIELD_FROM_ITER" else None
+    depths = graph.trace(0, 0, 0, None)
+    body = graph.trace(start, depths[start], depths[head], head)
+    return frozenset().union(*(range(*graph.offsets[index : index + 2]) for index in body))
+
+
+def _active_calls(awaitable: object) -> Iterator[tuple[object, FrameType]]:
+    """Yield a suspended coroutine and all that it awaits or iterates over, with their frames."""
+    if isinstance(awaitable, CoroutineType):
+        frame, awaited = awaitable.cr_frame, awaitable.cr_await
+    elif isinstance(awaitable, AsyncGeneratorType):
+        frame, awaited = awaitable.ag_frame, awaitable.ag_await
+    elif isinstance(awaitable, GeneratorType):
+        frame, awaited = awaitable.gi_frame, awaitable.gi_yieldfrom
+    elif isinstance(awaitable, Coroutine | Generator):
+        # A built-in wrapper, such as the result of `anext`, has no attribute for its target.
+        referents = gc.get_referents(awaitable)
+        targets = (item for item in referents if isinstance(item, AsyncGeneratorType | Coroutine))
+        frame, awaited = None, next(targets, None)
+    else:
+        return
+    if frame is not None:
+        yield awaitable, frame
+        for generator in _iterated_generators(awaitable, frame):
+            yield from _active_calls(generator)
+    yield from _active_calls(awaited)
+
+
+def _iterated_generators(coroutine: object, frame: FrameType) -> list[object]:
+    """Return the generators of the `async for` loops that a suspended coroutine is inside.
+
+    A loop keeps its generator on the value stack. The coroutine therefore refers to that generator
+    once more than its variables do.
+    """
+    generators: list[object] = [
+        item for item in gc.get_referents(coroutine) if isinstance(item, AsyncGeneratorType)
+    ]
+    if not generators:
+        return []
+    variables, code = frame.f_locals, frame.f_code
+    values = [variables.get(name) for name in code.co_varnames if name not in code.co_cellvars]
+    return [
+        generator
+        for generator in generators
+        if generators.count(generator) > sum(value is generator for value in values)
+    ]
+
+
+# Abandoned generators and frames
+
+
+class Sweeper:
+    """The cleanup that follows each renewal of leases.
+
+    A web framework does not close the generator of a streaming response whose client has
+    disconnected. The generator stays in a reference cycle, and a quiet process may not collect that
+    for hours. Its lease would be renewed all that time.
+    """
+
+    def __init__(self) -> None:
+        self._collection_due_s = 0.0
+
+    def sweep(self, scopes: Iterable[Scope], *, may_collect: bool) -> None:
+        """Drop the frames of ended calls, and collect garbage if a generator may be abandoned."""
+        frames, has_suspended_stream = [], False
+        for scope in scopes:
+            frames += scope.unpin_returned_calls()
+            if may_collect and (stream := scope.stream) is not None and stream.f_back is None:
+                has_suspended_stream = True
+        if frames:
+            self._start(frames.clear)
+        now_s = time.monotonic()
+        if has_suspended_stream and now_s >= self._collection_due_s and gc.isenabled():
+            self._collection_due_s = now_s + MIN_COLLECTION_INTERVAL_S
+            self._start(self._collect)
+
+    @staticmethod
+    def _start(function: Callable[[], None]) -> None:
+        try:
+            # The application's finalizers may block, which must not delay the renewals.
+            start_native_thread(function, "lock garbage collection")
+        except RuntimeError as error:  # Python 3.12 and later start no threads during shutdown.
+            log.debug("cannot collect abandoned generators: %s", error)
+
+    def _collect(self) -> None:
+        started_cpu_s = time.thread_time()
+        gc.collect()
+        pause_s = (time.thread_time() - started_cpu_s) / MAX_COLLECTION_CPU_SHARE
+        self._collection_due_s = time.monotonic() + max(MIN_COLLECTION_INTERVAL_S, pause_s)
+
+
+sweeper = Sweeper()

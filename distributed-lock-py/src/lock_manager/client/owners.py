@@ -1,0 +1,188 @@
+"""The owner of a hold.
+
+A hold belongs to the thread or task that acquired it, in its `contextvars` context. `owner=`
+overrides that. `_inspection` narrows the default to one job or generator of the thread or task.
+
+A worker is the running task, or the current thread outside a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Hashable
+from types import FrameType, FunctionType, MethodType
+from typing import Any, TypeVar, cast
+
+from lock_manager.client._inspection import Scope, Stack, is_generator, read_stack
+from lock_manager.client.errors import InvalidArgument
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class _ThreadToken:
+    """The identity of a thread. Unlike a thread ID, it is never reused."""
+
+
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        self.token = _ThreadToken()
+
+
+_thread = _Thread()
+
+
+def _current_task() -> object:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # No event loop is running.
+        return None
+
+
+def calling_frame() -> FrameType | None:
+    """Return the frame that called the function which calls this one, if there is one."""
+    frame = inspect.currentframe()
+    # Rebind the variable. A frame that refers to itself keeps all its callers' variables alive.
+    frame = frame and frame.f_back
+    return frame and frame.f_back
+
+
+def check_owner(owner: Hashable) -> None:
+    """Raise `InvalidArgument` unless the value can be used as an owner."""
+    try:
+        hash(owner)
+    except TypeError:
+        raise InvalidArgument("owner", f"expected a hashable value, got {owner!r}") from None
+
+
+class Lookup:
+    """One evaluation of an expression such as `lock.acquire`.
+
+    `asyncio.to_thread(lock.acquire)` and `asyncio.wait_for(lock.acquire())` run the method on a
+    helper. Only the lookup happens on the worker that will use the lock, which is the requester.
+
+    Attributes:
+        call_count: How often the method was called. A method that is called repeatedly has been
+            stored, so its lookup does not identify a requester.
+    """
+
+    def __init__(self, frame: FrameType | None) -> None:
+        self.task = _current_task()
+        self.worker = self.task or _thread.token
+        self.function = None if frame is None else frame.f_code
+        self.call_count = 0
+
+
+class LookupTarget:
+    """An object with methods that use `records_lookup`."""
+
+    __slots__ = ("__dict__", "__weakref__", "_lookup")
+    _lookup: Lookup | None
+
+
+class _RecordingMethod:
+    """A proxy for a function. `mock.create_autospec` omits `self` only if it looks like one."""
+
+    __class__: Any = FunctionType
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__wrapped__ = function
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __get__(self, target: LookupTarget | None, owner: type | None = None) -> object:
+        if target is None:
+            return self.__wrapped__
+        # The alias shares all other attributes, and the result is still an ordinary bound method.
+        alias = object.__new__(type(target))
+        alias.__dict__ = target.__dict__
+        alias._lookup = Lookup(calling_frame())
+        return MethodType(self.__wrapped__, alias)
+
+
+def records_lookup(method: F) -> F:
+    """Decorate a method, so that `self._lookup` describes where it was looked up."""
+    return cast("F", _RecordingMethod(method))
+
+
+class Caller:
+    """The origin of one operation on a lock. It refers to frames, so it must not be stored.
+
+    Attributes:
+        name: The lock's `owner` argument, or None.
+        runner: The task for the asyncio client, and the thread for the blocking client.
+        delegation: The lookup of the method, if another worker has made it.
+    """
+
+    def __init__(
+        self, frame: FrameType | None, name: Hashable, lookup: Lookup | None, *, is_async: bool
+    ) -> None:
+        self.frame = frame
+        self.name = name
+        self.is_async = is_async
+        self.task = _current_task()
+        self.worker = self.task or _thread.token
+        self.runner = self.task if is_async else _thread.token
+        self.lookup = lookup
+        self.delegation = lookup if lookup and lookup.worker is not self.worker else None
+        self._stack: Stack | None = None
+        if lookup is not None:
+            lookup.call_count += 1
+
+    @property
+    def requester(self) -> object:
+        """The worker on whose behalf the operation runs."""
+        lookup = self.delegation
+        return lookup.worker if lookup and lookup.call_count == 1 else self.worker
+
+    @property
+    def stack(self) -> Stack:
+        """The calls that are in progress."""
+        if self._stack is None:
+            self._stack = read_stack(self.frame, is_async=self.is_async)
+        return self._stack
+
+    def drop_frames(self) -> None:
+        """Forget the frames before a wait, during which their calls may end."""
+        self.frame = self._stack = None
+
+
+class Owner:
+    """The owner of one hold. The attributes that it shares with `Caller` have the same meaning.
+
+    Attributes:
+        scope: The code that shares the hold, or None if the owner has a name.
+        occupies_worker: Whether the worker runs nothing but the hold's block until that ends.
+    """
+
+    def __init__(self, caller: Caller, *, is_statement: bool) -> None:
+        self.name = caller.name
+        self.task, self.worker, self.runner = caller.task, caller.worker, caller.runner
+        self.delegation = caller.delegation
+        self.occupies_worker = is_statement and not is_generator(caller.frame)
+        self.scope: Scope | None = None
+        if self.name is None:
+            acquirer = caller.lookup.function if caller.lookup and not self.delegation else None
+            self.scope = Scope(caller.frame, is_statement=is_statement, acquirer=acquirer)
+
+    @property
+    def requester(self) -> object:
+        """The worker that has had a helper acquire the lock, or None."""
+        lookup = self.delegation
+        return lookup.worker if lookup and lookup.call_count == 1 and self.name is None else None
+
+    def matches(self, caller: Caller, *, is_in_context: bool) -> bool:
+        """Return whether the caller is this owner."""
+        scope = self.scope
+        if scope is None or caller.name is not None:
+            return self.name == caller.name
+        is_same_worker = caller.runner is self.runner
+        if not is_same_worker and not scope.can_move:
+            return False
+        if caller.is_async and scope.spans_task:
+            return True  # A task's stack can be incomplete while it is being canceled.
+        return scope.includes(
+            caller.stack, is_same_worker=is_same_worker, is_in_context=is_in_context
+        )
