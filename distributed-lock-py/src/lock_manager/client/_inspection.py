@@ -38,6 +38,8 @@ _ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _RESUMABLE_FLAGS = _GENERATOR_FLAGS | _ASYNC_FLAGS
 # These modules run unrelated jobs, so a hold never passes to them.
 _SCHEDULER_MODULES = ("asyncio.", "concurrent.futures.", "multiprocessing.pool")
+# The other frames of these modules only pass a call on.
+_TRANSPARENT_MODULES = ("contextlib", "asyncio.tasks")
 # The loops in these modules run the hooks of one request.
 _REQUEST_MODULES = ("flask.app", "django.core.handlers.base")
 # This module carries the context of one request from each of its jobs to the next.
@@ -170,12 +172,13 @@ class Scope:
         calls, may_pin = self._calls, True
         callee: CodeType | None = None  # A function that names this one is also an acquirer.
         for frame in _job_frames(innermost):
-            code, can_move = frame.f_code, is_generator(frame)
+            code = frame.f_code
+            can_move = bool(code.co_flags & _GENERATOR_FLAGS)
             if _is_scheduler(frame):
                 if calls and not calls[-1].is_stream:
                     self._job = _Call(frame, is_pinned=True, is_acquirer=False)
                 return
-            if frame.f_globals.get("__name__") == "contextlib":
+            if frame.f_globals.get("__name__") in _TRANSPARENT_MODULES:
                 if code.co_name in _EXIT_STACK_METHODS:
                     callee = code
                     # A context manager keeps the hold in its own block, even after `pop_all`.
@@ -205,6 +208,9 @@ class Scope:
     @property
     def function(self) -> CodeType | None:
         """The function that has acquired the lock for itself, or None if it has returned."""
+        for call in self._calls:
+            if call.is_acquirer and not call.has_returned:
+                return call.code
         for call in self._calls:
             if call.code.co_name not in _ENTER_METHODS and (
                 call.is_stream or not call.code.co_flags & _GENERATOR_FLAGS
@@ -328,16 +334,21 @@ def _is_acquirer(frame: FrameType, acquirer: CodeType | None, callee: CodeType |
 
 def _names(frame: FrameType, callee: CodeType) -> bool:
     code = frame.f_code
-    parent, _, name = callee.co_qualname.removesuffix(".__init__").rpartition(".")
-    if name in code.co_freevars or (parent or "<module>").removesuffix(".<locals>") == (
-        code.co_qualname
-    ):
+    name, parent, definer = _split_name(callee.co_qualname)
+    if name in code.co_freevars or definer == code.co_qualname:
         return True
     if name not in code.co_names or parent.endswith("<locals>"):
         return False
     return name not in _POOL_NAMES or not any(
         _runs(value, callee) for value in list(frame.f_locals.values())
     )
+
+
+@lru_cache(maxsize=1024)
+def _split_name(qualified_name: str) -> tuple[str, str, str]:
+    """Return the name by which a function is called, its prefix, and the code that defines it."""
+    parent, _, name = qualified_name.removesuffix(".__init__").rpartition(".")
+    return name, parent, (parent or "<module>").removesuffix(".<locals>")
 
 
 def _runs(value: Any, code: CodeType) -> bool:

@@ -131,7 +131,9 @@ class HoldIndex(Generic[T]):
         """Add a hold, or update it after its scope has grown."""
         keys = hold.indexes[self] = self._keys_of(hold)
         for key in keys:
-            self._link(key, hold)
+            bucket = {hold: None}
+            if self._buckets.setdefault(key, bucket) is not bucket:
+                self._link(key, hold)
 
     def discard(self, hold: T) -> None:
         """Remove a hold if it is present."""

@@ -11,6 +11,8 @@ from lock_manager.client.holds import HoldIndex, T, select_owned
 from lock_manager.client.owners import Caller
 from lock_manager.client.statements import Statement
 
+MIN_FORMER_HOLDERS = 64
+
 
 class LockHolds(HoldIndex[T]):
     """The holds that were acquired through one lock object."""
@@ -21,8 +23,8 @@ class LockHolds(HoldIndex[T]):
         self._transferable: dict[T, None] = {}  # Those that no `with` statement will end.
         # The workers whose hold has ended. A thread may go on to run other jobs, so it counts as a
         # former holder only inside the function that had the hold. A task has None instead.
-        self._former_holders: weakref.WeakKeyDictionary[object, CodeType | None]
-        self._former_holders = weakref.WeakKeyDictionary()
+        self._former_holders: dict[weakref.ref[object], CodeType | None] = {}
+        self._max_former_holders = MIN_FORMER_HOLDERS  # Above this, ended workers are removed.
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         return type(self), ()  # A copy of a lock holds nothing.
@@ -39,9 +41,9 @@ class LockHolds(HoldIndex[T]):
         owner = hold.owner
         if hold in self.all and owner.scope is not None:
             if (lookup := owner.delegation) is not None and owner.requester:
-                self._former_holders[lookup.worker] = None if lookup.task else lookup.function
+                self._add_former_holder(lookup.worker, None if lookup.task else lookup.function)
             elif (function := owner.scope.function) is not None:
-                self._former_holders[owner.worker] = None if owner.task else function
+                self._add_former_holder(owner.worker, None if owner.task else function)
         self.all.pop(hold, None)
         self._transferable.pop(hold, None)
         super().discard(hold)
@@ -93,6 +95,10 @@ class LockHolds(HoldIndex[T]):
         Raises:
             AmbiguousHold: The caller has no hold, and could mean several.
         """
+        if len(self.all) == 1 and not self._former_holders:
+            for only_hold in list(self.all)[:1]:
+                if not only_hold.is_block:
+                    return only_hold  # The common case, in which the owner does not matter.
         hold = self.select_own(caller, is_reading=is_reading)
         if hold is not None or self._is_former_holder(caller):
             return hold
@@ -118,8 +124,18 @@ class LockHolds(HoldIndex[T]):
     def _requested_by(self, worker: object) -> list[T]:
         return [hold for hold in list(self._buckets.get(worker, ())) if hold.owner.requester]
 
+    def _add_former_holder(self, worker: object, function: CodeType | None) -> None:
+        # Most lock objects are used once, and a `WeakKeyDictionary` is slow to create.
+        holders = self._former_holders
+        holders[weakref.ref(worker)] = function
+        if len(holders) > self._max_former_holders:
+            for reference in list(holders):
+                if reference() is None:
+                    holders.pop(reference, None)
+            self._max_former_holders = MIN_FORMER_HOLDERS + 2 * len(holders)
+
     def _is_former_holder(self, caller: Caller) -> bool:
-        worker = caller.task or caller.requester
+        worker = weakref.ref(caller.task or caller.requester)
         if worker not in self._former_holders:
             return False
         function = self._former_holders[worker]
@@ -153,8 +169,9 @@ def succeed(hold: T, predecessors: list[T], *, is_reentrant: bool) -> list[T]:
 
     Reentrant holds are not replaced, because each of them has its own `release`.
     """
-    if predecessors:
-        hold.first_number = predecessors[0].first_number
+    if not predecessors:
+        return []
+    hold.first_number = predecessors[0].first_number
     if is_reentrant:
         return []
     return [each for each in predecessors if not each.is_block and each.handle.lost]
