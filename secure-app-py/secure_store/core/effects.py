@@ -115,6 +115,8 @@ class DiskCondition(msgspec.Struct, frozen=True):
     has_spare_space: bool = True
     # Whether some stored rows are unreadable. The node then claims no epoch from the witness.
     is_damaged: bool = False
+    # When a slow sync was last observed, or 0 if none has been.
+    slow_at_ms: int = 0
 
     @property
     def patience_ms(self) -> int:
@@ -140,7 +142,7 @@ class DiskCondition(msgspec.Struct, frozen=True):
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """What the reports of the peer and the witness show about this node's data directory."""
+    """The state of this node's data directory, given the reports of the peer and the witness."""
 
     # Why the node must not use the directory, or "". Writes fail with this reason.
     suspension: str = ""

@@ -50,6 +50,7 @@ from secure_store.core.records import Position, Record
 from secure_store.core.witness import Verdict, WitnessRequest
 
 REPLICA_WAIT_MS = 1_000  # How long a write waits for the replica, counted from its arrival.
+MAX_REPLICA_WAIT_MS = 2_500  # The limit on all extensions of that wait, if this disk is fast.
 HEARTBEAT_INTERVAL_MS = 250
 LINK_TIMEOUT_MS = 1_500  # A link is closed after this long without a message.
 HANDOVER_TIMEOUT_MS = 2_000  # How long a promotion waits for the old primary to hand over.
@@ -223,6 +224,8 @@ class FailoverState:
     # When a primary that has restarted or begun a handover stops waiting for its replica, and
     # claims the next epoch itself. It has no meaning in other states.
     claim_after_ms: int = 0
+    # Until when overdue writes wait for the witness to withdraw the replica, or 0 before the first.
+    withdrawal_deadline_ms: int = 0
 
     # On the replica
 

@@ -15,6 +15,7 @@ from secure_store.core.lease import WITNESS_WAIT_MS, continue_alone
 from secure_store.core.log_shipping import send_records, update_in_step
 from secure_store.core.messages import Mode, PrimaryDurable, Role
 from secure_store.core.pair import (
+    MAX_REPLICA_WAIT_MS,
     REPLICA_WAIT_MS,
     PairState,
     PendingWrite,
@@ -86,19 +87,34 @@ def tick(state: PairState, effects: Effects, now_ms: int) -> None:
     if not (state.pending and state.in_step):
         return
     session = state.session
-    progress_ms = session.progress_ms if session is not None else 0
-    # The replica cannot acknowledge a record before this node's own sync has completed.
-    patience_ms = state.disk.commit_grace_ms if session is not None else 0
-    if max(state.pending[0].arrived_ms, progress_ms) + state.replica_wait_ms + patience_ms > now_ms:
+    if _replica_deadline_ms(state, state.pending[0]) > now_ms:
         return
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
         end_session(state, effects, "the replica does not answer")
     wait_ms = REPLICA_WAIT_MS
     if state.durable.mode is Mode.AVAILABLE and state.confirmed and not state.handing_over:
+        if state.desired.witness_replica:
+            state.failover.withdrawal_deadline_ms = now_ms + WITNESS_WAIT_MS
         if continue_alone(state, effects):
             return  # The pending writes are acknowledged once the cleared in-step flag is durable.
+        if now_ms < state.failover.withdrawal_deadline_ms:
+            return
         wait_ms += WITNESS_WAIT_MS
     overdue = list(takewhile(lambda w: w.arrived_ms + wait_ms <= now_ms, state.pending))
     for write in overdue:
         state.pending.popleft()
         effects.unknown.append((write.request, "Replica did not confirm in time"))
+
+
+def _replica_deadline_ms(state: PairState, write: PendingWrite) -> int:
+    """Return when a write stops waiting for the replica."""
+    session = state.session
+    if session is None:
+        return write.arrived_ms + state.replica_wait_ms
+    # The replica cannot acknowledge a record before this node's own sync has completed.
+    wait_ms = state.replica_wait_ms + state.disk.commit_grace_ms
+    deadline_ms = max(write.arrived_ms, session.progress_ms) + wait_ms
+    was_stored_quickly = write.seq <= state.durable_seq and state.disk.slow_at_ms < write.arrived_ms
+    if was_stored_quickly and state.durable.mode is Mode.AVAILABLE:
+        return min(deadline_ms, write.arrived_ms + MAX_REPLICA_WAIT_MS)
+    return deadline_ms

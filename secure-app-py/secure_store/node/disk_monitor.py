@@ -81,6 +81,7 @@ class DiskMonitor:
         self._is_data_verified = asyncio.Event()  # Clear while the node may be an outdated copy.
         self.damage = ""
         self._scans = ScanSchedule(config.data_dir, SCAN_INTERVAL_S)
+        self._slow_at_ms = 0
         self._stall = StallTimer(TICK_MS)
         self._latency = RecentLatency(SLOW_SYNC_MS, RECOVERY_MS, PEAK_WINDOW_MS)
         self._report = DiskReport(
@@ -117,7 +118,11 @@ class DiskMonitor:
         if self.damage and self._follows_intact_primary():
             self._request_repair(self.damage)
         return DiskCondition(
-            self._fault(), self._latency.peak_ms, has_spare_space, bool(self.damage)
+            self._fault(),
+            self._latency.peak_ms,
+            has_spare_space,
+            bool(self.damage),
+            self._slow_at_ms,
         )
 
     def _follows_intact_primary(self) -> bool:
@@ -145,6 +150,7 @@ class DiskMonitor:
         stall_ms = self._stall.tick(now_ms, timer.finished_count if timer.is_running else None)
         delay_ms = max(stall_ms, timer.take_longest_inline_ms())
         if delay_ms >= SLOW_SYNC_MS:
+            self._slow_at_ms = now_ms
             self._engine.writer.prefer_thread()
         peak_ms = self._latency.record(now_ms, delay_ms)
         self._engine.links.announce_sync_delay(peak_ms)

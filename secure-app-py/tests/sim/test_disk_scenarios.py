@@ -103,6 +103,26 @@ async def test_one_bad_disk_delays_clients_once(pair: SimulatedPair, name: str, 
     assert (await pair.status(pair.a))["epoch"] == (2 if name == "a" else 1)
 
 
+@pytest.mark.parametrize(("earlier_sync_s", "sync_s"), [(0, 0.88), (0.4, 5.0)])
+@simulated(has_witness=True)
+async def test_extended_wait_for_a_slow_replica_fails_no_write(
+    pair: SimulatedPair, earlier_sync_s: float, sync_s: float
+) -> None:
+    """The replica's progress and the primary's own recent syncs both extend the wait."""
+    pair.expected_errors += DISK_ERRORS
+    async with writing_client(pair) as durations:
+        if earlier_sync_s:
+            pair.a.sync_s = earlier_sync_s
+            await asyncio.sleep(2)
+            heal_disk(pair.a)
+            await asyncio.sleep(0.8)
+        pair.b.sync_s = sync_s
+        await asyncio.sleep(12)
+        heal_disk(pair.b)
+    assert max(durations) <= MAX_WAIT_S
+    assert (await pair.get(pair.a, "/metrics")).json["writes_unknown"] == 0
+
+
 @pytest.mark.parametrize(("has_witness", "fault"), sample(3, [True, False], FAULTS))
 def test_responsive_primary_hands_over(tmp_path: Path, has_witness: bool, fault: str) -> None:
     """The event loop keeps running and renewing the lease, because the writer thread commits."""
