@@ -140,7 +140,8 @@ class DirectoryDoctor:
 def _describe_loss(salvaged: accepted_loss.Salvaged) -> str:
     return "; ".join(
         [
-            f"keeps {salvaged.key_count} keys, but no tokens or secret IDs",
+            f"keeps {salvaged.key_count} keys up to record {salvaged.last_seq}, "
+            "but no tokens or secret IDs",
             *salvaged.losses,
             "this node becomes the primary, and the other node quarantines its data",
         ]

@@ -7,6 +7,7 @@ new epoch with a new history, and the other node quarantines its own data when i
 from __future__ import annotations
 
 import secrets
+import shutil
 import time
 from contextlib import closing
 from pathlib import Path
@@ -24,33 +25,48 @@ from secure_store.storage.data_dir import mark_original
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.salvage import salvage
+from secure_store.storage.wal_frames import apply_frames
 from secure_store.vendor.nodekit.system import files
 
 _PAGE_COUNT_OFFSET = 28  # In SQLite's header. With 0, the file's size determines the count.
 
 
 class Salvaged(NamedTuple):
-    """A new database with the readable data, the number of its keys, and the known losses."""
+    """A new database with the readable data, and a summary of what it has and lacks."""
 
     path: Path
     key_count: int
+    last_seq: int
     losses: list[str]
 
 
 def salvage_copy(copy: Path, keyring: Keyring, state: DurableState) -> Salvaged:
-    """Salvage a private copy of a database, which may be missing, into a file next to it."""
+    """Salvage a private copy of a database, which may be missing, into a file next to it.
+
+    If its write-ahead log is damaged, the result with or without the later frames may be better.
+    """
+    sources, wal = [copy], Path(f"{copy}-wal")
+    copy.touch()
+    if wal.exists():
+        sources.append(shutil.copyfile(copy, copy.with_name("all-frames.db")))
+        apply_frames(wal, sources[-1])
+    results = [_salvage_file(source, keyring, state) for source in sources]
+    return max(results, key=lambda result: (result.key_count, result.last_seq))
+
+
+def _salvage_file(copy: Path, keyring: Keyring, state: DurableState) -> Salvaged:
     if not _has_readable_schema(copy, keyring):
         _replace_schema(copy, keyring)
-    path = copy.with_name("salvaged.db")
+    path = copy.with_name(f"salvaged-{copy.name}")
     with closing(Database(copy, keyring)) as source:
         losses = salvage(source, path, known_state=state)
     with closing(Database(path, keyring)) as result:
         (key_count,) = result.db.execute("SELECT count(*) FROM keys").fetchone()
-    return Salvaged(path, key_count, losses)
+        return Salvaged(path, key_count, result.last().seq, losses)
 
 
 def _has_readable_schema(path: Path, keyring: Keyring) -> bool:
-    if not (path.exists() and path.stat().st_size):
+    if not path.stat().st_size:
         return False
     try:
         with closing(Database(path, keyring)) as database:
@@ -70,7 +86,6 @@ def _replace_schema(path: Path, keyring: Keyring) -> None:
     Database(template, keyring, writable=True).close()
     content = bytearray(template.read_bytes())
     content[_PAGE_COUNT_OFFSET : _PAGE_COUNT_OFFSET + 4] = bytes(4)
-    path.touch()
     with path.open("r+b") as file:
         file.write(content[:PAGE_BYTES] if path.stat().st_size > PAGE_BYTES else content)
 
@@ -98,7 +113,7 @@ def install(
                     peer_id=old.peer_id,
                 )
             )
-        staged = data_dir / salvaged.path.name
+        staged = data_dir / "salvaged.db"
         database.copy_to(staged)
     directory = repair.set_database_aside(data_dir)
     files.replace(staged, data_dir / "store.db")

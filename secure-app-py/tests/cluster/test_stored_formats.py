@@ -200,3 +200,9 @@ def test_response_under_a_grouped_scope_hash_is_found(tmp_path: Path) -> None:
         assert view.token_key is not None
         hashes = ScopeHasher(view.token_key).hash("demo:admin", "20261229-order-1")
         assert view.head_cached_response(hashes.grouped) is not None
+
+
+def test_state_with_the_replicas_log_id_is_readable() -> None:
+    marker = read_marker(FIXTURES / "witness" / "replica_log_id")
+    assert marker is not None
+    assert (marker.state.peer_id, len(marker.state.peer_log_id)) == ("b", 32)

@@ -207,14 +207,19 @@ async def test_changing_inode_numbers_raise_no_alarm(pair: SimulatedPair) -> Non
 # Tools
 
 
+@pytest.mark.parametrize("has_wal", [False, True])
 @simulated(is_started=False)
-async def test_doctor_changes_nothing_until_the_loss_is_accepted(pair: SimulatedPair) -> None:
+async def test_doctor_changes_nothing_until_the_loss_is_accepted(
+    pair: SimulatedPair, has_wal: bool
+) -> None:
     a, pair.expects_refusals = pair.a, True
     del a.flags["replica"]
     a.start()
     await pair.until_written(a, "k", 1)
     token = (await pair.request(a, "POST", "/tokens", {"roles": ["user"]})).json["token"]
     cluster_id = (await pair.status(a))["cluster_id"]
+    if has_wal:
+        a.kill()
     await pair.stop(a)
     zero_first_block(a)
     a.start()

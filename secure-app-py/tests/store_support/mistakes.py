@@ -8,6 +8,7 @@ import sqlite3
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Set
 from contextlib import closing, suppress
+from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -23,7 +24,7 @@ from testkit.mistakes.adapter import Adapter, Layout
 from testkit.mistakes.steps import Nodes, Scenario
 
 A, B, WITNESS = range(3)
-PATIENCE = 2  # How often a node reports a problem before the operator intervenes.
+IGNORED_REPORTS = 2  # How often a node reports a problem before the operator intervenes.
 _VALUE = re.compile(rb"value-\d{5}-end")
 _READ_ERRORS = (ConfigError, CorruptDataError, sqlite3.Error, ValueError, TypeError, AttributeError)
 
@@ -126,9 +127,9 @@ class StoreAdapter(Adapter):
         for node in self.nodes:
             reason, other = str(await self.find_unready_reason(node)), self.pair.other(node)
             self._reason_counts[node, reason] += 1
-            if self._reason_counts[node, reason] <= PATIENCE:
+            if self._reason_counts[node, reason] <= IGNORED_REPORTS:
                 continue
-            if "keyring.json" in reason and await self._has_everything(other):
+            if "keyring.json" in reason and self._stores_everything(other):
                 await self._replace(node)
             elif "promote --force" in reason and await self._has_everything(other):
                 await self.pair.promote(other, force=True)
@@ -138,8 +139,10 @@ class StoreAdapter(Adapter):
     async def _has_everything(self, node: Host) -> bool:
         status = await self.pair.status(node)
         is_serving = status.get("directory", {}).get("state") == "serving"
-        values = self._find_values(node.directory.glob("store.db"))
-        return is_serving and values >= set(self._latest.values())
+        return is_serving and self._stores_everything(node)
+
+    def _stores_everything(self, node: Host) -> bool:
+        return self._find_values(node.directory.glob("store.db")) >= set(self._latest.values())
 
     async def _has_lost_majority(self, node: Host) -> bool:
         return "promote --force" in str((await self.pair.get(node, "/readyz")).json.get("warnings"))
@@ -158,7 +161,8 @@ class StoreAdapter(Adapter):
                 await self._replace(host)
 
     async def is_safe_to_stop(self, machine: Host) -> bool:
-        # Release 0.4.0 lacks these modules.
+        if find_spec("secure_store.cli.quorums") is None:  # The source is that of release 0.4.0.
+            return await self.pair.find_ready_primary() is not None
         from secure_store.cli.quorums import fetch_members, find_quorums
         from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
 
