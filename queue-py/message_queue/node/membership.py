@@ -104,8 +104,8 @@ class ClusterMembership:
         config = node.config
         self._announced = {assignment.position: Member(str(config.public_addr), config.node_id)}
         """The address and ID that each node has announced, to be recorded in the next ring."""
-        self._saved_ring = assignment.ring
-        """The ring that a restart would use. It can lag behind the committed one."""
+        self._saved_ring: Membership | None = assignment.ring
+        """The ring that a restart would use, or None. It can lag behind the committed one."""
         self._saving = False
         """Whether a task is writing `ring.json`. At most one does at a time."""
 
@@ -229,6 +229,12 @@ class ClusterMembership:
     def _disconnect_if_departed(self, position: int) -> None:
         if has_departed(self.ring, position):
             self._node.links.remove(position)
+
+    async def restore_ring_file(self) -> None:
+        """Write the ring again, because its file is missing."""
+        if self._saved_ring is not None:  # Otherwise, the previous attempt has logged its failure.
+            self._saved_ring = None
+            await self._save_ring()
 
     async def _save_ring(self) -> None:
         """Write the ring to disk in the background.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from contextlib import suppress
 from typing import Final
 
@@ -20,6 +21,7 @@ from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import CoreEvent
 from message_queue.node.directory import ACCEPT_COMMAND, Holdings, NodeDirectory, read_holdings
 from message_queue.node.node import QueueNode
+from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.inspection import describe_repair, describe_segments
 from message_queue.storage.salvage import read_loss, record_loss
@@ -177,6 +179,7 @@ class RepairSupervisor:
         while not await asyncio.to_thread(self._data_dir.has_moved):
             try:
                 await self._check_segments()
+                await self._restore_metadata()
                 if (loss := self._loss) != self._stored_loss:
                     await asyncio.to_thread(record_loss, path, loss)
                     self._stored_loss = loss
@@ -184,6 +187,15 @@ class RepairSupervisor:
                 log.debug("cannot check %s: %s", path, error)
             await asyncio.sleep(WATCH_INTERVAL_S)
         self._node.store.log.halt(MOVED_MESSAGE.format(path))
+
+    async def _restore_metadata(self) -> None:
+        """Rewrite a deleted identity or ring, without which a restart would depend on the peers."""
+        data_dir, membership = self._data_dir, self._node.membership
+        names = await asyncio.to_thread(os.listdir, data_dir.path)
+        if "identity.json" not in names and data_dir.identity is not None:
+            await asyncio.to_thread(data_dir.claim, data_dir.identity)
+        if ring_file.FILE_NAME not in names and membership.ring.version > 1:
+            await membership.restore_ring_file()
 
     async def _check_segments(self) -> None:
         """Wait for missing segments to return, unless the peers prove that they have the data."""

@@ -292,7 +292,9 @@ class NodeService:
         if self._node.membership.departed:
             return "this node has left the cluster"
         if (reason := self._node.lifecycle.not_ready_reason) is not None:
-            return reason
+            absent = ", ".join(self._node.unreachable_members())
+            is_delayed = absent and self._node.lifecycle.state is State.REPAIRING
+            return f"{reason}, but has no link to {absent}" if is_delayed else reason
         now_s = asyncio.get_running_loop().time()
         leaderless = sum(
             now_s - since > LEADERLESS_GRACE_S for since in self._node.leaderless_since.values()

@@ -128,6 +128,7 @@ def test_deleted_open_segment_is_restored(tmp_path: Path, pattern: str) -> None:
         await asyncio.sleep(0.6)
         await produce(cluster, "after")
         machine.kill(loses_power=True)
+        assert (machine.directory / "identity.json").exists()
         await cluster.start()
         assert await consume(cluster) == ["before", "meanwhile", "after"]
 
