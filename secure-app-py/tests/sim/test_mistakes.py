@@ -22,8 +22,9 @@ from testkit.mistakes.runner import run_seed
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [2, 7, 24, 27])
 def test_generated_mistakes_can_be_undone(tmp_path: Path, seed: int) -> None:
+    """Release 0.4.0 fails on each of these seeds."""
     run_seed(StoreAdapter, seed, tmp_path)
 
 

@@ -126,10 +126,12 @@ class StoreAdapter(Adapter):
                 (host.directory / "identity.json").unlink(missing_ok=True)
         for node in self.nodes:
             reason, other = str(await self.find_unready_reason(node)), self.pair.other(node)
+            reason = re.sub(r"\d+", "", reason)  # The directory's name changes with each start.
             self._reason_counts[node, reason] += 1
             if self._reason_counts[node, reason] <= IGNORED_REPORTS:
                 continue
-            if "keyring.json" in reason and self._stores_everything(other):
+            is_unused = "with an empty one" in reason and not self.find_values(node.directory)
+            if (is_unused or "keyring.json" in reason) and self._stores_everything(other):
                 await self._replace(node)
             elif "promote --force" in reason and await self._has_everything(other):
                 await self.pair.promote(other, force=True)
