@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.storage.members_file import StoredMembership, membership_file
+from mesi_cache.storage.directory.members_file import StoredMembership, membership_file
 from mesi_cache.vendor.nodekit.system import files
 
 _TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})

@@ -16,7 +16,7 @@ from pathlib import Path
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import directory_name, read_membership
 from mesi_cache.errors import CacheError
-from mesi_cache.storage.members_file import StoredMembership, first_url
+from mesi_cache.storage.directory.members_file import StoredMembership, first_url
 
 log = logging.getLogger(__name__)
 

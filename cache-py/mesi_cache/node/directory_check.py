@@ -30,8 +30,8 @@ from mesi_cache.core.near.messages import MAX_LEASE_MS
 from mesi_cache.core.replication.state import ViewState
 from mesi_cache.node.driver import Driver
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.records.transfer import OUTDATED_DIRECTORY
 from mesi_cache.storage.tasks import BackgroundTasks
-from mesi_cache.storage.transfer import OUTDATED_DIRECTORY
 from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import StartAnnouncement, StartRecord
 

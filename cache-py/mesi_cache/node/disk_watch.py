@@ -16,7 +16,7 @@ from mesi_cache.core.replication.disk_health import (
 from mesi_cache.core.replication.messages import DiskStatus
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.failover import Failover
-from mesi_cache.storage.disk_probe import DiskProbe
+from mesi_cache.storage.directory.disk_probe import DiskProbe
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.tasks import BackgroundTasks
 

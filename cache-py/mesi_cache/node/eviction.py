@@ -23,7 +23,7 @@ from mesi_cache.core.step import Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.usage import StoreUsage
+from mesi_cache.storage.records.usage import StoreUsage
 
 MAX_CANDIDATES = 1_000  # Keys that one round examines.
 HEADROOM = 0.02  # The share of the limit to free in addition, so that rounds are not tiny.

@@ -33,9 +33,9 @@ from mesi_cache.node.failover import Failover
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.node.watchers import LineWatchers
-from mesi_cache.storage.checkpoints import SaveInputs
-from mesi_cache.storage.damage import describe_refusal
+from mesi_cache.storage.integrity.damage import describe_refusal
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.records.checkpoints import SaveInputs
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
 from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers

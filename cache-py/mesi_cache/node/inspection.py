@@ -21,8 +21,8 @@ from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.queries import PendingReplies
+from mesi_cache.storage.directory.members_file import first_url
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.members_file import first_url
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.wire import EntryRequest, EntryResponse, WireMessage
 from mesi_cache.vendor.nodekit.http.chunking import join_chunks

@@ -21,16 +21,16 @@ from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.core.near.messages import PATH as NEAR_PATH
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
-from mesi_cache.storage.data_dir import (
+from mesi_cache.storage.directory.data_dir import (
     DirectoryInUseError,
     Identity,
     LockedDirectory,
     open_directory,
 )
-from mesi_cache.storage.emptied_directory import set_leftovers_aside
+from mesi_cache.storage.directory.members_file import fingerprint, membership_file
+from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.storage.integrity.emptied_directory import set_leftovers_aside
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.members_file import fingerprint, membership_file
-from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health

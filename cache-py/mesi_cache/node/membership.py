@@ -35,8 +35,8 @@ from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.node.row_verification import RowVerification
+from mesi_cache.storage.directory.members_file import StoredMembership, first_url, is_initial_member
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.members_file import StoredMembership, first_url, is_initial_member
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers

@@ -47,10 +47,10 @@ from mesi_cache.node.peer_dispatch import PeerDispatcher
 from mesi_cache.node.repair import DatabaseRepair
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
-from mesi_cache.storage.data_dir import LockedDirectory
-from mesi_cache.storage.file_watch import watch_files
+from mesi_cache.storage.directory.data_dir import LockedDirectory
+from mesi_cache.storage.integrity.file_watch import watch_files
+from mesi_cache.storage.integrity.scan import scan_forever
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.scan import scan_forever
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import WireMessage

@@ -19,7 +19,7 @@ from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.state import DataLoss, LossKind
 from mesi_cache.node.directory_check import DirectoryCheck
 from mesi_cache.node.driver import Driver
-from mesi_cache.storage.damage import describe_refusal
+from mesi_cache.storage.integrity.damage import describe_refusal
 from mesi_cache.storage.main_memory import MainMemory
 
 log = logging.getLogger(__name__)

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from mesi_cache.node.queries import PendingReplies
-from mesi_cache.storage.file_store import FileStore
+from mesi_cache.storage.database.file_store import FileStore
+from mesi_cache.storage.integrity.scan import scan_database
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.scan import scan_database
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import Peers

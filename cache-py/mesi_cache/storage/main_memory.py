@@ -17,28 +17,33 @@ from pathlib import Path
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import LogEntry
 from mesi_cache.core.replication.state import DataLoss, LossKind
-from mesi_cache.storage.checkpoints import Checkpointer, SaveInputs
-from mesi_cache.storage.commit_log import CommitLog
-from mesi_cache.storage.damage import ACCEPT_LOSS_FILE, set_database_aside
-from mesi_cache.storage.data_dir import LockedDirectory
-from mesi_cache.storage.disk_probe import DiskProbe
-from mesi_cache.storage.disk_reserve import DISK_FULL, DiskReserve
-from mesi_cache.storage.epoch_file import EpochFile
+from mesi_cache.storage.database.file_store import FileStore, SqliteStore
+from mesi_cache.storage.database.free_space import MIN_FREE_BYTES
+from mesi_cache.storage.directory.data_dir import LockedDirectory
+from mesi_cache.storage.directory.disk_probe import DiskProbe
+from mesi_cache.storage.directory.disk_reserve import DISK_FULL, DiskReserve
+from mesi_cache.storage.directory.epoch_file import EpochFile
+from mesi_cache.storage.directory.members_file import (
+    MembersFile,
+    StoredMembership,
+    membership_file,
+    own_name,
+)
+from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.storage.directory.replication_file import ReplicationFile
 from mesi_cache.storage.executor import ExitSafeExecutor
-from mesi_cache.storage.file_store import FileStore, SqliteStore
-from mesi_cache.storage.free_space import MIN_FREE_BYTES
-from mesi_cache.storage.loader import Loader, OnLoaded
-from mesi_cache.storage.members_file import MembersFile, StoredMembership, membership_file, own_name
-from mesi_cache.storage.ownership import give_files_to_owner
-from mesi_cache.storage.read_cache import ReadCache
-from mesi_cache.storage.recovery import Recovered, Recovery
-from mesi_cache.storage.replication_file import ReplicationFile
+from mesi_cache.storage.integrity.damage import ACCEPT_LOSS_FILE, set_database_aside
+from mesi_cache.storage.integrity.recovery import Recovered, Recovery
+from mesi_cache.storage.log.commit_log import CommitLog
+from mesi_cache.storage.log.write_log import WriteLog
+from mesi_cache.storage.records.checkpoints import Checkpointer, SaveInputs
+from mesi_cache.storage.records.loader import Loader, OnLoaded
+from mesi_cache.storage.records.read_cache import ReadCache
+from mesi_cache.storage.records.transfer import KeyTransfer
+from mesi_cache.storage.records.unsaved import UnsavedWrites
 from mesi_cache.storage.store import RestoredState, StoreUnavailableError
 from mesi_cache.storage.store_factory import database_path, open_store
 from mesi_cache.storage.tasks import BackgroundTasks
-from mesi_cache.storage.transfer import KeyTransfer
-from mesi_cache.storage.unsaved import UnsavedWrites
-from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.system import files

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from mesi_cache.config import Config
 from mesi_cache.core.records import LogEntry
-from mesi_cache.storage.file_store import SqliteStore
-from mesi_cache.storage.origin_store import OriginStore
-from mesi_cache.storage.origins import HttpOrigin, Origin
-from mesi_cache.storage.redis_origin import RedisOrigin
-from mesi_cache.storage.sqlite_store import SqliteFile
+from mesi_cache.storage.database.file_store import SqliteStore
+from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.origin.origins import HttpOrigin, Origin
+from mesi_cache.storage.origin.redis_origin import RedisOrigin
 from mesi_cache.storage.store import MemoryStore, Store, TimeSource
 
 

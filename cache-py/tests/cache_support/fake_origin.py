@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mesi_cache.storage.origins import (
+from mesi_cache.storage.origin.origins import (
     OriginValue,
     OriginWrite,
     PutResult,

@@ -20,7 +20,8 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 from unittest import mock
 
-from mesi_cache.storage import disk_reserve, write_log
+from mesi_cache.storage.directory import disk_reserve
+from mesi_cache.storage.log import write_log
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
 from mesi_cache.vendor.nodekit.system import clock, files
 from testkit.sim.coverage import Coverage

@@ -27,7 +27,8 @@ from mesi_cache.embedded import address_slots, cache_node, lifecycle
 from mesi_cache.memoize import computations
 from mesi_cache.node import member
 from mesi_cache.node.member import MemberResources, PortInUseError
-from mesi_cache.storage import epoch_file, members_file, transfer
+from mesi_cache.storage.directory import epoch_file, members_file
+from mesi_cache.storage.records import transfer
 from mesi_cache.vendor.nodekit.peers import clock_comparison, cluster_clock
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process

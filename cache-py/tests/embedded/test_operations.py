@@ -244,7 +244,7 @@ async def test_clear_covers_keys_that_only_redis_has(tmp_path: Path) -> None:
 async def test_oversized_value_at_origin_can_be_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.storage.origins.MAX_VALUE_BYTES", 3000)
+    monkeypatch.setattr("mesi_cache.storage.origin.origins.MAX_VALUE_BYTES", 3000)
     async with (
         http_origin() as origin,
         nodes(1, tmp_path, store=origin.url, max_body_bytes=2000) as (node,),

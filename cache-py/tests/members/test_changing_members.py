@@ -25,7 +25,7 @@ import pytest
 from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from mesi_cache.node.failover import Failover
-from mesi_cache.storage.transfer import KeyTransfer
+from mesi_cache.storage.records.transfer import KeyTransfer
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full

@@ -8,7 +8,7 @@ import pytest
 
 from cache_support.disk_faults import KEYS, Dataset
 from cache_support.simulated_servers import simulate
-from mesi_cache.storage.log_reader import list_segments
+from mesi_cache.storage.log.log_reader import list_segments
 
 pytestmark = pytest.mark.sim
 

@@ -11,7 +11,7 @@ import pytest
 from cache_support.disk_faults import KEYS, Dataset, readiness
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
-from mesi_cache.storage.log_reader import segment_path
+from mesi_cache.storage.log.log_reader import segment_path
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 

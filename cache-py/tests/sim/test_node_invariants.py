@@ -19,8 +19,8 @@ from mesi_cache.core.records import Outcome, Record
 from mesi_cache.core.replication.agreement import Agreement
 from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.step import Step
-from mesi_cache.storage.commit_log import CommitLog
-from mesi_cache.storage.epoch_file import EpochFile
+from mesi_cache.storage.directory.epoch_file import EpochFile
+from mesi_cache.storage.log.commit_log import CommitLog
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.sim

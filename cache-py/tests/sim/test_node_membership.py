@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cache_support.simulated_servers import Servers, simulate
-from mesi_cache.storage.transfer import KeyTransfer
+from mesi_cache.storage.records.transfer import KeyTransfer
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 

@@ -13,8 +13,8 @@ import pytest
 from cache_support.disk_faults import Dataset, readiness, view_number, writing
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
-from mesi_cache.storage.disk_probe import DiskProbe
-from mesi_cache.storage.write_log import WriteLog
+from mesi_cache.storage.directory.disk_probe import DiskProbe
+from mesi_cache.storage.log.write_log import WriteLog
 from testkit.damage import sample_matrix
 from testkit.sim.time_scale import SLOWEST
 

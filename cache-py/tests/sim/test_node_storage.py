@@ -10,8 +10,8 @@ import pytest
 
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.records.transfer import KeyTransfer
 from mesi_cache.storage.store import EXPIRY_GRACE_MS
-from mesi_cache.storage.transfer import KeyTransfer
 from testkit.sim import seeds
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]

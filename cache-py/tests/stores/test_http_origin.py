@@ -16,10 +16,10 @@ from aiohttp.test_utils import TestServer
 
 from mesi_cache.core.records import Record
 from mesi_cache.core.stored_form import UNREADABLE, wrap_bytes
-from mesi_cache.storage.origin_address import is_same_origin
-from mesi_cache.storage.origin_store import OriginStore
-from mesi_cache.storage.origins import HttpOrigin
-from mesi_cache.storage.sqlite_store import OriginVersion, SqliteFile
+from mesi_cache.storage.database.sqlite_store import OriginVersion, SqliteFile
+from mesi_cache.storage.origin.origin_address import is_same_origin
+from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.store import SaveBatch
 
 pytestmark = pytest.mark.full
@@ -79,7 +79,7 @@ def file(tmp_path: Path, request: pytest.FixtureRequest) -> SqliteFile:
 async def store(
     origin: WebOrigin, file: SqliteFile, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[OriginStore]:
-    monkeypatch.setattr("mesi_cache.storage.origins.MAX_VALUE_BYTES", 5000)
+    monkeypatch.setattr("mesi_cache.storage.origin.origins.MAX_VALUE_BYTES", 5000)
     app = web.Application()
     app.router.add_route("*", "/{key}", origin.handle)
     async with TestServer(app) as server:

@@ -15,9 +15,9 @@ import pytest
 
 from cache_support.origin_servers import needs_redis, redis_command, redis_server
 from mesi_cache.core.records import Record
-from mesi_cache.storage.origin_store import OriginStore
-from mesi_cache.storage.redis_origin import RedisOrigin
-from mesi_cache.storage.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.origin.redis_origin import RedisOrigin
 from mesi_cache.storage.store import EXPIRY_GRACE_MS, LoadResult, SaveBatch, StoreUnavailableError
 
 pytestmark = [needs_redis, pytest.mark.full]

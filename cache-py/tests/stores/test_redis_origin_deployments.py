@@ -16,10 +16,10 @@ from cache_support.embedded_nodes import until_async
 from cache_support.origin_servers import REDIS, needs_redis, redis_command, redis_server
 from mesi_cache import CacheNode, ConfigError
 from mesi_cache.core.records import Record
-from mesi_cache.storage.origin_store import OriginStore
-from mesi_cache.storage.origins import OriginValue, OriginWrite, digest
-from mesi_cache.storage.redis_origin import RedisOrigin
-from mesi_cache.storage.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.origin.origins import OriginValue, OriginWrite, digest
+from mesi_cache.storage.origin.redis_origin import RedisOrigin
 from mesi_cache.storage.store import SaveBatch, StoreUnavailableError
 from testkit.cluster import free_port
 
@@ -121,7 +121,7 @@ async def test_cluster_and_sentinel_are_refused_by_name(
     tmp_path: Path, flags: list[str], name: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A node starts anyway if the server does not respond to the check in time.
-    monkeypatch.setattr("mesi_cache.storage.redis_origin.STARTUP_TIMEOUT_S", 20.0)
+    monkeypatch.setattr("mesi_cache.storage.origin.redis_origin.STARTUP_TIMEOUT_S", 20.0)
     assert REDIS is not None
     port = free_port()
     url = f"redis://127.0.0.1:{port}{database}"

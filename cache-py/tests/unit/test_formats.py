@@ -42,11 +42,11 @@ from mesi_cache.core.records import IdempotencyKey, Record
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.node.member import identity
 from mesi_cache.storage import store_factory
-from mesi_cache.storage.checkpoints import SaveInputs
-from mesi_cache.storage.data_dir import open_directory
+from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.directory.data_dir import open_directory
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.origin_store import OriginStore
-from mesi_cache.storage.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.records.checkpoints import SaveInputs
 from mesi_cache.storage.store import LoadResult
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"

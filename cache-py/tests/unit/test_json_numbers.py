@@ -6,7 +6,7 @@ import pytest
 
 from mesi_cache.api.schemas import decode_cas, decode_write, decode_write_many
 from mesi_cache.core.records import Cas, Write
-from mesi_cache.storage.origins import as_json
+from mesi_cache.storage.origin.origins import as_json
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 
 NUMBERS = b"[1.10,12345678901234567.89,18446744073709551616,1E2,-0.0,1e999,1e-999]"

@@ -11,12 +11,12 @@ import pytest
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Record
-from mesi_cache.storage import database_check, row_checksums
-from mesi_cache.storage.damage import DamageError
-from mesi_cache.storage.epoch_file import EpochRecord
-from mesi_cache.storage.mirrored_file import MirroredFile
-from mesi_cache.storage.salvage import copy_intact_rows
-from mesi_cache.storage.sqlite_store import SqliteFile
+from mesi_cache.storage.database import database_check, row_checksums
+from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.directory.epoch_file import EpochRecord
+from mesi_cache.storage.directory.mirrored_file import MirroredFile
+from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.integrity.salvage import copy_intact_rows
 from mesi_cache.storage.store import SaveBatch
 from testkit.damage import Damage, apply_damage, sample_matrix
 

@@ -20,13 +20,13 @@ from cache_support.processes import until
 from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import IdempotencyKey, Incr, LogEntry, Outcome, Record
-from mesi_cache.storage import checkpoints
-from mesi_cache.storage.checkpoints import SaveInputs
-from mesi_cache.storage.log_reader import read_log
+from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.log.log_reader import read_log
+from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.sqlite_store import SqliteFile
+from mesi_cache.storage.records import checkpoints
+from mesi_cache.storage.records.checkpoints import SaveInputs
 from mesi_cache.storage.store import EXPIRY_GRACE_MS, SWEEP_BATCH_SIZE, LoadResult, LogStart
-from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.system import files
 
 

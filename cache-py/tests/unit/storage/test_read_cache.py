@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesi_cache.core.records import Record
-from mesi_cache.storage.read_cache import OVERHEAD_BYTES, ReadCache
+from mesi_cache.storage.records.read_cache import OVERHEAD_BYTES, ReadCache
 
 MAX_BYTES = 40 * OVERHEAD_BYTES
 

@@ -23,10 +23,11 @@ import pytest
 from cache_support.fake_origin import FakeOrigin
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Outcome, Record
-from mesi_cache.storage import sqlite_store, store
-from mesi_cache.storage.file_store import SqliteStore
-from mesi_cache.storage.origin_store import OriginStore
-from mesi_cache.storage.sqlite_store import SqliteFile
+from mesi_cache.storage import store
+from mesi_cache.storage.database import sqlite_store
+from mesi_cache.storage.database.file_store import SqliteStore
+from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
     LoadResult,

@@ -1,0 +1,1 @@
+"""The node's SQLite file: its schema, its rows and their checksums."""

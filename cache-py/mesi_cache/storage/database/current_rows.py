@@ -1,0 +1,158 @@
+"""Access to the rows of the SQLite file that also detects outdated, lost and resurrected rows.
+
+`row_checksums.py` proves that the node has written a row at some time. This module proves that the
+row is the latest one, by comparing its checksum with the fingerprint in memory.
+
+Fingerprints end with the process. Each transaction therefore stores the sum of their checksums,
+which the next start compares with the file before it builds new fingerprints from that file.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeVar
+
+from mesi_cache.storage.database import row_checksums
+from mesi_cache.storage.database.fingerprints import Fingerprints
+from mesi_cache.storage.database.row_checksums import RecordRow, Row
+from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.store import PAGE_SIZE
+
+T = TypeVar("T")
+
+TOTAL_NAME = "checksum_total"  # The row of the table `about` that holds the sum.
+# A running node answers no request from the other tables.
+_TABLES = ("main_memory", "floors", "known", "owed")
+_OUTDATED = "a row of table {} is outdated or lost"
+
+
+class OutdatedRowError(DamageError):
+    """A row does not match its fingerprint."""
+
+
+class CurrentRows:
+    """The fingerprints of one open database, and the reads and writes that use them."""
+
+    def __init__(self, writer: sqlite3.Connection) -> None:
+        """Read the checksums of a verified file, and follow all changes through `writer`."""
+        self._writer = writer
+        self._tables = {name: Fingerprints() for name in _TABLES}
+        self._transaction_lock = threading.Lock()
+        writer.create_function("track_change", 4, self._track_change)
+        for name, fingerprints in self._tables.items():
+            checksums = row_checksums.TABLES[name].checksums
+            cursor = writer.execute(f"SELECT key, checksum FROM {checksums}")  # noqa: S608 - constants
+            while rows := cursor.fetchmany(PAGE_SIZE):
+                fingerprints.update((str(key), checksum) for key, checksum in rows)
+                fingerprints.commit()
+            self._create_triggers(name, checksums)
+
+    def _create_triggers(self, name: str, checksums: str) -> None:
+        events = {"DELETE": "CAST(old.key AS BLOB), old.checksum, NULL"}
+        if name != "main_memory":  # `write_records` is faster than a trigger.
+            events["INSERT"] = "CAST(new.key AS BLOB), NULL, new.checksum"
+            events["UPDATE"] = "CAST(new.key AS BLOB), old.checksum, new.checksum"
+        for event, arguments in events.items():
+            self._writer.execute(
+                f"CREATE TEMP TRIGGER {checksums}_{event} AFTER {event} ON {checksums} BEGIN "
+                f"SELECT RAISE(ABORT, '{_OUTDATED.format(name)}') "
+                f"WHERE NOT track_change('{name}', {arguments}); END"
+            )
+
+    def _track_change(self, name: str, raw_key: bytes, old: int | None, new: int | None) -> bool:
+        """Record a change. Return False if it builds on a row that is not current."""
+        fingerprints, key = self._tables[name], raw_key.decode()
+        if fingerprints.get(key) != old:
+            return False
+        if new is None:
+            fingerprints.remove(key)
+        else:
+            fingerprints.update([(key, new)])
+        return True
+
+    @property
+    def count(self) -> int:
+        """The number of rows that have fingerprints."""
+        return sum(fingerprints.count for fingerprints in self._tables.values())
+
+    @property
+    def has_floors(self) -> bool:
+        """Whether the table `floors`, whose rows are never deleted, should have any row."""
+        return self._tables["floors"].count > 0
+
+    @property
+    def total(self) -> int:
+        """The sum that the transaction in progress must store as `TOTAL_NAME`."""
+        return sum(fingerprints.total for fingerprints in self._tables.values())
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Enclose a transaction. The fingerprints are restored if the block raises."""
+        with self._transaction_lock:
+            try:
+                yield
+            except BaseException:
+                for fingerprints in self._tables.values():
+                    fingerprints.roll_back()
+                raise
+            for fingerprints in self._tables.values():
+                fingerprints.commit()
+
+    def run_read(self, read: Callable[[], T]) -> T:
+        """Run `read` on the reader thread, and repeat it if a transaction may have disturbed it."""
+        try:
+            return read()
+        except OutdatedRowError:
+            with self._transaction_lock:
+                return read()
+
+    def write_records(self, rows: Sequence[RecordRow]) -> None:
+        """Insert or replace rows of `main_memory`."""
+        self._tables["main_memory"].update(row_checksums.write_records(self._writer, rows))
+
+    def read_rows(
+        self, connection: sqlite3.Connection, name: str, keys: Sequence[object]
+    ) -> list[Row]:
+        """Return the rows of those `keys` that exist, or raise `DamageError`."""
+        rows = row_checksums.read_with_checksums(connection, name, keys)
+        checksums = dict.fromkeys(keys)
+        for row in rows:
+            checksums[row[0]] = row[-1]
+        self._verify(name, checksums.items())
+        return [row[:-1] for row in rows]
+
+    def read_page(
+        self, connection: sqlite3.Connection, name: str, after: object, limit: int = PAGE_SIZE
+    ) -> tuple[list[Row], bool]:
+        """Do the same as `row_checksums.read_page`, but return only rows that are current.
+
+        A row that is lost together with its checksum is detected only by `verify_total`.
+        """
+        rows, has_more = row_checksums.read_page(connection, name, after, limit)
+        if name in self._tables:
+            self._verify(name, ((row[0], row[-1]) for row in rows))
+        return [row[:-1] for row in rows], has_more
+
+    def verify_absent(self, name: str, keys: Iterable[str]) -> None:
+        """Raise `DamageError` if one of `keys`, which the file lacks, should have a row."""
+        self._verify(name, ((key, None) for key in keys))
+
+    def _verify(self, name: str, checksums: Iterable[tuple[object, int | None]]) -> None:
+        matches = self._tables[name].matches
+        for key, checksum in checksums:
+            if not matches(str(key), checksum):
+                raise OutdatedRowError(_OUTDATED.format(name))
+
+
+def verify_total(connection: sqlite3.Connection) -> None:
+    """Raise `DamageError` unless the checksums add up to the stored sum, if there is one yet."""
+    sums = " + ".join(
+        f"(SELECT coalesce(sum(checksum), 0) FROM {row_checksums.TABLES[name].checksums})"  # noqa: S608 - constants
+        for name in _TABLES
+    )
+    query = f"SELECT 1 FROM about WHERE name = ? AND CAST(value AS INTEGER) != {sums}"  # noqa: S608 - constants
+    if connection.execute(query, (TOTAL_NAME,)).fetchall():
+        raise DamageError("some of its pages are older than its latest transaction")

@@ -1,0 +1,217 @@
+"""The stores that use a node's SQLite file, as the event loop sees them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from mesi_cache.core.directory.outcomes import outcome_filter
+from mesi_cache.storage.database import sqlite_schema as sql
+from mesi_cache.storage.database.database_check import DATABASE_ERRORS, is_damage
+from mesi_cache.storage.database.free_space import DiskSpace
+from mesi_cache.storage.database.sqlite_store import SqliteFile, raise_if_busy
+from mesi_cache.storage.directory.disk_reserve import DISK_FULL
+from mesi_cache.storage.integrity.damage import describe_damage
+from mesi_cache.storage.store import (
+    LastUses,
+    LoadResult,
+    RestoredState,
+    SaveBatch,
+    SizeChange,
+    StoreDamagedError,
+    StoreUnavailableError,
+)
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+
+class FileStore:
+    """Base class of the stores that use a `SqliteFile`. It runs all calls in worker threads.
+
+    Attributes:
+        damage: The first damage that was found in the file since it was opened, or "".
+        is_file_lost: Whether the open file has been deleted or replaced.
+        is_damaged: Set exactly while `damage` is not empty.
+    """
+
+    def __init__(
+        self, file: SqliteFile, reader: ThreadPoolExecutor, writer: ThreadPoolExecutor
+    ) -> None:
+        self._file = file
+        self._reader = reader
+        self._writer = writer
+        self.damage = ""
+        self.is_file_lost = False
+        self.is_damaged = asyncio.Event()
+        self._is_replacing = False  # Whether `replace_file` is in progress.
+
+    @property
+    def file(self) -> SqliteFile:
+        """The database. Its methods must run in the worker threads."""
+        return self._file
+
+    async def _read(self, function: Callable[..., T], *args: object) -> T:
+        read = partial(self._file.rows.run_read, partial(function, *args))
+        return await self._run(self._reader, read)
+
+    async def _write(self, function: Callable[..., T], *args: object) -> T:
+        return await self._run(self._writer, partial(function, *args))
+
+    async def _run(self, executor: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+        if self._is_replacing:
+            raise StoreDamagedError(self.damage)
+        try:
+            return await asyncio.get_running_loop().run_in_executor(executor, function)
+        except DATABASE_ERRORS as e:
+            raise_if_busy(e)
+            if not is_damage(e):
+                raise
+            damage = describe_damage(self._file.path, e)
+            self.damage = self.damage or damage
+            self.is_damaged.set()
+            raise StoreDamagedError(damage) from e
+
+    async def verify_files(self) -> None:
+        """Record it as damage if the database or its WAL has been deleted or replaced."""
+        if self.is_file_lost or self._is_replacing:
+            return
+        try:
+            await self._read(self._file.verify_files)
+        except StoreDamagedError:
+            self.is_file_lost = True
+
+    async def verify_complete(self) -> None:
+        """Call `SqliteFile.verify_complete`."""
+        await self._read(self._file.verify_complete)
+
+    async def verify_page(self, table: str, after: object, limit: int) -> object:
+        """Call `SqliteFile.verify_page`."""
+        return await self._read(self._file.verify_page, table, after, limit)
+
+    async def reclaim_space(self, directory: Path, *, expects_growth: bool) -> DiskSpace:
+        """Call `SqliteFile.reclaim_space`."""
+        reclaim = partial(self._file.reclaim_space, expects_growth=expects_growth)
+        return await self._write(reclaim, directory)
+
+    async def replace_file(self, set_aside: Callable[[], T]) -> T:
+        """Let `set_aside` move the damaged file, and continue with an empty one."""
+        loop = asyncio.get_running_loop()
+        self._is_replacing = True
+        await loop.run_in_executor(self._reader, lambda: None)  # Wait for the reads in progress.
+        result = await loop.run_in_executor(self._writer, self._file.replace_with_empty, set_aside)
+        self.damage, self.is_file_lost, self._is_replacing = "", False, False
+        self.is_damaged.clear()
+        return result
+
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether `save` would remove expired values or excess tombstones."""
+        return self._file.needs_sweep
+
+    def track_sizes(self) -> deque[SizeChange]:
+        """Return a queue with the size of every value, to which later changes are appended."""
+        return self._file.track_sizes()
+
+    async def has(self, key: str) -> bool:
+        """Return whether there is a record or a tombstone for `key`."""
+        return await self._read(self._file.has, key)
+
+    def check_listable(self) -> None:
+        """Do nothing, because the file can list its keys."""
+
+    async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
+        return await self._read(self._file.list_keys, prefix, after, limit)
+
+    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return no keys. A store with an origin overrides this."""
+        return [], None
+
+    async def export_page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None]:
+        """Export the page of rows that follows the cursor `after`."""
+        return await self._read(self._file.export_page, after, should_include)
+
+    async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the last use of each key for which one is stored."""
+        return await self._read(self._file.read_last_uses, keys)
+
+    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
+        """Store an exported page, skipping keys that already have a record."""
+        await self._write(self._file.import_page, rows, last_uses)
+
+    async def keep_only(
+        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Delete every key for which `should_keep` returns False, with its idempotency keys."""
+        for table in sql.TABLES:
+            after: str | None = ""
+            while after is not None:
+                if not is_needed():
+                    return
+                after = await self._write(self._file.prune_page, table, after, should_keep)
+        await self._write(self._file.prune_idempotency_rows, outcome_filter(should_keep))
+
+    async def set_aside(self, directory: Path) -> None:
+        """Copy the database into `directory` if possible, and then delete all keys."""
+        try:
+            await self._write(self._file.copy_to, directory / "memory.db")
+        except (sqlite3.Error, StoreUnavailableError) as e:
+            log.warning("cannot keep a copy of the outdated values in %s: %s", directory, e)
+        await self.keep_only(lambda _: False)
+        await self._write(self._file.prune_idempotency_rows, lambda _: False)
+
+    async def set_version_floor(self, version: int) -> None:
+        """Raise the version floor, so that keys without a record get versions above `version`."""
+        await self._write(self._file.set_version_floor, version)
+
+    async def stop(self) -> None:
+        """Do nothing, because there are no network connections."""
+
+    def read_saved_state(self) -> RestoredState:
+        """Return the saved deduplication state."""
+        return self._file.read_saved_state()
+
+    def close(self) -> None:
+        """Close the database."""
+        self._file.close()
+
+
+class SqliteStore(FileStore):
+    """A `Store` that keeps all of its data in the node's own SQLite file."""
+
+    outage_reason = ""
+    pending_count = 0
+    is_lagging = False
+    needs_save = False
+    warnings: Sequence[str] = ()
+
+    async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
+        """Return the records of `keys`, with an error for each one that is damaged."""
+        try:
+            return await self._read(self._file.load, keys)
+        except StoreDamagedError as e:
+            if len(keys) == 1:
+                return [e]
+        return [(await self.load([key]))[0] for key in keys]
+
+    async def save(self, batch: SaveBatch) -> None:
+        """Store `batch` in one durable transaction."""
+        save = partial(self._file.save, collect_all=True)
+        try:
+            await self._write(save, batch)
+        except StoreUnavailableError as e:
+            # Deletes free the space that the other records need. They stay in the log too.
+            deletes = [(key, record) for key, record in batch.records if record.value is None]
+            if str(e) == DISK_FULL and deletes:
+                await self._write(save, SaveBatch(deletes, batch.applied, (), 0, may_collect=False))
+            raise

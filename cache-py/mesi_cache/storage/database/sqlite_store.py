@@ -1,0 +1,784 @@
+"""The SQLite file of a home (the node that stores a key).
+
+The file is either the backing store itself (`SqliteStore`) or holds the metadata and pending writes
+for an external origin (see `origin_store.py`). `sqlite_schema.py` describes its tables.
+
+A *marker* is an increasing number that a write-back can store at the origin after its values. It
+lets the home detect that the origin has lost writes.
+
+`SqliteFile` is called only from worker threads. It uses one connection for writing and another for
+reading, which WAL mode allows to run concurrently.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import sqlite3
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from itertools import islice, takewhile
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from mesi_cache.config import ConfigError
+from mesi_cache.core.records import Outcome, Record
+from mesi_cache.storage.database import free_space, row_checksums
+from mesi_cache.storage.database import sqlite_schema as sql
+from mesi_cache.storage.database.current_rows import TOTAL_NAME, CurrentRows, verify_total
+from mesi_cache.storage.database.database_check import (
+    identify_files,
+    require_access,
+    schema_checksum,
+)
+from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.origin.origin_address import is_same_origin
+from mesi_cache.storage.store import (
+    EXPIRY_GRACE_MS,
+    LAST_RESERVED_KEY,
+    MAX_TOMBSTONES,
+    PAGE_SIZE,
+    RESERVED_PREFIX,
+    SWEEP_BATCH_SIZE,
+    LastUses,
+    LogStart,
+    RestoredState,
+    SaveBatch,
+    SizeChange,
+    StoreUnavailableError,
+    TimeSource,
+    ValueInfo,
+    bucket,
+    unix_ms,
+    value_info,
+)
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+MAX_ORIGIN_VERSIONS = 100_000
+# The writer thread also syncs the log, so it must not wait long for another process's lock.
+BUSY_TIMEOUT_MS = 50
+FILE_IS_BUSY = "another process has locked the SQLite file"
+# A listing verifies that no row is lost only up to this size, because that reads every checksum.
+MAX_ROWS_TO_VERIFY_LISTING = 100_000
+_MAX_PARAMETERS = 500  # Per statement, to stay below SQLite's limit.
+
+
+@dataclass(frozen=True, slots=True)
+class OriginVersion:
+    """The version and digest of a value that is stored at the origin."""
+
+    version: int
+    digest: bytes | None  # None if the key is absent.
+    expires_ms: int
+
+
+# A write that was sent to the origin: the digest of its value (b"" for a delete), and the time
+# until which it may still take effect.
+SentWrite = tuple[bytes, int]
+
+
+@dataclass(frozen=True, slots=True)
+class PendingWriteBack:
+    """A record that is kept locally until the origin is certain to have it.
+
+    Attributes:
+        record: The record to write.
+        accepted: The origin has accepted the write. The record is still kept because an earlier
+            write that timed out may overwrite it, or because the origin may lose it.
+        attempts: The number of attempts so far, for exponential backoff.
+        retry_at_ms: Cluster time of the next attempt or check. A value of `NEVER_MS` plus the
+            write's marker means that the key is checked only when it is read.
+        sent: Earlier writes that may still reach the origin.
+    """
+
+    record: Record
+    accepted: bool
+    attempts: int
+    retry_at_ms: int
+    sent: tuple[SentWrite, ...]
+
+
+NEVER_MS = 1 << 62  # A `retry_at_ms` of at least this value means that no check is scheduled.
+# With an external origin, only these rows may be garbage collected: reserved keys, and accepted
+# writes that have no further check scheduled.
+_COLLECTIBLE = (
+    f"(key < '{chr(ord(RESERVED_PREFIX) + 1)}' OR "  # noqa: S608 - constants
+    f"(SELECT again_ms FROM owed WHERE owed.key = main_memory.key) >= {NEVER_MS})"
+)
+_sent_decoder = msgspec.msgpack.Decoder(tuple[SentWrite, ...])
+
+
+class SqliteFile:
+    """The database of one node."""
+
+    def __init__(
+        self,
+        path: Path,
+        owner: str,
+        store: str,
+        *,
+        store_moved: bool = False,
+        cluster_ms: TimeSource = unix_ms,
+    ) -> None:
+        """Open or create the database.
+
+        Args:
+            path: The database file.
+            owner: The name of the member that owns the file.
+            store: "sqlite", or the URL of the origin that holds the values.
+            store_moved: Whether `store` is a new address of the origin that the file was made for.
+            cluster_ms: Returns the cluster time.
+
+        Raises:
+            ConfigError: The file is unusable, or was created for another owner or store.
+        """
+        self.path = path
+        self.cluster_ms = cluster_ms
+        # Called on the writer thread with `commit_count`, after each durable transaction.
+        self.on_commit: Callable[[int], None] = lambda _: None
+        self.size_changes: deque[SizeChange] = deque(maxlen=0)  # See `track_sizes`.
+        self._owner, self._store = owner, store
+        self._open(store_moved=store_moved)
+
+    def _open(self, *, store_moved: bool = False) -> None:
+        path, owner, store = self.path, self._owner, self._store
+        require_access(path)
+        try:
+            self._writer = self._reader = self._connect()  # Keeps `close` safe if the setup fails.
+            has_checksums = row_checksums.has_checksums(self._writer)
+            if not has_checksums:  # This takes effect only in a new file. See `free_space.py`.
+                self._writer.execute("PRAGMA auto_vacuum=INCREMENTAL")
+            self._writer.execute("PRAGMA journal_mode=WAL")
+            # Log segments are deleted after a commit, so each commit must be durable.
+            self._writer.execute("PRAGMA synchronous=FULL")
+            self._writer.execute("PRAGMA fullfsync=ON")  # On macOS, fsync alone is not durable.
+            # Some builds overwrite freed pages, so a delete would need its value's size in the WAL.
+            self._writer.execute("PRAGMA secure_delete=FAST")
+            self._writer.execute("PRAGMA temp_store=MEMORY")  # For the journal of each statement.
+            if not has_checksums:
+                self._create_or_migrate()
+            row_checksums.maintain_checksums(self._writer)
+            self.rows = CurrentRows(self._writer)
+            metadata = dict(self._writer.execute("SELECT name, value FROM about"))
+            self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
+            self.log_start = LogStart.from_metadata(metadata)  # As of the start.
+            self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
+            self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
+            self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
+            self.next_retry_ms = self._query_next_retry_ms()
+            self._version_floor = int(metadata.get("versions_from", "0"))
+            self.is_registered = metadata.get("met") != "no"  # Registered with the origin.
+            # The first release wrote no "met" row, and did not set TTLs in Redis.
+            self.is_from_first_release = "met" not in metadata
+            self.marker = int(metadata.get("mark", "0"))  # The last marker sent to the origin.
+            self._has_origin = store != "sqlite"
+            self.next_sweep_ms = self._query_next_sweep_ms()
+            self._writer.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
+            self._reader = self._connect()
+            self._file_ids = identify_files(path)
+        except sqlite3.Error as e:
+            raise ConfigError(f"--store: {path}: {e}") from e
+        if metadata["owner"] != owner:
+            self.close()
+            raise ConfigError(f"--store: {path} belongs to {metadata['owner']}, not to {owner}")
+        if not is_same_origin(metadata["store"], store):
+            can_move = "sqlite" not in (metadata["store"], store)
+            if not (can_move and store_moved):
+                self.close()
+                hint = ": if that is the same store at a new address, add --store_moved"
+                raise ConfigError(
+                    f"--store: {path} was created for {metadata['store']}, not for {store}"
+                    f"{hint if can_move else ''}"
+                )
+            with self._transaction():
+                self._writer.execute("REPLACE INTO about VALUES ('store', ?)", (store,))
+
+    def _connect(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(self.path, check_same_thread=False, isolation_level=None)
+        row_checksums.register(connection)
+        return connection
+
+    def _create_or_migrate(self) -> None:
+        """Create the missing tables and all checksums, in one transaction."""
+        writer = self._writer
+        writer.executescript(f"BEGIN IMMEDIATE; {sql.SCHEMA}")
+        if not writer.execute("SELECT 1 FROM about").fetchall():
+            metadata = {"owner": self._owner, "store": self._store, "met": "no"}
+            writer.executemany("INSERT INTO about VALUES (?, ?)", metadata.items())
+        row_checksums.create_tables(writer)
+        writer.execute("INSERT INTO about VALUES ('schema', ?)", (schema_checksum(writer),))
+        row_checksums.add_checksums(writer)
+        writer.execute("COMMIT")
+
+    def replace_with_empty(self, set_aside: Callable[[], T]) -> T:
+        """Close the file, call `set_aside` to move it, and create a new one. No read may run."""
+        commit_count = self.commit_count
+        self.close()
+        result = set_aside()
+        self._open()
+        self.commit_count = commit_count
+        self.set_version_floor(0)  # Any transaction stores the count.
+        return result
+
+    # --- Reading ---
+
+    def read_records(self, keys: Sequence[str]) -> dict[str, Record]:
+        """Return the stored records of `keys`, including tombstones."""
+        rows = self.rows.read_rows(self._reader, "main_memory", keys)
+        return {key: Record(value, version, expires_ms) for key, value, version, expires_ms in rows}
+
+    def verify_files(self) -> None:
+        """Raise `DamageError` if the database or its WAL has been deleted or replaced."""
+        if identify_files(self.path) != self._file_ids:
+            raise DamageError("the file or its WAL has been deleted or replaced")
+
+    def verify_complete(self) -> None:
+        """Raise `DamageError` if the file lacks any committed change. This reads every checksum."""
+        commit_count = self.commit_count
+        self._reader.execute("PRAGMA shrink_memory")
+        rows = row_checksums.read_rows(self._reader, "about", ["commits"])
+        if (int(rows[0][1]) if rows else 0) < commit_count:
+            raise DamageError("it has lost its latest transactions")
+        verify_total(self._reader)
+
+    def verify_page(self, table: str, after: object, limit: int) -> object:
+        """Verify rows that follow the key `after`. Return the next cursor, or None at the end."""
+        self._reader.execute("PRAGMA shrink_memory")  # Read the file, not SQLite's page cache.
+        rows, has_more = self.rows.read_page(self._reader, table, after, limit)
+        return rows[-1][0] if has_more else None
+
+    def load(self, keys: Sequence[str]) -> list[Record | None]:
+        """Return the records of `keys`, with None for keys that never existed."""
+        records = self.read_records(keys)
+        # Read the floors after the rows. A row that was removed in between has raised its floor in
+        # the same transaction.
+        floors = self.read_floors([key for key in keys if key not in records])
+        for key, floor in floors.items():
+            records[key] = Record(None, floor)
+        return [records.get(key) for key in keys]
+
+    def read_floors(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the version floor of each key whose floor is not 0."""
+        if not self.rows.has_floors:  # This saves a query for each miss.
+            return dict.fromkeys(keys, self._version_floor) if self._version_floor else {}
+        buckets = {key: bucket(key) for key in keys}
+        rows = self.rows.read_rows(self._reader, "floors", list(buckets.values()))
+        floors: dict[int, int] = dict(rows)
+        key_floors = {
+            key: max(self._version_floor, floors.get(key_bucket, 0))
+            for key, key_bucket in buckets.items()
+        }
+        return {key: floor for key, floor in key_floors.items() if floor}
+
+    def origin_versions(self, keys: Sequence[str]) -> dict[str, OriginVersion]:
+        """Return the recorded origin version of each key that has one."""
+        rows = self.rows.read_rows(self._reader, "known", keys)
+        return {
+            key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
+        }
+
+    def pending_writes(self, keys: Sequence[str]) -> dict[str, PendingWriteBack]:
+        """Return the pending write-back of each key that has one."""
+        with row_checksums.snapshot(self._reader):
+            rows = self.rows.read_rows(self._reader, "owed", keys)
+            records = self.read_records([row[0] for row in rows])
+        return {
+            key: PendingWriteBack(
+                records[key], bool(accepted), attempts, retry_at_ms, _sent_decoder.decode(sent)
+            )
+            for key, accepted, attempts, retry_at_ms, sent in rows
+            if key in records
+        }
+
+    def due_writes(self, cluster_ms: float, limit: int) -> dict[str, PendingWriteBack]:
+        """Return up to `limit` pending write-backs that are due for a retry or check."""
+        rows = self._reader.execute(
+            "SELECT key FROM owed JOIN main_memory USING (key) WHERE again_ms <= ? "
+            "ORDER BY again_ms LIMIT ?",
+            (int(cluster_ms), limit),
+        )
+        return self.pending_writes([key for (key,) in rows])
+
+    def expired_at_origin(self, cluster_ms: float) -> dict[str, OriginVersion]:
+        """Return values at the origin that expired more than `EXPIRY_GRACE_MS` ago."""
+        before_ms = int(cluster_ms - EXPIRY_GRACE_MS)
+        rows = self._reader.execute(
+            "SELECT key FROM known WHERE expires_ms > 0 AND expires_ms < ? LIMIT ?",
+            (before_ms, SWEEP_BATCH_SIZE),
+        )
+        versions = self.origin_versions([key for (key,) in rows])
+        # The index that selected the keys has no checksums.
+        return {key: item for key, item in versions.items() if 0 < item.expires_ms < before_ms}
+
+    def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """Return the first `limit` keys above `after` that start with `prefix`, from the index."""
+        after = max(after, LAST_RESERVED_KEY)
+        operator, start = (">", after) if after >= prefix else (">=", prefix)
+        query = (
+            f"SELECT key FROM main_memory WHERE key {operator} ?1 AND value IS NOT NULL UNION "  # noqa: S608 - constants
+            f"SELECT key FROM known WHERE key {operator} ?1 AND digest IS NOT NULL ORDER BY key"
+        )
+        with closing(self._reader.execute(query, (start,))) as cursor:
+            keys = (row[0] for row in cursor)
+            page = list(islice(takewhile(lambda key: key.startswith(prefix), keys), limit))
+        last = page[-1] if page and len(page) == limit else prefix + "\U0010ffff"
+        row_checksums.verify_keys(self._reader, "main_memory", start, last)
+        if len(page) < limit and self.rows.count <= MAX_ROWS_TO_VERIFY_LISTING:
+            self.verify_complete()
+        return page
+
+    def track_sizes(self) -> deque[SizeChange]:
+        """Return a queue with the size of every value, to which later changes are appended."""
+        rows = self._reader.execute(
+            "SELECT key, length(value), expires_ms, CAST(at_us AS INTEGER) "
+            "FROM main_memory LEFT JOIN last_uses USING (key) WHERE value IS NOT NULL"
+        )
+        self.size_changes = deque((row[0], ValueInfo(*row[1:])) for row in rows)
+        return self.size_changes
+
+    def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the last use of each key for which one is stored."""
+        query = "SELECT key, at_us FROM last_uses WHERE typeof(at_us) = 'integer' AND key IN"
+        return dict(self._select(query, keys))
+
+    def read_saved_state(self) -> RestoredState:
+        """Return the saved deduplication state."""
+        rows = self._writer.execute("SELECT source, floor, operation_id, outcome FROM applied")
+        applied_decoder = msgspec.msgpack.Decoder(Outcome | None)
+        applied = [
+            (source, floor, operation_id, applied_decoder.decode(blob))
+            for source, floor, operation_id, blob in rows
+        ]
+        rows = self._writer.execute(
+            "SELECT name, print, until_ms, outcome FROM retries ORDER BY until_ms"
+        )
+        outcome_decoder = msgspec.msgpack.Decoder(Outcome)
+        return RestoredState(
+            applied,
+            [
+                (name, fingerprint, until, outcome_decoder.decode(blob))
+                for name, fingerprint, until, blob in rows
+            ],
+        )
+
+    # --- Writing ---
+
+    def save(self, batch: SaveBatch, *, collect_all: bool) -> None:
+        """Store `batch` in one durable transaction, and collect garbage.
+
+        `collect_all` is false if the backing store is an external origin. Tombstones and expired
+        values are then collected only for reserved keys and for writes that the origin has
+        accepted.
+        """
+        with self._transaction():
+            self._save_rows(batch)
+            if batch.may_collect:
+                self._collect_garbage(batch.cluster_ms, collect_all=collect_all)
+
+    def save_with_origin(
+        self,
+        batch: SaveBatch,
+        origin_versions: Iterable[tuple[str, OriginVersion]],
+        pending: Sequence[tuple[str, PendingWriteBack]],
+        removed: Sequence[str],
+        marker: int,
+    ) -> None:
+        """Record the result of a write-back to the origin in one durable transaction.
+
+        Args:
+            batch: Records that stay in this file permanently, and the deduplication state.
+            origin_versions: Keys that are now safe at the origin. Their local values are deleted.
+            pending: Writes that must be retried or checked later.
+            removed: Expired keys that were deleted from the origin.
+            marker: The marker that was sent to the origin, or 0.
+        """
+        with self._transaction():
+            self._save_rows(batch)
+            self._writer.executemany(
+                "DELETE FROM owed WHERE key = ?", [(key,) for key, _ in batch.records]
+            )
+            self._save_origin_versions(origin_versions)
+            self._save_pending(pending)
+            if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
+                self.pending_count = self._count(sql.COUNT_PENDING)
+                self.next_retry_ms = self._query_next_retry_ms()
+            for start in range(0, len(removed), _MAX_PARAMETERS):
+                chunk = removed[start : start + _MAX_PARAMETERS]
+                self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
+            if self._origin_version_count > MAX_ORIGIN_VERSIONS:
+                # The running count is too high after overwrites, so recount before removing rows.
+                self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
+            if self._origin_version_count > MAX_ORIGIN_VERSIONS:
+                # Remove the least recently written rows.
+                oldest_query = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
+                self._origin_version_count -= self._remove_rows(
+                    "known", f"key IN ({oldest_query})", (SWEEP_BATCH_SIZE,)
+                )
+            self._collect_garbage(batch.cluster_ms, collect_all=False)
+            if marker:
+                self._set_marker(marker)
+        self.marker = marker or self.marker
+
+    def requeue_after(self, marker: int) -> None:
+        """Schedule all writes accepted after `marker` again, because the origin has lost them."""
+        with self._transaction():
+            self._writer.execute(
+                "UPDATE owed SET taken = 0, again_ms = 0 WHERE again_ms < ?1 OR again_ms > ?1 + ?2",
+                (NEVER_MS, marker),
+            )
+            self._set_marker(marker)
+        self.marker = marker
+        self._recount()
+
+    def _set_marker(self, marker: int) -> None:
+        self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(marker),))
+
+    def record_origin_versions(self, versions: Sequence[tuple[str, OriginVersion]]) -> None:
+        """Durably record the versions of values that were found at the origin.
+
+        This must complete before a client sees those versions. Newer records from a concurrent save
+        take precedence.
+        """
+        rows = [
+            (key, version.version, version.digest, version.expires_ms) for key, version in versions
+        ]
+        with self._transaction():
+            self._writer.executemany(
+                "INSERT INTO known VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE "
+                "SET version = excluded.version, digest = excluded.digest, "
+                "expires_ms = excluded.expires_ms WHERE excluded.version > version",
+                rows,
+            )
+            # Both statements read `main_memory`, so delete from that table last.
+            for table in ("owed", "main_memory"):
+                self._writer.executemany(
+                    f"DELETE FROM {table} WHERE key = ?1 AND "  # noqa: S608 - constants
+                    "(SELECT version FROM main_memory WHERE key = ?1) < ?2",
+                    [row[:2] for row in rows],
+                )
+        self._origin_version_count += len(rows)
+
+    def mark_registered(self, versions_from: int) -> None:
+        """Record that this home has registered with the origin.
+
+        If the home was registered before, its previous database has been lost. `versions_from` then
+        becomes the version floor, so that old versions are not reused.
+        """
+        with self._transaction():
+            self._writer.execute("REPLACE INTO about VALUES ('met', 'yes')")
+            self._set_version_floor(versions_from)
+        self.is_registered = True
+
+    # --- Membership changes ---
+
+    def has(self, key: str) -> bool:
+        """Return whether there is a record or a tombstone for `key`."""
+        with row_checksums.snapshot(self._reader):
+            return bool(self.read_records([key]) or self.origin_versions([key]))
+
+    def export_page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None]:
+        """Export a page of rows. The floors come first, followed by each table in `sql.TABLES`.
+
+        The cursor `after` is "" for the first page, and "table:last key" for later ones.
+        """
+        table, _, last_key = after.partition(":")
+        if not table:
+            floors = list(row_checksums.read_table(self._reader, "floors"))
+            self.verify_complete()
+            floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
+            return msgspec.msgpack.encode(("floors", floors)), f"{sql.TABLES[0]}:"
+        scanned, has_more = self.rows.read_page(self._reader, table, last_key)
+        rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
+        if has_more:
+            return rows, f"{table}:{scanned[-1][0]}"
+        remaining_tables = sql.TABLES[sql.TABLES.index(table) + 1 :]
+        if remaining_tables:
+            return rows, f"{remaining_tables[0]}:"
+        self.verify_complete()  # The receiver must not take a copy with lost rows for complete.
+        return rows, None
+
+    def import_page(self, content: bytes, last_uses: LastUses) -> None:
+        """Import an exported page, skipping keys that exist in any local table."""
+        table, rows = msgspec.msgpack.decode(content)
+        with self._transaction():
+            if table == "floors":
+                self._import_floors(rows)
+                return
+            if table not in sql.TABLES:
+                raise ValueError(f"cannot import a page of unknown table {table!r}")
+            skip_query = sql.SKIP_IMPORT[table]
+            rows = [row for row in rows if not self._writer.execute(skip_query, row[:1]).fetchone()]
+            if table == "main_memory":
+                self.rows.verify_absent(table, (row[0] for row in rows))
+                self._import_records(rows, last_uses)
+                return
+            statement = f"REPLACE INTO {table} VALUES {{}}"  # noqa: S608 - checked
+            row_checksums.execute_for_rows(self._writer, statement, rows)
+        self._recount()
+
+    def _import_records(self, rows: Sequence[row_checksums.RecordRow], last_uses: LastUses) -> None:
+        self.rows.write_records(rows)
+        for key, value, version, expires_ms in rows:
+            self._tombstone_count += value is None
+            record = Record(value, version, expires_ms)
+            self._changed_sizes.append((key, value_info(record, last_uses.get(key))))
+        uses = [(row[0], last_uses[row[0]]) for row in rows if row[0] in last_uses]
+        row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, uses)
+
+    def _import_floors(self, rows: Sequence[tuple[int, int]]) -> None:
+        for bucket_number, version in rows:
+            if bucket_number < 0:
+                self._set_version_floor(version)
+                continue
+            self._writer.execute(sql.RAISE_FLOOR, (bucket_number, version))
+
+    def prune_page(self, table: str, after: str, should_keep: Callable[[str], bool]) -> str | None:
+        """Delete unwanted keys from one page of `table`. Return the next cursor, if any."""
+        query = f"SELECT key FROM {table} WHERE key > ? ORDER BY key LIMIT ?"  # noqa: S608 - constants
+        rows = self._writer.execute(query, (after, PAGE_SIZE)).fetchall()
+        unwanted = [row for row in rows if not should_keep(row[0])]
+        if unwanted:
+            with self._transaction():
+                self._writer.executemany(f"DELETE FROM {table} WHERE key = ?", unwanted)  # noqa: S608 - constants
+                self._changed_sizes += [(key, None) for (key,) in unwanted]
+        if len(rows) == PAGE_SIZE:
+            return str(rows[-1][0])
+        self._recount()
+        return None
+
+    def prune_idempotency_rows(self, should_keep: Callable[[Outcome], bool]) -> None:
+        """Delete the idempotency keys for whose outcome `should_keep` returns False."""
+        decode = msgspec.msgpack.Decoder(Outcome).decode
+        rows = row_checksums.read_table(self._writer, "retries")
+        unwanted = [(name,) for name, _, _, outcome in rows if not should_keep(decode(outcome))]
+        if unwanted:
+            with self._transaction():
+                self._writer.executemany("DELETE FROM retries WHERE name = ?", unwanted)
+
+    def measure_space(self, directory: Path) -> free_space.DiskSpace:
+        """Measure the space for the database and for the log's `directory`."""
+        free_bytes = min(shutil.disk_usage(path).free for path in {directory, self.path.parent})
+        return free_space.measure(self._writer, free_bytes)
+
+    def reclaim_space(self, directory: Path, *, expects_growth: bool) -> free_space.DiskSpace:
+        """Return unused space to the file system, and then call `measure_space`."""
+        space = self.measure_space(directory)
+        free_space.reclaim(self._writer, space, expects_growth=expects_growth)
+        return self.measure_space(directory)
+
+    def copy_to(self, path: Path) -> None:
+        """Write a copy of the database to `path`."""
+        with closing(sqlite3.connect(path)) as target:
+            self._writer.backup(target)
+
+    def set_version_floor(self, version: int) -> None:
+        """Raise the version floor, so that keys without a record get versions above `version`."""
+        with self._transaction():
+            self._set_version_floor(version)
+
+    def _set_version_floor(self, version: int) -> None:
+        self._version_floor = max(version, self._version_floor)
+        self._writer.execute(
+            "REPLACE INTO about VALUES ('versions_from', ?)", (str(self._version_floor),)
+        )
+
+    def _recount(self) -> None:
+        self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
+        self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
+        self.pending_count, self.next_retry_ms = (
+            self._count(sql.COUNT_PENDING),
+            self._query_next_retry_ms(),
+        )
+
+    def _save_rows(self, batch: SaveBatch) -> None:
+        encode = msgspec.msgpack.Encoder().encode
+        rows = [
+            (
+                key,
+                record.value,
+                record.version,
+                record.expires_ms if record.value is not None else 0,
+            )
+            for key, record in batch.records
+        ]
+        self.rows.write_records(rows)
+        self._tombstone_count += sum(row[1] is None for row in rows)
+        row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, [*batch.last_uses.items()])
+        self._writer.execute("DELETE FROM applied")
+        self._writer.executemany(
+            "INSERT INTO applied VALUES (?, ?, ?, ?)",
+            [
+                (source, floor, operation_id, encode(outcome))
+                for source, floor, operation_id, outcome in batch.applied
+            ],
+        )
+        self._writer.executemany(
+            "REPLACE INTO retries VALUES (?, ?, ?, ?)",
+            [
+                (name, fingerprint, until_ms, encode(outcome))
+                for name, fingerprint, until_ms, outcome in batch.idempotency_rows
+            ],
+        )
+        self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(batch.cluster_ms),))
+        if batch.log_start is not None:
+            self._writer.execute(
+                "REPLACE INTO about VALUES ('log_segment', ?), ('log_offset', ?)", batch.log_start
+            )
+
+    def _save_origin_versions(self, versions: Iterable[tuple[str, OriginVersion]]) -> None:
+        rows = [
+            (key, version.version, version.digest, version.expires_ms) for key, version in versions
+        ]
+        self._writer.executemany("REPLACE INTO known VALUES (?, ?, ?, ?)", rows)
+        for table in ("main_memory", "owed"):
+            self._writer.executemany(
+                f"DELETE FROM {table} WHERE key = ?",  # noqa: S608 - constants
+                [row[:1] for row in rows],
+            )
+        self._origin_version_count += len(rows)
+
+    def _save_pending(self, pending: Sequence[tuple[str, PendingWriteBack]]) -> None:
+        records = [(key, write.record) for key, write in pending]
+        rows = [(key, record.value, record.version, record.expires_ms) for key, record in records]
+        self.rows.write_records(rows)
+        self._tombstone_count += sum(row[1] is None for row in rows)
+        encode = msgspec.msgpack.Encoder().encode
+        self._writer.executemany(
+            "REPLACE INTO owed VALUES (?, ?, ?, ?, ?)",
+            [
+                (key, write.accepted, write.attempts, write.retry_at_ms, encode(write.sent))
+                for key, write in pending
+            ],
+        )
+
+    def _collect_garbage(self, cluster_ms: float, *, collect_all: bool) -> None:
+        condition = "" if collect_all else f"{_COLLECTIBLE} AND "
+        expired_query = (
+            f"SELECT key FROM main_memory WHERE {condition} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
+        )
+        before_ms = int(cluster_ms - EXPIRY_GRACE_MS)
+        self._remove_rows(
+            "main_memory", f"key IN ({expired_query} LIMIT ?)", (before_ms, SWEEP_BATCH_SIZE)
+        )
+        if self._tombstone_count > MAX_TOMBSTONES:
+            # The running count is too high after overwrites, so recount before removing rows.
+            self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
+        if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
+            lowest_query = (
+                f"SELECT key FROM main_memory WHERE {condition} "  # noqa: S608 - constants
+                "value IS NULL ORDER BY version LIMIT ?"
+            )
+            self._tombstone_count -= self._remove_rows(
+                "main_memory", f"key IN ({lowest_query})", (SWEEP_BATCH_SIZE,)
+            )
+
+    def _remove_rows(self, table: str, condition: str, values: Sequence[object]) -> int:
+        """Delete matching rows, raise their floors, and return how many were deleted."""
+        query = f"SELECT key FROM {table} WHERE {condition}"  # noqa: S608 - constants
+        keys = [key for (key,) in self._writer.execute(query, values)]
+        # Verify the rows, because a damaged expiry time would otherwise delete a live value.
+        version_index = row_checksums.TABLES[table].columns.index("version")
+        verified = self.rows.read_rows(self._writer, table, keys)
+        rows = [(row[0], row[version_index]) for row in verified]
+        self._writer.executemany(
+            sql.RAISE_FLOOR,
+            [(bucket(key), version) for key, version in rows],
+        )
+        self._changed_sizes += [(key, None) for key, _ in rows]
+        # A key's rows in the other tables are never newer than its row in `main_memory`.
+        for affected_table in sql.TABLES if table == "main_memory" else (table,):
+            self._writer.executemany(
+                f"DELETE FROM {affected_table} WHERE key = ?",  # noqa: S608 - constants
+                [row[:1] for row in rows],
+            )
+        return len(rows)
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        self._changed_sizes: list[SizeChange] = []
+        try:
+            with self.rows.transaction():
+                self._writer.execute("BEGIN IMMEDIATE")
+                yield
+                self._writer.execute(
+                    "REPLACE INTO about VALUES ('commits', ?), (?, ?)",
+                    (self.commit_count + 1, TOTAL_NAME, self.rows.total),
+                )
+                self._writer.execute("COMMIT")
+        except BaseException as e:
+            if self._writer.in_transaction:  # SQLite rolls back by itself on a full disk.
+                self._writer.execute("ROLLBACK")
+            code = getattr(e, "sqlite_errorcode", None)
+            if code == sqlite3.SQLITE_FULL:
+                raise StoreUnavailableError("the disk is full", may_take_effect=False) from e
+            if code == sqlite3.SQLITE_IOERR_WRITE:  # Unlike a failed sync, this commits nothing.
+                raise StoreUnavailableError(
+                    "cannot write to the disk, possibly because of a quota", may_take_effect=False
+                ) from e
+            raise_if_busy(e)
+            raise
+        self.commit_count += 1
+        self.on_commit(self.commit_count)
+        self.size_changes += self._changed_sizes
+        self.next_sweep_ms = self._query_next_sweep_ms()
+
+    def _select(self, query: str, values: Sequence[object]) -> Iterator[Any]:
+        """Run `query`, which ends with IN, for `values` in chunks, and yield the rows."""
+        for start in range(0, len(values), _MAX_PARAMETERS):
+            chunk = values[start : start + _MAX_PARAMETERS]
+            yield from self._reader.execute(f"{query} ({_placeholders(chunk)})", chunk)
+
+    def _query_next_retry_ms(self) -> int:
+        return self._count("SELECT coalesce(min(again_ms), 1 << 62) FROM owed")
+
+    def _query_next_sweep_ms(self) -> int:
+        """Return the cluster time from which a save will have an expired value to remove."""
+        conditions = {"main_memory": "1"}
+        if self._has_origin:  # Skip the rows that are overdue but must stay for now.
+            cutoff_ms = self.cluster_ms() - EXPIRY_GRACE_MS
+            conditions = {
+                "main_memory": f"(expires_ms >= {cutoff_ms} OR {_COLLECTIBLE})",
+                "known": "1",
+            }
+        rows = [
+            self._writer.execute(
+                f"SELECT expires_ms FROM {table} WHERE expires_ms > 0 AND {condition} "  # noqa: S608 - constants
+                "ORDER BY expires_ms LIMIT 1"
+            ).fetchone()
+            for table, condition in conditions.items()
+        ]
+        return min((row[0] + EXPIRY_GRACE_MS for row in rows if row), default=NEVER_MS)
+
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether a save would remove expired values or excess tombstones."""
+        has_excess = not self._has_origin and self._tombstone_count > MAX_TOMBSTONES
+        return has_excess or self.next_sweep_ms < self.cluster_ms()
+
+    def _count(self, query: str) -> int:
+        count: int = self._writer.execute(query).fetchone()[0]
+        return count
+
+    def close(self) -> None:
+        """Close both connections."""
+        self._writer.close()
+        self._reader.close()
+
+
+def raise_if_busy(error: BaseException) -> None:
+    """Convert SQLITE_BUSY and SQLITE_LOCKED, which are temporary, to `StoreUnavailableError`."""
+    primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    if primary_code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        raise StoreUnavailableError(FILE_IS_BUSY, may_take_effect=False) from error
+
+
+def _placeholders(values: Sequence[object]) -> str:
+    return ",".join("?" * len(values))

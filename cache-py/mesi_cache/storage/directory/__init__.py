@@ -1,0 +1,1 @@
+"""The data directory's lock and its small files."""

@@ -1,0 +1,166 @@
+"""Locking and ownership of the data directory.
+
+The identity stored here never changes. The member list and the addresses can change, and are stored
+by `members_file.py`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from mesi_cache.storage.directory.ownership import create_directory, remove_unfinished_files
+from mesi_cache.storage.integrity.damage import set_aside
+from mesi_cache.vendor.nodekit.config.settings import ConfigError
+from mesi_cache.vendor.nodekit.system import data_dir, files
+
+log = logging.getLogger(__name__)
+
+# The files that a node can recreate, because they hold nothing that it must remember.
+_DISPOSABLE_FILES = (
+    "lock",
+    "clock.json",
+    "memory.db-shm",
+    "probe.bin",
+    "progress.bin",
+    "reserve.bin",
+    "reserve-start.bin",
+)
+
+
+class DirectoryInUseError(ConfigError):
+    """Another process has locked the data directory."""
+
+
+class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The owner of a data directory, recorded at the first start."""
+
+    service: str
+    node_id: str  # The ID and the URL at the first start, stored as "ID at URL".
+    cluster: str  # Fingerprint of the initial member list.
+
+    @property
+    def id(self) -> str:
+        """The node's `--id`."""
+        return self.node_id.partition(" at ")[0]
+
+    @property
+    def url(self) -> str:
+        """The node's URL at its first start."""
+        return self.node_id.partition(" at ")[2]
+
+
+class LockedDirectory:
+    """A data directory that this process has locked, and whose `identity.json` names this node."""
+
+    def __init__(self, directory: data_dir.DataDir[Identity], identity: Identity) -> None:
+        self._directory = directory
+        self._identity = directory.identity or identity
+        self._lock_status = (directory.path / "lock").stat()
+
+    def lost_files(self) -> list[Path]:
+        """Return the files that `restore_lock` and `restore_identity` must create again."""
+        lock, identity = self._directory.path / "lock", self._directory.path / "identity.json"
+        lost = [lock] if files.is_replaced(lock, self._lock_status) else []
+        return lost if identity.exists() else [*lost, identity]
+
+    def restore_lock(self) -> None:
+        """Create and lock the directory again if its lock file is gone.
+
+        Raises:
+            ConfigError: The directory has moved, or another process or node has taken it over.
+        """
+        path = self._directory.path
+        if self._directory.has_moved():
+            raise ConfigError(data_dir.MOVED_MESSAGE.format(path))
+        if files.is_replaced(path / "lock", self._lock_status):
+            create_directory(path)
+            (path / "lock").open("ab").close()  # A full disk must not cause a `ConfigError`.
+            previous, self._directory = self._directory, _lock(path, self._identity)
+            self._lock_status = (path / "lock").stat()
+            previous.close()
+
+    def restore_identity(self) -> None:
+        """Write `identity.json` if it is missing."""
+        if not (self._directory.path / "identity.json").exists():
+            self._directory.claim(self._identity)
+
+    def close(self) -> None:
+        """Release the lock."""
+        self._directory.close()
+
+
+def open_directory(
+    path: Path,
+    identity: Identity,
+    is_own: Callable[[], bool] = lambda: False,
+    before_claim: Callable[[], None] = lambda: None,
+) -> LockedDirectory:
+    """Lock the data directory for `identity`, and create it if necessary.
+
+    Args:
+        path: The data directory.
+        identity: This node's identity.
+        is_own: Returns whether the other files show that the directory belongs to this node. If so,
+            a damaged `identity.json` is replaced.
+        before_claim: Called under the lock if the directory has no `identity.json`.
+
+    Raises:
+        ConfigError: The directory belongs to another node, is in use, or is not accessible. Nothing
+            has been written in that case.
+    """
+    try:
+        create_directory(path)
+        _set_aside_unusable_files(path, is_own)
+        directory = _lock(path, identity)
+    except OSError as e:
+        raise ConfigError(f"{path}: {e.strerror or e}") from e
+    except ConfigError as e:
+        if str(e).endswith("is in use by another process"):
+            raise DirectoryInUseError(str(e)) from None
+        raise
+    try:
+        remove_unfinished_files(path)
+        if directory.identity is None:
+            before_claim()
+            directory.claim(identity)
+        else:
+            directory.add_identity_checksum()
+        return LockedDirectory(directory, identity)
+    except OSError as e:
+        directory.close()
+        raise ConfigError(f"{e.filename or path}: {e.strerror or e}") from e
+    except ConfigError:
+        directory.close()
+        raise
+
+
+def _lock(path: Path, identity: Identity) -> data_dir.DataDir[Identity]:
+    def check_owner(stored: Identity) -> str | None:
+        if (stored.service, stored.id) == (identity.service, identity.id):
+            return None
+        return f"belongs to {_describe(stored)}, not to {_describe(identity)}"
+
+    return data_dir.DataDir.open(path, Identity, check_owner)
+
+
+def _set_aside_unusable_files(path: Path, is_own: Callable[[], bool]) -> None:
+    unusable = [path / name for name in _DISPOSABLE_FILES if (path / name).is_dir()]
+    try:
+        data_dir.stored_identity(path, Identity)
+    except data_dir.DamagedIdentityError as e:
+        if not is_own():
+            raise ConfigError(
+                f"{e}. If {path} belongs to this node, move that file away and start the node again"
+            ) from e
+        unusable.append(path / "identity.json")
+    if unusable:
+        names, target = ", ".join(map(str, unusable)), set_aside(path, unusable)
+        log.warning("%s is damaged, and will be rewritten. The old file is in %s", names, target)
+
+
+def _describe(identity: Identity) -> str:
+    return f"{identity.service} node {identity.node_id!r} of cluster {identity.cluster}"

@@ -1,0 +1,42 @@
+"""The measurement of how long a sync takes on the data directory's disk.
+
+The node's real work is no measure, because a large save also takes long on a healthy disk. A probe
+is the same on every member, so the members can compare their results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from mesi_cache.storage.directory.disk_reserve import NO_SPACE_ERRNOS
+from mesi_cache.storage.executor import ExitSafeExecutor
+from mesi_cache.vendor.nodekit.system import files
+
+
+class DiskProbe:
+    """The file `probe.bin`, and a thread that does nothing but sync it."""
+
+    def __init__(self, directory: Path) -> None:
+        path = directory / "probe.bin"
+        files.try_unlink(path)  # Root may have left it behind.
+        self._file = path.open("wb", buffering=0)
+        self._thread = ExitSafeExecutor(1, "disk-probe")
+
+    async def sync(self) -> None:
+        """Write one byte and wait until it is durable."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._sync)
+
+    def _sync(self) -> None:
+        try:
+            self._file.seek(0)
+            self._file.write(b"\1")
+            files.sync(self._file.fileno())
+        except OSError as e:
+            if e.errno not in NO_SPACE_ERRNOS:  # `free_space.py` reports a full disk.
+                raise
+
+    def close(self) -> None:
+        """Wait for the probe in progress, and close the file."""
+        self._thread.shutdown()
+        self._file.close()

@@ -1,0 +1,1 @@
+"""The detection of damaged and missing files, and the recovery from them."""

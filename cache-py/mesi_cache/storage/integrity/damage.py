@@ -1,0 +1,49 @@
+"""Damaged files: how they are reported, and how they are set aside."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.vendor.nodekit.system import files
+
+ACCEPT_LOSS_FILE = "accept-data-loss"  # An operator creates it in the data directory.
+
+
+class DamageError(Exception):
+    """A file is corrupt, unreadable, missing or outdated."""
+
+
+def describe_damage(path: Path, problem: object) -> str:
+    """Return the sentence with which the log, `/readyz` and a refusal report a damaged file."""
+    return f"{path} is damaged: {problem}"
+
+
+def describe_refusal(damage: str, directory: Path) -> str:
+    """Return the message for damage that no other member can repair."""
+    return (
+        f"{damage}. No other member is known to have all of this node's keys. Restore the data "
+        "directories from a copy, or accept the loss of the affected values: create the empty file "
+        f"{directory / ACCEPT_LOSS_FILE} and restart the node"
+    )
+
+
+def set_database_aside(directory: Path, database: Path, other_files: Sequence[Path] = ()) -> str:
+    """Move a database and some files of the data directory away. Return where they are now."""
+    if database.parent == directory:
+        return str(set_aside(directory, [*database_files(database), *other_files]))
+    target = files.set_aside(database.parent, database_files(database))
+    return f"{target} and {set_aside(directory, other_files)}" if other_files else str(target)
+
+
+def database_files(path: Path) -> list[Path]:
+    """Return the paths of a database, its WAL and the WAL's index."""
+    return [path, Path(f"{path}-wal"), Path(f"{path}-shm")]
+
+
+def set_aside(directory: Path, paths: Sequence[Path]) -> Path:
+    """Move `paths` into a new subdirectory `damaged-N` of `directory`, and return that."""
+    target = files.set_aside(directory, paths)
+    give_files_to_owner(directory)
+    return target

@@ -1,0 +1,153 @@
+"""The file `progress.bin`, which records how much the write log and the database must contain.
+
+A log that has lost its end looks like a log that was never longer, and SQLite silently drops the
+end of a damaged WAL. This file lets recovery notice both. Each number is recorded after the work
+that it describes, so an outdated or missing file never causes a false alarm. The file therefore
+needs no sync for each write.
+
+An *offset* counts the bytes of all complete frames that the log has ever contained.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import struct
+import sys
+import zlib
+from io import FileIO
+from pathlib import Path
+from typing import NamedTuple
+
+from mesi_cache.storage.directory.disk_reserve import NO_SPACE_ERRNOS
+from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
+from mesi_cache.vendor.nodekit.system import files
+
+log = logging.getLogger(__name__)
+
+PROGRESS_FILE = "progress.bin"
+# The file has two records, each of two numbers and their CRC-32. The event loop writes the first
+# one, and the writer thread the second.
+_NUMBERS = struct.Struct("<QQ")
+_RECORD_BYTES = _NUMBERS.size + 4
+
+
+class Progress(NamedTuple):
+    """The contents of the file.
+
+    Attributes:
+        written_offset: The offset up to which the operating system has received the log.
+        boot: A hash of the machine's boot ID at that time, or 0 if the system has none.
+        synced_offset: The offset up to which the log survives a power failure.
+        commit_count: The number of durable transactions in the database.
+    """
+
+    written_offset: int
+    boot: int
+    synced_offset: int
+    commit_count: int
+
+    @property
+    def is_from_this_boot(self) -> bool:
+        """Whether a power failure since the file was written can be ruled out."""
+        return self.boot != 0 and self.boot == _current_boot()
+
+
+def read_progress(directory: Path) -> Progress | None:
+    """Return the recorded progress, or None if the file is missing or damaged."""
+    path = directory / PROGRESS_FILE
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as e:
+        # Root may have left the file behind.
+        if not (files.indicates_damage(e) or isinstance(e, PermissionError)):
+            raise
+        log.warning("%s is not readable, and will be rewritten: %s", path, e.strerror or e)
+        return None
+    if len(content) == 2 * _RECORD_BYTES:
+        first, second = _NUMBERS.unpack_from(content), _NUMBERS.unpack_from(content, _RECORD_BYTES)
+        if content == _encode(*first) + _encode(*second):
+            return Progress(*first, *second)
+    log.warning("%s is damaged, and will be rewritten", path)
+    return None
+
+
+class ProgressFile:
+    """The writer of the file. The constructor stores the state that recovery has made durable."""
+
+    def __init__(self, directory: Path, offset: int, commit_count: int) -> None:
+        self._path = directory / PROGRESS_FILE
+        self._boot, self._synced_offset, self._commit_count = _current_boot(), offset, commit_count
+        # The event loop may still be writing to its previous descriptor, so only `close` closes it.
+        self._replaced_files: list[FileIO] = []
+        self._create()
+
+    def _create(self) -> None:
+        path, offset = self._path, self._synced_offset
+        files.write_durably(path, _encode(offset, self._boot) + _encode(offset, self._commit_count))
+        # Each thread has its own descriptor, because Windows cannot write at a given position.
+        self._loop_file = path.open("r+b", buffering=0)
+        self._writer_file = path.open("r+b", buffering=0)
+        self._status = os.fstat(self._writer_file.fileno())
+
+    def lost_files(self) -> list[Path]:
+        """Return the file if it has been deleted or replaced."""
+        return [self._path] if files.is_replaced(self._path, self._status) else []
+
+    def restore(self) -> None:
+        """Create the file again if it is lost. Call this on the writer thread."""
+        if self.lost_files():
+            previous = self._loop_file, self._writer_file
+            self._create()
+            self._replaced_files += previous
+
+    def record_write(self, offset: int) -> None:
+        """Record that the log has been written up to `offset`. Call this on the event loop."""
+        _overwrite(self._loop_file, 0, _encode(offset, self._boot))
+
+    def record_sync(self, offset: int) -> None:
+        """Record that the log is durable up to `offset`. Call this on the writer thread."""
+        self._synced_offset = offset
+        _overwrite(self._writer_file, _RECORD_BYTES, _encode(offset, self._commit_count))
+
+    def record_commit(self, commit_count: int) -> None:
+        """Record a durable transaction of the database. Call this on the writer thread."""
+        self._commit_count = commit_count
+        self.record_sync(self._synced_offset)
+
+    def sync(self) -> None:
+        """Make the recorded numbers survive a power failure, unless the disk is full."""
+        try:
+            files.sync(self._writer_file.fileno())
+        except OSError as e:
+            if e.errno not in NO_SPACE_ERRNOS:
+                raise
+
+    def close(self) -> None:
+        """Close the file."""
+        for file in (self._loop_file, self._writer_file, *self._replaced_files):
+            file.close()
+
+
+def _current_boot() -> int:
+    return zlib.crc32(HostClocks().boot_id().encode())
+
+
+def _encode(first: int, second: int) -> bytes:
+    numbers = _NUMBERS.pack(first, second)
+    return numbers + zlib.crc32(numbers).to_bytes(4, "little")
+
+
+def _overwrite(file: FileIO, position: int, record: bytes) -> None:
+    try:
+        if sys.platform == "win32":
+            file.seek(position)
+            file.write(record)
+        else:
+            os.pwrite(file.fileno(), record, position)
+    except OSError as e:
+        # A full copy-on-write file system rejects even this. The previous record is still true.
+        if e.errno not in NO_SPACE_ERRNOS:
+            raise

@@ -1,0 +1,1 @@
+"""External backing stores: Redis and HTTP origins."""

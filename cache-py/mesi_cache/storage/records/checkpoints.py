@@ -1,0 +1,213 @@
+"""Checkpoints, which save the logged writes to the backing store and delete old log segments."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from mesi_cache.config import Config
+from mesi_cache.core.directory.outcomes import AppliedRow
+from mesi_cache.storage.database.file_store import FileStore
+from mesi_cache.storage.directory.disk_reserve import DISK_FULL
+from mesi_cache.storage.log.commit_log import CommitLog, wait_and_clear
+from mesi_cache.storage.records.read_cache import ReadCache
+from mesi_cache.storage.records.unsaved import UnsavedWrites
+from mesi_cache.storage.store import LogStart, Store, StoreUnavailableError
+
+log = logging.getLogger(__name__)
+
+CHECKPOINT_INTERVAL_S = 1.0
+SWEEP_INTERVAL_S = 0.01  # Between saves that work off a backlog of expired values.
+STORE_RETRY_S = 0.2
+
+
+@dataclass(frozen=True)
+class SaveInputs:
+    """The state of the rest of the node that a save depends on.
+
+    Attributes:
+        applied_rows: Returns the operation outcomes to include in each save.
+        may_save: Returns whether periodic saves and the save at shutdown may run.
+        may_collect: Returns whether a save may remove expired values and excess tombstones.
+    """
+
+    applied_rows: Callable[[], list[AppliedRow]] = list
+    may_save: Callable[[], bool] = lambda: True
+    may_collect: Callable[[], bool] = lambda: True
+
+
+class Checkpointer:
+    """The writer of logged records to the backing store.
+
+    Attributes:
+        has_probed_store: False from the start until an origin has been contacted for the first
+            time, successfully or not.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        store: Store,
+        commit_log: CommitLog,
+        unsaved: UnsavedWrites,
+        read_cache: ReadCache,
+    ) -> None:
+        self._store = store
+        self._log = commit_log
+        self._unsaved = unsaved
+        self._read_cache = read_cache
+        self._poll_interval_s = min(config.flush_ms / 1000, CHECKPOINT_INTERVAL_S)
+        self._has_origin = config.has_origin
+        self._directory = config.data_dir
+        self._was_full = False  # As of the latest log message.
+        self._inputs = SaveInputs()
+        self.has_probed_store = not store.needs_save
+        self._save_error = ""  # Why the last save failed, or "" if it succeeded.
+        self._logged_outage = ""  # The `outage_reason` that was logged last.
+        # A task that needs both locks takes them in this order.
+        self._checkpoint_lock = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
+
+    def use_inputs(self, inputs: SaveInputs) -> None:
+        """Connect the rest of the node, before the first save."""
+        self._inputs = inputs
+
+    async def run(self) -> None:
+        """Save logged records every second, or immediately if a write is waiting for it."""
+        loop = asyncio.get_running_loop()
+        checkpoint_at = loop.time()  # Start immediately, to probe the origin.
+        while True:
+            interval_s = self._poll_interval_s
+            if not self._inputs.may_save():
+                interval_s = SWEEP_INTERVAL_S
+            elif loop.time() >= checkpoint_at:
+                await self._log.retry_deletions()
+                has_work = self._unsaved.count or self._log.needs_checkpoint
+                if has_work or self._store.needs_save or self._needs_sweep:
+                    await self.checkpoint()
+                self.has_probed_store = True
+                await self._manage_space()
+                checkpoint_at = loop.time() + CHECKPOINT_INTERVAL_S
+                # One save removes a limited number of rows, so that it stays short.
+                if self._needs_sweep and not (self._save_error or self._has_origin):
+                    checkpoint_at, interval_s = loop.time(), SWEEP_INTERVAL_S
+            elif self._log.needs_checkpoint:
+                await self.checkpoint()
+                await self._manage_space()
+            elif self._log.awaits_save:
+                await self.save()
+            await wait_and_clear(self._log.save_requested, interval_s)
+
+    async def _manage_space(self) -> None:
+        """Return the space of deleted values, and determine whether the disk is full."""
+        if not isinstance(self._store, FileStore):
+            return
+        try:
+            is_copying = not self._inputs.may_collect()
+            space = await self._store.reclaim_space(self._directory, expects_growth=is_copying)
+        except (StoreUnavailableError, FileNotFoundError) as e:  # A save reports either of these.
+            log.debug("cannot measure the free space: %s", e)
+            return
+        self._log.record_space(space)
+        await self._log.adjust_reserve(space.free_bytes)
+        if self._log.is_full and not self._was_full:
+            log.warning("%s at %s: accepting only deletes", DISK_FULL, self._directory)
+        elif self._was_full and not self._log.is_full:
+            log.info("the disk at %s has space again", self._directory)
+        self._was_full = self._log.is_full
+
+    @property
+    def _needs_sweep(self) -> bool:
+        return self._store.needs_sweep and self._inputs.may_collect()
+
+    async def checkpoint(self) -> bool:
+        """Save all logged records to the store, and then delete their log segments.
+
+        Returns:
+            Whether the log no longer contains any entry that was appended before the call.
+        """
+        async with self._checkpoint_lock:
+            # Do not rotate while saves fail, because old segments cannot be deleted.
+            log_start = None if self._save_error else await self._log.rotate()
+            if not await self.save(log_start) or log_start is None:
+                return False
+            await self._log.drop(log_start)
+            return True
+
+    async def save(self, log_start: LogStart | None = None) -> bool:
+        """Save the unsaved writes. Return False if the store or a full disk prevents that.
+
+        The log is synced first. Recovery prefers a logged record to a stored one, so a log that has
+        lost its end would otherwise replace a saved write with an earlier one.
+
+        Args:
+            log_start: A result of `CommitLog.rotate`, which the store records with the writes.
+        """
+        async with self._save_lock:
+            if self._log.is_stalled:
+                return False
+            position, inputs = self._log.appended, self._inputs
+            batch = self._unsaved.batch(
+                inputs.applied_rows(), log_start, may_collect=inputs.may_collect()
+            )
+            await self._log.sync()
+            try:
+                await self._store.save(batch)
+            except StoreUnavailableError as e:
+                self._save_error = str(e)
+                self.log_outage_change()
+                return False
+            self._save_error = ""
+            self.log_outage_change()
+            for key, record in batch.records:
+                self._read_cache.put(key, record)  # A newer unsaved record takes precedence.
+            self._unsaved.remove_saved(batch)
+            if not self._store.is_lagging:
+                self._log.on_saved(position)
+            return True
+
+    async def empty_log(self) -> None:
+        """Repeat a checkpoint until it succeeds."""
+        while not await self.checkpoint():  # noqa: ASYNC110 - a retry, for which no event exists
+            await asyncio.sleep(STORE_RETRY_S)
+
+    async def save_all(self) -> None:
+        """Repeat a save until the store has every write that was logged before the call."""
+        while self._unsaved.count and not await self.save():  # noqa: ASYNC110 - a retry
+            await asyncio.sleep(STORE_RETRY_S)
+
+    async def finish(self) -> None:
+        """Make one attempt to save everything, at shutdown."""
+        if (self._unsaved.count or self._unsaved.last_uses) and self._inputs.may_save():
+            await self.checkpoint()
+
+    @asynccontextmanager
+    async def saves_paused(self) -> AsyncIterator[None]:
+        """Let no record move from the unsaved writes to the store during the block."""
+        async with self._save_lock:
+            yield
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Do the same as `saves_paused`, and also keep the log segments as they are."""
+        async with self._checkpoint_lock, self._save_lock:
+            yield
+
+    @property
+    def outage_reason(self) -> str:
+        """The reason why the store is unavailable, or "" if it is available."""
+        # A full disk is not an outage. `MainMemory.warnings` reports it instead.
+        save_error = "" if self._save_error == DISK_FULL or self._log.is_full else self._save_error
+        return save_error or self._store.outage_reason
+
+    def log_outage_change(self) -> None:
+        """Log the beginning or the end of an outage, if the latest use of the store showed one."""
+        reason = self.outage_reason
+        if reason and reason != self._logged_outage:
+            log.warning("the store is unavailable, keeping writes locally: %s", reason)
+        elif self._logged_outage and not reason:
+            log.info("the store is available again")
+        self._logged_outage = reason

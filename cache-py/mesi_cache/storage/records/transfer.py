@@ -1,0 +1,143 @@
+"""The export, import and deletion of many keys, when members change, fail or return."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor
+from pathlib import Path
+from typing import TypeVar
+
+from mesi_cache.storage.directory.disk_reserve import DISK_FULL
+from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.storage.log.commit_log import CommitLog
+from mesi_cache.storage.records.checkpoints import STORE_RETRY_S, Checkpointer
+from mesi_cache.storage.records.read_cache import ReadCache
+from mesi_cache.storage.records.unsaved import UnsavedWrites
+from mesi_cache.storage.store import LastUses, Store, StoreUnavailableError
+from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+OUTDATED_DIRECTORY = "outdated"  # In the data directory. See `KeyTransfer.set_aside`.
+
+
+class KeyTransfer:
+    """Bulk changes of main memory. Each waits for as long as the local file is busy or full."""
+
+    def __init__(
+        self,
+        store: Store,
+        commit_log: CommitLog,
+        unsaved: UnsavedWrites,
+        read_cache: ReadCache,
+        checkpoints: Checkpointer,
+        writer: Executor,
+    ) -> None:
+        self._store = store
+        self._log = commit_log
+        self._unsaved = unsaved
+        self._read_cache = read_cache
+        self._checkpoints = checkpoints
+        self._writer = writer
+        self._lock = asyncio.Lock()  # Keeps deletions and imports in their order.
+        self._log_limiter = RateLimitedLogger()
+
+    async def has(self, key: str) -> bool:
+        """Return whether there is a record or a tombstone for `key`."""
+        return key in self._unsaved.records or await self._retry(lambda: self._store.has(key))
+
+    async def export_page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None, dict[str, int]]:
+        """Return the result of `Store.export_page`, and the last uses of the page's keys."""
+        if not after:  # Later writes either do not concern the receiver, or are sent to it.
+            await self._checkpoints.save_all()
+        keys: list[str] = []
+
+        def include(key: str) -> bool:
+            if is_included := should_include(key):
+                keys.append(key)
+            return is_included
+
+        rows, next_cursor = await self._retry(lambda: self._store.export_page(after, include))
+        last_uses = await self._retry(lambda: self._store.read_last_uses(keys))
+        unsaved_uses = self._unsaved.last_uses
+        last_uses |= {key: unsaved_uses[key] for key in keys if key in unsaved_uses}
+        return rows, next_cursor, last_uses
+
+    async def import_page(
+        self, rows: bytes, last_uses: LastUses, is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Import a page from another home. Local records are newer and take precedence.
+
+        The import waits while the disk is full. It is skipped once `is_needed` returns False.
+        """
+
+        async def import_if_needed() -> None:
+            if is_needed() and self._log.is_full:  # The remaining space is for deletes.
+                raise StoreUnavailableError(DISK_FULL)
+            if is_needed():
+                await self._store.import_page(rows, last_uses)
+                self._log.headroom_bytes -= len(rows) // 2  # It bypasses the log.
+
+        async with self._lock:
+            await self._checkpoints.save_all()
+            await self._retry(import_if_needed)
+
+    async def keep_only(
+        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Delete keys that this node no longer stores, which would be stale if they returned.
+
+        No such key may be written meanwhile. The work ends early once `is_needed` returns False.
+        """
+        async with self._lock:
+            if is_needed():
+                await self._checkpoints.empty_log()  # Recovery would restore the deleted keys.
+                await self._retry(lambda: self._store.keep_only(should_keep, is_needed))
+                self._read_cache.clear()
+
+    async def set_aside(self, directory: Path) -> None:
+        """Move all data to a subdirectory of the data directory, replacing it, and start empty."""
+        loop = asyncio.get_running_loop()
+        async with self._lock:
+            async with self._checkpoints.paused():
+                try:
+                    await loop.run_in_executor(self._writer, self._copy_log, directory)
+                except OSError as e:
+                    log.warning("cannot keep a copy of the log in %s: %s", directory, e)
+                self._unsaved.discard()
+                await self._retry(lambda: self._store.set_aside(directory))
+            await self._checkpoints.empty_log()
+            await self.raise_version_floor()
+
+    def _copy_log(self, directory: Path) -> None:
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(mode=0o700)
+        self._log.copy_to(directory)
+        give_files_to_owner(directory.parent)
+
+    async def raise_version_floor(self) -> None:
+        """Start new keys above the time in milliseconds, so that no lost version is reused."""
+        version = int(time.time() * 1000)
+        await self._retry(lambda: self._store.set_version_floor(version))
+        self._read_cache.clear()
+
+    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Run an operation on the local file, and repeat it while that is busy or full."""
+        while True:
+            try:
+                result = await operation()
+            except StoreUnavailableError as e:
+                now_s = asyncio.get_running_loop().time()
+                if text := self._log_limiter.filter(f"will retry: {e}", now_s):
+                    log.warning("%s", text)
+                await asyncio.sleep(STORE_RETRY_S)
+            else:
+                self._unsaved.apply_size_changes()
+                return result
