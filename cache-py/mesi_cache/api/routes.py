@@ -330,9 +330,9 @@ class Handlers:
         request.respond(_encode(body), status)
 
     def peer_name(self, request: Request) -> None:
-        """Return this node's member name to the coordinator that is admitting it."""
+        """Return this node's member name and store to the coordinator that is admitting it."""
         check_secret(request, self._secret)
-        request.respond(_encode({"name": self._service.name}))
+        request.respond(_encode({"name": self._service.name, "store": self._service.store}))
 
     async def peer_join(self, request: Request) -> None:
         """Handle the join request of a node that was started with `--join`."""

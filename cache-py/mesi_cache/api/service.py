@@ -43,6 +43,10 @@ class Service(MonitoredNode, Protocol):
     def name(self) -> str:
         """This member's name."""
 
+    @property
+    def store(self) -> str:
+        """The parts of `--store` that all members must share."""
+
     def lookup(self, key: str) -> Found | None:
         """Return a cache hit without sending any message, or None on a miss."""
 

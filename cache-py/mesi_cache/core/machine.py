@@ -30,6 +30,7 @@ from mesi_cache.core.directory.controller import Directory
 from mesi_cache.core.directory.idempotency import MAX_ENTRIES, IdempotencyRow, IdempotencyTable
 from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.change import Membership
+from mesi_cache.core.membership.join_backups import JoinBackups
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
     Fetch,
@@ -163,6 +164,7 @@ class Machine:
         self._earlier_leases_ms: float | None = None
         # The calls of `suspend` that `resume` has not undone. The member serves only if this is 0.
         self._suspensions = 0
+        self._join_backups: JoinBackups | None = None  # Set while the member list requires them.
         self._reset_replication(view_state or ViewState())
 
     def _reset_replication(self, state: ViewState) -> None:
@@ -174,6 +176,10 @@ class Machine:
             self.directory,
             self.lender,
         )
+        members, self._join_backups = self.membership.members, None
+        if members.has_join_backups:
+            resend_ms = self.settings.resend_ms
+            self._join_backups = JoinBackups(self._me, members, self._incarnation, resend_ms)
         self._apply_view()
 
     def _apply_view(self) -> None:
@@ -215,10 +221,13 @@ class Machine:
                 self._on_coherence_message(step, source, source_epoch, message)  # type: ignore[arg-type]  # Checked above.
             return
         match message:
-            case Replicate():
+            case Replicate() if self._join_backups is None:
                 self.replication.on_replicate(step, source, source_epoch, message)
-            case Replicated():
+            case Replicated() if self._join_backups is None:
                 self.replication.on_replicated(step, source, message)
+            case Replicate() | Replicated():
+                if self._join_backups and not (self._suspensions or self.replication.is_retired):
+                    self._join_backups.receive(step, source, message, self.directory.outcomes)
             case ReplicationMessage():
                 self._on_replication_message(step, source, source_epoch, message, is_direct)
             case Relay(sender, sender_epoch, target, content):
@@ -368,6 +377,9 @@ class Machine:
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
         """Deliver the record that `Step.load` requested from main memory."""
+        entry = self.directory.entries.get(key)
+        if self._join_backups and entry is not None and entry.state == "BUSY_LOAD":
+            self._join_backups.on_loaded(step, key, record)
         self.directory.loaded(step, key, record)
 
     def load_failed(self, step: Step, key: str, reason: str) -> None:
@@ -398,6 +410,10 @@ class Machine:
         replication = self.replication
         replication.retire()
         self.cache.lease_limit_ms = replication.lease_until_ms
+        if members.is_amendment:
+            # The handover continues. Only the records that a lost member has taken may be stale.
+            home = self.placement.home
+            return lambda key: members.has_join_backups or home(key) not in members.lost
         survivors = Placement([*{*self.membership.members.names} - {*members.lost}, self._me])
 
         def should_keep(key: str) -> bool:
@@ -418,6 +434,8 @@ class Machine:
         if needs_reset:
             self.placement = Placement(list(members.names))
             self._incarnation = epoch
+        elif self._join_backups:  # The join is complete.
+            step.send += self._join_backups.shipper.held_messages()
         self._reset_replication(old_replication.agreement.state)
         if not old_replication.may_have_missed_views:
             self.replication.may_have_missed_views = False
@@ -640,6 +658,8 @@ class Machine:
         """Complete `step` after its last input. Its effects must not be executed before this."""
         if self.replication.view.number:
             self.replication.finish(step, self.epoch)
+        elif self._join_backups:
+            self._join_backups.finish(step)
 
     # --- Timers and shutdown ---
 
@@ -652,6 +672,8 @@ class Machine:
             self._tick_lender(step)
         self.cache.tick(step)
         self.directory.tick(step)
+        if self._join_backups:
+            self._join_backups.shipper.tick(step)
         # An old home may have to wait for a lease before it hands over. Give up shortly before the
         # call's own deadline, so that the error names the old home.
         timeout_ms = self.settings.call_timeout_ms - self.settings.store_timeout_ms

@@ -15,13 +15,13 @@ from mesi_cache.core.cache.slots import SORT_CHUNK_SIZE
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.entry import DirectoryEntry
 from mesi_cache.core.machine import Machine
+from mesi_cache.core.membership.members import first_url
 from mesi_cache.core.records import Record
 from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.queries import PendingReplies
-from mesi_cache.storage.directory.members_file import first_url
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.wire import EntryRequest, EntryResponse, WireMessage

@@ -31,6 +31,7 @@ from mesi_cache.storage.directory.members_file import fingerprint, membership_fi
 from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.storage.integrity.emptied_directory import set_leftovers_aside
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.store_factory import store_kind
 from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health
@@ -165,6 +166,7 @@ class Member:
             memory.epoch_file.epoch,
             config.url,
             hosted_by=hosted_by,
+            store=store_kind(config),
         )
         client_ssl = tls.client if tls else None
         peers = Peers(

@@ -21,7 +21,8 @@ from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, PEER_JOIN, PEER_NAME
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.membership.change import ChangeResult
+from mesi_cache.core.membership.members import Members, first_url
 from mesi_cache.core.messages import (
     MemberList,
     PageRequest,
@@ -35,9 +36,10 @@ from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.node.row_verification import RowVerification
-from mesi_cache.storage.directory.members_file import StoredMembership, first_url, is_initial_member
+from mesi_cache.storage.directory.members_file import StoredMembership, is_initial_member
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.storage.store_factory import describe_store
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
@@ -82,6 +84,8 @@ class MembershipChanges:
         self._loads: set[asyncio.Task[None]] = set()  # For keys that may be at their old home.
         self._replies = PendingReplies[MembershipResponse]()
         self.verification = RowVerification(self._me, memory, self._require_peers, self._tasks)
+        self._list_versions: dict[str, int] = {}  # Of the latest list that each peer has sent.
+        self._join_failure = ""  # Why the latest join request has failed, or "".
         self._joining_cluster = ""  # ID of the cluster that this node is joining.
         # Raises the version floor. None unless a peer has revealed that this node lost its disk.
         self._disk_loss_task: asyncio.Task[None] | None = None
@@ -136,7 +140,8 @@ class MembershipChanges:
         if not self._cluster and not self._config.join:
             return "This node has not finished joining: if this persists, restart it with --join"
         if not self._cluster:
-            return f"Waiting to join through {', '.join(self._config.join)}"
+            failure = self._join_failure and f": {self._join_failure}"
+            return f"Waiting to join through {', '.join(self._config.join)}{failure}"
         return "This node has left the cluster"
 
     def on_up(self, hello: PeerHello) -> None:
@@ -239,7 +244,7 @@ class MembershipChanges:
         needs_reset = machine.needs_new_epoch(members)
         if needs_reset:
             should_keep = machine.prepare_adoption(members)
-            if self._me in old_members.names:
+            if self._me in old_members.names or members.is_amendment:
                 await memory.transfer.keep_only(should_keep)
         if members.lost:
             await memory.transfer.raise_version_floor()
@@ -264,6 +269,7 @@ class MembershipChanges:
         """Note the sender's cluster while joining, and detect conflicting member lists."""
         if not self._cluster:
             self._joining_cluster = hello.cluster
+        self._list_versions[hello.name] = members.version
         local_members = self._machine.membership.members
         if members.version == local_members.version and members.previous != local_members.previous:
             self._conflicts.report(
@@ -320,7 +326,11 @@ class MembershipChanges:
         await self._memory.transfer.import_page(page.rows, page.last_uses)
         if page.next_cursor is None:
             await self._memory.update_membership(
-                lambda state: replace(state, received_from=[*state.received_from, source])
+                lambda state: (
+                    replace(state, received_from=[*state.received_from, source])
+                    if state.version == page.version  # An amendment repeats the handover.
+                    else state
+                )
             )
         step = self._driver.step()
         self._machine.page_stored(step, source, page)
@@ -370,7 +380,10 @@ class MembershipChanges:
                 "leaving": [
                     self._url_of(name) for name in changing.previous if name not in changing.names
                 ],
-                "waits_for": [self._url_of(name) for name in membership.pending_sources],
+                "waits_for": [
+                    self._url_of(name)
+                    for name in sorted({*membership.pending_sources, *self._find_absent(members)})
+                ],
             }
         return {
             "version": members.version,
@@ -395,6 +408,20 @@ class MembershipChanges:
         """
         pending = self._adopting
         return pending if pending is not None and pending.previous else None
+
+    def _find_absent(self, members: Members) -> list[str]:
+        """Return the participants to which this node has no connection."""
+        present = {self._me, *self._require_peers().connected}
+        return [name for name in members.participants if name not in present]
+
+    def change_warnings(self) -> list[str]:
+        """Return a warning for each member that blocks the change in progress."""
+        members = self._machine.membership.members
+        return [
+            f"a membership change is blocked, and some keys are unavailable, because "
+            f"{self._url_of(name)} is down: start it, or remove it with lost=true"
+            for name in (self._find_absent(members) if members.previous else ())
+        ]
 
     def shared_process_warnings(self) -> list[str]:
         """Return a warning for each process that runs several members."""
@@ -457,7 +484,7 @@ class MembershipChanges:
 
     def _resolve(self, url: str) -> str | None:
         """Return the name of the member with the given URL or node ID, or None."""
-        for name in self._machine.membership.members.names:
+        for name in self._machine.membership.members.participants:
             if url in (self._url_of(name), self._machine.names.get(name)):
                 return name
         return None
@@ -470,18 +497,23 @@ class MembershipChanges:
         deadline_ms = now_ms() + AGREEMENT_TIMEOUT_S * 1000
         names = self._resolve_all(url)
         addr_field = {"addr": url}
+        if names and lost and membership.members.previous:
+            return await self._amend_change(names, url)
+        if not {*names} <= {*membership.members.names}:  # A member is already leaving.
+            names = []
+        has_join_backups = False
         if not names and kind == "leave":
             return 404, {"error": "No such member", **addr_field}
         if kind == "join":
             try:
-                new_name = await self._fetch_name(url)
+                candidate = await self._fetch_candidate(url)
             except (OSError, TimeoutError, aiohttp.ClientError, msgspec.MsgspecError) as e:
                 return HTTP_CONFLICT, {
                     "error": "Nobody there wants to join",
                     "detail": str(e),
                     **addr_field,
                 }
-            if new_name in (*names, self._me):
+            if candidate.name in (*names, self._me):
                 return HTTP_OK, {
                     "status": "joined",
                     **addr_field,
@@ -494,20 +526,24 @@ class MembershipChanges:
                     "detail": detail,
                     **addr_field,
                 }
-            names = [new_name]
+            if candidate.store not in ("", store := describe_store(self._config)):
+                return HTTP_CONFLICT, {
+                    "error": "The node uses another store",
+                    "detail": f"Its --store is {candidate.store}, but the cluster's is {store}",
+                    **addr_field,
+                }
+            names = [candidate.name]
+            # With an origin, an old home's write-backs would compete with those of the new home.
+            has_join_backups = (
+                bool(candidate.store)
+                and not self._config.has_origin
+                and {*membership.members.names} <= {self._me, *self._require_peers().amending}
+            )
         absent = [
-            member
-            for member in membership.members.participants
-            if member not in (self._me, *(names if lost else ()))
-            and member not in self._require_peers().connected
+            name for name in self._find_absent(membership.members) if not (lost and name in names)
         ]
         if absent and self._adopting is None and not membership.members.previous:
-            return HTTP_CONFLICT, {
-                "error": "A member is absent",
-                "detail": "Every member must take part in the handover. Start the absent member, "
-                "or remove it with lost=true (separate several addresses with commas)",
-                "absent": [self._url_of(name) for name in absent],
-            }
+            return self._reject_for_absence(absent)
         if unverified := await self._find_unverified(names if lost else ()):
             return HTTP_CONFLICT, {
                 "error": "Another change is in progress",
@@ -517,9 +553,9 @@ class MembershipChanges:
             }
         step = self._driver.step()
         if self._adopting is not None or self._machine.replication.successor is not None:
-            result = "busy"
+            result: ChangeResult = "busy"
         elif kind == "join":
-            result = membership.join(step, names[0], url)
+            result = membership.join(step, names[0], url, has_join_backups=has_join_backups)
         else:
             result = membership.leave(step, *names, lost=lost)
         version = step.adopt.version if step.adopt else membership.members.version
@@ -538,18 +574,39 @@ class MembershipChanges:
             self._driver.execute(step)
         if result == "begun" and self._adoption is not None:
             await asyncio.wait((self._adoption,), timeout=switch_timeout_s)
-        match result:
-            case "begun" | "done":
-                status = {"join": "joining", "leave": "leaving"}[kind]
-                return HTTP_ACCEPTED if result == "begun" else HTTP_OK, {
-                    "status": status,
-                    **addr_field,
-                    "version": version,
-                }
-            case "last":
-                return HTTP_CONFLICT, {"error": "The last member cannot leave", **addr_field}
-            case _:
-                return HTTP_CONFLICT, {"error": "Another change is in progress", **addr_field}
+        return _describe_result(result, kind, url, version)
+
+    def _reject_for_absence(self, absent: Sequence[str]) -> HttpResult:
+        return HTTP_CONFLICT, {
+            "error": "A member is absent",
+            "detail": "Every member must take part in the handover. Start the absent member, "
+            "or remove it with lost=true (separate several addresses with commas)",
+            "absent": [self._url_of(name) for name in absent],
+        }
+
+    async def _amend_change(self, lost: Sequence[str], url: str) -> HttpResult:
+        """Continue the change in progress without the `lost` members."""
+        members, step = self._machine.membership.members, self._driver.step()
+        if absent := [name for name in self._find_absent(members) if name not in lost]:
+            return self._reject_for_absence(absent)
+        others = {*members.participants} - {*lost, self._me}
+        if not others <= {*self._require_peers().amending}:
+            return HTTP_CONFLICT, {
+                "error": "Another change is in progress",
+                "detail": "Upgrade the remaining members, because release 0.4.0 cannot remove a "
+                "member during a change",
+                "addr": url,
+            }
+        # A member that skipped the current list would keep its backups, which may be stale.
+        if self._adopting or any(
+            self._list_versions.get(name) != members.version for name in others
+        ):
+            return _describe_result("busy", "leave", url, members.version)
+        result = self._machine.membership.amend(step, *lost)
+        self._driver.execute(step)
+        if result == "begun" and self._adoption is not None:
+            await asyncio.wait((self._adoption,))
+        return _describe_result(result, "leave", url, (step.adopt or members).version)
 
     async def _find_unverified(self, lost: Sequence[str]) -> list[str]:
         """Return the members whose rows may be damaged, if a change would delete their backups."""
@@ -574,15 +631,14 @@ class MembershipChanges:
         latest = self._adopting or self._machine.membership.members
         return replication.view.successor == successor or latest.names == successor.names
 
-    async def _fetch_name(self, url: str) -> str:
-        """Request the member name of the node at `url`."""
+    async def _fetch_candidate(self, url: str) -> _NameResponse:
+        """Request the member name and the store of the node at `url`."""
         async with self._session() as session, session.get(f"{url}{PEER_NAME}") as response:
             response.raise_for_status()
-            return msgspec.json.decode(await response.read(), type=_NameResponse).name
+            return msgspec.json.decode(await response.read(), type=_NameResponse)
 
     async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
-        last_logged = ""
         while not self._cluster:
             async with self._session() as session:
                 for url in self._config.join:
@@ -595,8 +651,8 @@ class MembershipChanges:
                                 break
                     except (aiohttp.ClientError, OSError, TimeoutError) as e:
                         failure = str(e) or type(e).__name__
-                    if failure != last_logged:
-                        last_logged = failure
+                    if failure != self._join_failure:
+                        self._join_failure = failure
                         log.warning("cannot join through %s yet: %s", url, failure)
             await asyncio.sleep(JOIN_RETRY_S)
 
@@ -620,7 +676,20 @@ class MembershipChanges:
         return self._peers
 
 
+def _describe_result(result: ChangeResult, kind: str, url: str, version: int) -> HttpResult:
+    match result:
+        case "begun" | "done":
+            status = {"join": "joining", "leave": "leaving"}[kind]
+            body = {"status": status, "addr": url, "version": version}
+            return HTTP_ACCEPTED if result == "begun" else HTTP_OK, body
+        case "last":
+            return HTTP_CONFLICT, {"error": "The last member cannot leave", "addr": url}
+        case _:
+            return HTTP_CONFLICT, {"error": "Another change is in progress", "addr": url}
+
+
 class _NameResponse(msgspec.Struct):
     """The body of a `/peer/name` response."""
 
     name: str
+    store: str = ""  # Release 0.4.0 and earlier omit it.

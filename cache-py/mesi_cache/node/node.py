@@ -51,6 +51,7 @@ from mesi_cache.storage.directory.data_dir import LockedDirectory
 from mesi_cache.storage.integrity.file_watch import watch_files
 from mesi_cache.storage.integrity.scan import scan_forever
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.store_factory import describe_store
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import WireMessage
@@ -247,6 +248,11 @@ class NodeDriver(ClientCalls):
         """This member's name."""
         return self._me
 
+    @property
+    def store(self) -> str:
+        """The parts of `--store` that all members must share."""
+        return describe_store(self._config)
+
     def members(self) -> dict[str, object]:
         """Return the body of `GET /members`."""
         return self.membership.describe()
@@ -273,6 +279,8 @@ class NodeDriver(ClientCalls):
         is_looking = self.membership.is_discovering or not self._directory_check.is_verified
         if is_looking or not self._require_peers().has_tried_all:
             return "Looking for the other members"
+        if (peers := self._require_peers()).store_mismatches and not peers.connected:
+            return min(peers.store_mismatches.values())
         backups_reason = self._backup_status.not_ready_reason(
             now_ms(), self._started_ms, self._require_peers().stopped
         )
@@ -295,6 +303,8 @@ class NodeDriver(ClientCalls):
             *self._memory.warnings,
             *self._memory.repairs.values(),
             *self._disk_watch.warnings(),
+            *self.membership.change_warnings(),
+            *self._require_peers().store_mismatches.values(),
             *self._backup_status.warnings(now_ms(), self._config.copies),
             *filter(None, (self._directory_check.warning, self._repair.warning)),
             *self._require_peers().links.peer_warnings(),

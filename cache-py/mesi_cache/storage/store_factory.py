@@ -9,6 +9,7 @@ from mesi_cache.config import Config
 from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_address import namespace
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin, Origin
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
@@ -21,6 +22,21 @@ def database_path(config: Config) -> Path | None:
         return None
     default = config.data_dir / "memory.db"
     return default if config.has_origin else Path(config.store.removeprefix("sqlite:") or default)
+
+
+def store_kind(config: Config) -> str:
+    """Return the kind of `--store`. Members of different kinds cannot exchange their keys."""
+    scheme = config.store.partition(":")[0] or "sqlite"
+    return {"rediss": "redis", "https": "http"}.get(scheme, scheme)
+
+
+def describe_store(config: Config) -> str:
+    """Return the parts of `--store` that a joining node must share with the members.
+
+    The host and the port are omitted, because nodes can reach one server at different addresses.
+    """
+    kind = store_kind(config)
+    return f"{kind} ({namespace(config.store)})" if config.has_origin else kind
 
 
 def open_store(

@@ -26,14 +26,16 @@ from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 LINK_PATH = "/peer/link"
 # Peers match on these rejection texts, so they are part of the protocol and must not change.
 REJECT_OTHER_CLUSTER = "was started with other --peers than this node"
+REJECT_OTHER_STORE = "start all members with the same kind of --store"
 REJECT_DUPLICATE = "is another process, at"
 REJECT_CLOCK_BEHIND = (
     "has a new data directory and a clock that is behind: set the clock, and restart it"
 )
-PROTOCOL_VERSIONS = (1, 5)  # Versions of the peer protocol that this node supports.
+PROTOCOL_VERSIONS = (1, 6)  # Versions of the peer protocol that this node supports.
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
 MIN_INCR_EXISTING_VERSION = 4  # The first version that has the operation `IncrExisting`.
 MIN_VERIFY_VERSION = 5  # The first version that has `VerifyRequest`.
+MIN_AMENDMENT_VERSION = 6  # The first version that has all fields of `Members`.
 MIN_REPLICATION_VERSION = 3  # The first version that has the following messages.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord, StartAnnouncement)
 _TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
@@ -55,6 +57,7 @@ class PeerHello(msgspec.Struct):
     # In a response: the sender knows an earlier epoch of the receiver.
     knows_receiver: bool = msgspec.field(name="known", default=False)
     hosted_by: str = ""  # For a stand-in, the URL of the member whose process it runs in.
+    store: str = ""  # The kind of `--store`. Release 0.4.0 and earlier omit it.
 
 
 class PeerListener(Protocol):
@@ -107,6 +110,8 @@ class Peers:
         # Every peer that has ever connected -> its first epoch.
         self.known_peers: dict[str, int] = {}
         self.addresses: dict[str, str] = {}
+        # The reason of each member that has rejected this node's `--store`, until it connects.
+        self.store_mismatches: dict[str, str] = {}
         self.replication_messages_sent = 0
         self.connection_counts = Counter[str]()  # Outgoing connections so far, by member.
         self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
@@ -152,6 +157,8 @@ class Peers:
         self._untried |= {*addresses} - {*self.addresses}
         self._untried &= {*addresses}
         self._outdated &= {*addresses}
+        for name in {*self.store_mismatches} - {*addresses}:
+            del self.store_mismatches[name]
         self.addresses, self._proxied = dict(addresses), proxied
         for name, link in self.links.incoming.items():  # These may predate the member list.
             if addresses.get(name, link.hello.url) != link.hello.url and name not in proxied:
@@ -209,6 +216,11 @@ class Peers:
         return self._connected_with(MIN_VERIFY_VERSION)
 
     @property
+    def amending(self) -> list[str]:
+        """The connected members whose protocol version supports amendments and join backups."""
+        return self._connected_with(MIN_AMENDMENT_VERSION)
+
+    @property
     def supports_incr_existing(self) -> bool:
         """Whether all members have been dialed, and none has a version without `IncrExisting`."""
         return not (self._untried or self._outdated)
@@ -247,6 +259,11 @@ class Peers:
         if hello.cluster and hello.cluster != self.me.cluster:
             self._listener.on_cluster_mismatch(hello.name)
             return f"{hello.url} {REJECT_OTHER_CLUSTER} ({self.me.url})"
+        if hello.store not in ("", self.me.store):
+            return (
+                f"{hello.node_id} uses {hello.store}, but {self.me.node_id} uses {self.me.store}: "
+                f"{REJECT_OTHER_STORE}"
+            )
         if hello.name not in self.addresses:
             # A node that knows no peers may have lost its disk, and with it the member list that
             # includes this peer.
@@ -276,6 +293,7 @@ class Peers:
 
     def _on_up(self, link: PeerLink) -> None:
         name = link.key
+        self.store_mismatches.pop(name, None)
         if link.version < MIN_INCR_EXISTING_VERSION:
             self._outdated.add(name)
         else:
@@ -305,6 +323,8 @@ class Peers:
             )
         elif reason == f"{self.me.node_id} {REJECT_CLOCK_BEHIND}" and name not in self.known_peers:
             self._listener.on_conflict(reason)
+        elif REJECT_OTHER_STORE in reason:
+            self.store_mismatches[name] = reason
         elif REJECT_OTHER_CLUSTER in reason:
             self._listener.on_cluster_mismatch(name)
 

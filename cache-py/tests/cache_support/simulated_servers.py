@@ -60,6 +60,7 @@ class Servers:
         members: The hosts that belong to the cluster, whether or not their nodes are running.
         leaving: The member that is being removed. Its node refuses to start once it has left.
         flags: Additional flags for every node that starts.
+        host_flags: Additional flags for single nodes, which override `flags`.
         expects_errors: Whether logged errors and exit statuses are left for the test to check.
         errors: The errors that the nodes have logged.
         expects_refusals: Whether a node may refuse to start.
@@ -72,6 +73,7 @@ class Servers:
         self.members: list[Host] = []
         self.leaving: Host | None = None
         self.flags: list[str] = []
+        self.host_flags: dict[Host, list[str]] = {}
         self.expects_errors = False
         self.errors: list[str] = []
         self.expects_refusals = False
@@ -140,6 +142,7 @@ class Servers:
             "--insecure",
             self._member_flags[host],
             *self.flags,
+            *self.host_flags.get(host, ()),
         ]
         try:
             resources = member.open_member(config.read(flags, {}))

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from cache_support.disk_faults import KEYS, Dataset, readiness
+from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.storage.records.transfer import KeyTransfer
 
@@ -37,5 +39,114 @@ def test_leave_is_confirmed_although_deleting_the_backups_takes_long(
             return members["change"] or len(members["members"]) != 3
 
         await cluster.until(problem)
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [("", "memory"), ("memory", "")])
+def test_node_with_another_store_is_not_admitted(tmp_path: Path, ours: str, theirs: str) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3, f"--store={ours}"), Dataset(cluster)
+        await data.write()
+        joiner = cluster.join()
+        cluster.host_flags[joiner] = [f"--store={theirs}"]
+        await asyncio.sleep(2)
+        assert "--store" in await readiness(cluster, joiner)
+        assert (await cluster.get(hosts[0], "/members"))["version"] == 1
+        await cluster.stop(joiner)
+        cluster.host_flags.clear()
+        joiner.start()
+        await cluster.until_healthy()
+        await data.check([joiner])
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [("", "memory"), ("memory", "")])
+def test_restart_with_another_store_can_be_undone(tmp_path: Path, ours: str, theirs: str) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3, f"--store={ours}"), Dataset(cluster)
+        cluster.expects_refusals = True
+        await data.write()
+        await cluster.stop(hosts[2])
+        cluster.host_flags[hosts[2]] = [f"--store={theirs}"]
+        hosts[2].start()
+        await asyncio.sleep(3)
+        assert "--store" in str(cluster.refusals or await readiness(cluster, hosts[2]))
+        await data.check(hosts[:2])
+        hosts[2].kill()
+        cluster.host_flags.clear()
+        hosts[2].start()
+        await cluster.until_healthy()
+        await data.check_without(hosts[0])
+
+    simulate(tmp_path, script)
+
+
+def pause_imports(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Keep a handover from completing until the returned event is set."""
+    import_page, may_import = KeyTransfer.import_page, asyncio.Event()
+
+    async def import_later(*arguments) -> None:
+        await may_import.wait()
+        await import_page(*arguments)
+
+    monkeypatch.setattr(KeyTransfer, "import_page", import_later)
+    return may_import
+
+
+async def lose_during_change(cluster: Servers, host: Host) -> None:
+    host.erase()
+    cluster.members.remove(host)
+    contact, url = cluster.members[0], cluster.url(host)
+    await asyncio.sleep(1)
+    assert "blocked" in await readiness(cluster, contact)
+    assert url in (await cluster.get(contact, "/members"))["change"]["waits_for"]
+    status, body = await cluster.request(contact, "/admin/leave", {"addr": url, "lost": True})
+    assert status == 202, body
+
+
+@pytest.mark.parametrize(("size", "store"), [(1, "memory"), (3, "")])
+def test_canceled_join_keeps_the_writes_of_the_lost_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, store: str
+) -> None:
+    async def script(cluster: Servers) -> None:
+        _, data = await cluster.start(size, f"--store={store}"), Dataset(cluster)
+        await data.write()
+        may_import, joiner = pause_imports(monkeypatch), cluster.join()
+        await cluster.until_ready(joiner)
+        await data.write(KEYS[12:], deleting=KEYS[:6])
+        await lose_during_change(cluster, joiner)
+        may_import.set()
+        await cluster.until_healthy()
+        await data.check()
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("victim", range(3))
+@pytest.mark.parametrize("kind", ["join", "leave"])
+def test_change_continues_without_a_lost_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, victim: int
+) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        await data.write()
+        may_import = pause_imports(monkeypatch)
+        if kind == "join":
+            cluster.join()
+        else:
+            await cluster.request(hosts[0], "/admin/leave", {"addr": "node3"})
+        await asyncio.sleep(2)
+        await data.write()
+        for key in KEYS:
+            if (await cluster.get(hosts[0], f"/directory?key={key}"))["home"] == hosts[victim].name:
+                del data.values[key]
+        await lose_during_change(cluster, hosts[victim])
+        may_import.set()
+        if kind == "leave" and victim != 2:
+            cluster.members.remove(hosts[2])
+        await cluster.until_healthy()
+        await data.check()
 
     simulate(tmp_path, script)

@@ -16,6 +16,9 @@ A coordinator that is leaving may be shut down before it can send that final lis
 nodes report to each other, and each derives the final list itself. This is safe because only one
 list can follow.
 
+If an operator declares a participant lost, an amended list repeats these steps without that member.
+`join_backups.py` explains why that loses no write of a joining member.
+
 Any message may be lost or duplicated, so the waiting side always retries.
 """
 
@@ -81,14 +84,16 @@ class Membership:
         # Members that are known to have received all of their keys.
         self._complete = {self.me} if not self._cursors else set[str]()
 
-    def join(self, step: Step, name: str, url: str) -> ChangeResult:
+    def join(
+        self, step: Step, name: str, url: str, *, has_join_backups: bool = False
+    ) -> ChangeResult:
         """Start adding member `name` at `url`, if this node is the coordinator."""
         members = self.members
         if name in members.names:
             return "done"
         if members.previous or members.coordinator != self.me:
             return "busy" if members.previous else "elsewhere"
-        step.adopt = members.with_member(name, url)
+        step.adopt = members.with_member(name, url, has_join_backups=has_join_backups)
         return "begun"
 
     def leave(self, step: Step, *names: str, lost: bool) -> ChangeResult:
@@ -101,6 +106,16 @@ class Membership:
         if {*names} >= {*members.names}:
             return "last"
         step.adopt = members.without_members(*names, lost=lost)
+        return "begun"
+
+    def amend(self, step: Step, *lost: str) -> ChangeResult:
+        """Continue the change without `lost`. All other participants must have adopted it."""
+        members = self.members
+        if {*lost} >= {*members.participants}:
+            return "last"
+        if members.coordinator_without(*lost) != self.me:
+            return "elsewhere"
+        step.adopt = members.amended(*lost)
         return "begun"
 
     def adopt(self, step: Step, members: Members) -> None:

@@ -643,7 +643,7 @@ class Replication:
     def finish(self, step: Step, epoch: int) -> None:
         """Replicate the writes of `step`, and route its messages around broken links."""
         if (step.log or (step.send and self.shipper.unconfirmed)) and not self.is_retired:
-            self.shipper.ship(step, self.placement)
+            self.shipper.ship(step, self.placement.roles)
         step.log += step.replicated
         step.send += step.confirmed
         if not self._relays:

@@ -10,7 +10,7 @@ if the follower is the requester.
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from mesi_cache.core.messages import CLIENTS, Grant, Message, OwnerWriteAck, Replicate
 from mesi_cache.core.records import LogEntry
@@ -23,6 +23,7 @@ MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with ea
 MAX_HELD_MESSAGES = 10_000  # Per batch. Further messages are dropped, and the requesters retry.
 ENTRY_OVERHEAD_BYTES = 100
 _RESPONSES = (OwnerWriteAck, Grant)  # The only messages that reveal a write.
+Roles = Callable[[str], tuple[tuple[str, ...], tuple[str, ...]]]  # See `ViewPlacement.roles`.
 
 
 class _Batch:
@@ -79,11 +80,11 @@ class LogShipper:
         self._streams: dict[str, _Stream] = {}  # By follower.
         self.unconfirmed: dict[str, _Batch] = {}
 
-    def ship(self, step: Step, placement: ViewPlacement) -> None:
+    def ship(self, step: Step, roles: Roles) -> None:
         """Send the writes of `step` to their followers, and hold back what reveals them."""
         groups: dict[tuple[str, ...], list[LogEntry]] = {}
         for entry in step.log:
-            holders, learners = placement.roles(entry.key)
+            holders, learners = roles(entry.key)
             followers = holders[1:]
             if learners:
                 followers += tuple(name for name in learners if name in self.learners)
@@ -176,6 +177,13 @@ class LogShipper:
                 else:
                     self._stop_waiting(step, batch)
             stream.resend_at_ms = step.now_ms if stream.batches else NEVER
+
+    def held_messages(self) -> list[tuple[str, Message]]:
+        """Return the messages that still wait for a confirmation."""
+        batches = {
+            batch.index: batch for stream in self._streams.values() for batch, _ in stream.batches
+        }
+        return [message for batch in batches.values() for message in batch.held]
 
     def resend(self, step: Step, follower: str) -> None:
         """Send the oldest unconfirmed batches to `follower` again."""

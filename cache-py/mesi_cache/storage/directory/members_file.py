@@ -31,7 +31,7 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     me: str  # This member's name, which never changes.
     cluster: str  # Fingerprint of the initial members. Empty until the node has joined.
-    version: int  # This, `joined_at`, `previous` and `lost` are the fields of `Members`.
+    version: int  # `Members` describes this and the other fields that it has too.
     addresses: dict[str, str] = msgspec.field(name="places")  # Member name -> most recent URL.
     joined_at: dict[str, str]  # Member name -> URL in the agreed list.
     previous: list[str] = msgspec.field(name="before", default_factory=list)
@@ -40,6 +40,8 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     received_from: list[str] = msgspec.field(name="taken", default_factory=list)
     # Every peer that has connected -> its epoch at the first connection.
     known_peers: dict[str, int] = msgspec.field(name="met", default_factory=dict)
+    has_join_backups: bool = False
+    is_amendment: bool = False
 
     @property
     def has_left(self) -> bool:
@@ -60,6 +62,8 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             list(members.lost),
             [],
             self.known_peers,
+            members.has_join_backups,
+            members.is_amendment,
         )
 
 
@@ -114,6 +118,8 @@ class MembersFile:
             tuple(sorted(state.joined_at.items())),
             tuple(state.previous),
             tuple(state.lost),
+            state.has_join_backups,
+            state.is_amendment,
         )
 
     def save(self, state: StoredMembership) -> None:
@@ -169,11 +175,6 @@ def own_name(config: Config, stored: StoredMembership | None) -> str:
 def is_initial_member(name: str) -> bool:
     """Return whether `name` belongs to one of the cluster's initial members."""
     return "#" not in name
-
-
-def first_url(name: str) -> str:
-    """Return the URL at which the member called `name` first started."""
-    return name.partition("#")[0]
 
 
 def fingerprint(names: Iterable[str]) -> str:

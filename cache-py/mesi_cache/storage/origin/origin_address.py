@@ -13,6 +13,11 @@ def is_same_origin(first: str, second: str) -> bool:
     return first == second or _normalize(first) == _normalize(second)
 
 
+def namespace(url: str) -> str:
+    """Return the place of the keys within the server: a database and a prefix, or a path."""
+    return ", ".join(map(repr, _normalize(url)[2:]))
+
+
 def _normalize(name: str) -> tuple[object, ...]:
     if "://" not in name:  # The name of a Redis URL with credentials starts at the host.
         name = f"redis://{name}" if name != "sqlite" else name

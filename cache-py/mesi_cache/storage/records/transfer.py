@@ -11,6 +11,9 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
+
+from mesi_cache.config import ConfigError
 from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.storage.log.commit_log import CommitLog
@@ -82,7 +85,13 @@ class KeyTransfer:
             if is_needed() and self._log.is_full:  # The remaining space is for deletes.
                 raise StoreUnavailableError(DISK_FULL)
             if is_needed():
-                await self._store.import_page(rows, last_uses)
+                try:
+                    await self._store.import_page(rows, last_uses)
+                except (ValueError, msgspec.MsgspecError) as e:  # 0.4.0 does not report its store.
+                    raise ConfigError(
+                        f"cannot import another member's keys ({e}): start all members with the "
+                        "same kind of --store"
+                    ) from e
                 self._log.headroom_bytes -= len(rows) // 2  # It bypasses the log.
 
         async with self._lock:
