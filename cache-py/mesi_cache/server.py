@@ -11,7 +11,8 @@ import logging
 from collections.abc import Sequence
 
 from mesi_cache import config
-from mesi_cache.node.member import Member, MemberResources, open_member
+from mesi_cache.node.lifecycle.resources import MemberResources
+from mesi_cache.node.member import Member, open_member
 from mesi_cache.vendor.nodekit.config.reloading import accept_reload_signal
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.observability.health_log import HealthLog
@@ -52,15 +53,14 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
         halted.set()
         stop.set()
 
-    member = await Member.start(
-        resources, halt, max_connections=max_connections, offload_parsing=True
-    )
-    process.tune_garbage_collector()
-    health_log = HealthLog(member.node.not_ready_reason, member.node.warnings)
-    await stop.wait()
-    health_log.stop()
-    if member.node.has_refused:
-        return 2
+    member = Member(resources, halt, max_connections=max_connections, offload_parsing=True)
+    if (node := await member.start(stop)) is not None:
+        process.tune_garbage_collector()
+        health_log = HealthLog(node.not_ready_reason, node.warnings)
+        await stop.wait()
+        health_log.stop()
+        if node.has_refused:
+            return 2
     if halted.is_set():
         log.error("halted after a fatal error", extra={"event": "halted"})
         return 1

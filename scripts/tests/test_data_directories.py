@@ -19,7 +19,7 @@ from testkit.fixtures.services import LAYOUTS, TOKEN
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-SERVICES = ["lock", "queue", "secure"]
+SERVICES = ["lock", "queue", "cache", "secure"]
 
 
 async def run_tool(service: str, cluster: Cluster, *arguments: str) -> tuple[int, str]:

@@ -9,6 +9,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from mesi_cache.vendor.nodekit.lifecycle.facts import DirectoryStatus
+
 MesiState = Literal["M", "E", "S"]
 
 
@@ -258,6 +260,7 @@ class Status(msgspec.Struct):
         write_policy: When writes reach the store. Example: "back"
         store_trouble: Why the backing store is unavailable, or null. Example: null
         store_warnings: Conditions that weaken the store's durability. Example: []
+        directory: The state of the data directory.
         ready: Whether `/readyz` succeeds.
         version: The version of the software. Example: "0.4.0"
     """
@@ -280,6 +283,7 @@ class Status(msgspec.Struct):
     write_policy: str
     store_trouble: str | None
     store_warnings: list[str]
+    directory: DirectoryStatus
     ready: bool
     version: str
 

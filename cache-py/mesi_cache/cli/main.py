@@ -12,6 +12,7 @@ from typing import Any, BinaryIO, TypeVar
 import click
 import msgspec
 
+from mesi_cache.cli import doctor, quorums
 from mesi_cache.client import CacheClient, Row
 from mesi_cache.client.protocol import CANNOT_READ
 from mesi_cache.core.stored_form import unwrap_bytes
@@ -51,7 +52,10 @@ main = commands.create_program(
         example_command="mesi-cache set city Balikpapan && mesi-cache get city",
     ),
     "A coherent distributed cache.",
+    quorums.find_quorums,
+    quorums.fetch_nodes,
 )
+doctor.add_to(main)
 token_commands.add_to(main)
 
 

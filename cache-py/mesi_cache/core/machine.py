@@ -96,6 +96,8 @@ class Machine:
             nothing since this process started.
         placement: The home of each key. It follows the view, or the member list in view 0.
         names: The node ID of each member, for display. The caller fills it.
+        held_members: The peers that serve no key because of their data directories, each with a
+            description. The caller sets it, and calls `sync_with_replication`.
         replication: The state of the backups. It is replaced with each member list, and when the
             data directory is emptied, so background work must check that its instance still runs.
     """
@@ -135,6 +137,7 @@ class Machine:
         self.counts = Counters()
         self.epochs: dict[str, int] = {settings.me: epoch}
         self.names: dict[str, str] = {}
+        self.held_members: Mapping[str, str] = {}
         self.cache = CacheController(settings, self.placement, epoch, self.counts, self.epochs)
         restored = AppliedOperations()
         for row in applied:
@@ -243,7 +246,7 @@ class Machine:
                 | PageRequest()
             ):
                 self._on_membership_message(step, source, message)
-            case OutcomesResponse() | RecordResponse() | PageResponse():
+            case OutcomesResponse() | RecordResponse() | PageResponse() if not self._suspensions:
                 self._on_handover_response(step, source, message)
             case _:
                 pass  # A Hello only announces the epoch.
@@ -319,7 +322,7 @@ class Machine:
         """
         return (
             version == self.membership.members.version
-            and not (self._suspensions or self.lender.is_recalling)
+            and not (self._suspensions or self.lender.is_recalling or self.replication.is_damaged)
             and step.now_ms >= self.directory.grants_from_ms
         )
 
@@ -542,6 +545,11 @@ class Machine:
         self._suspensions -= 1
         self._start_replication(step, connected)
 
+    @property
+    def is_suspended(self) -> bool:
+        """Whether a call of `suspend` has not been undone."""
+        return self._suspensions > 0
+
     def can_serve_as_home(self, now_ms: float) -> bool:
         """Return whether the directory may start requests now."""
         if self._suspensions or self.lender.is_recalling:
@@ -605,13 +613,12 @@ class Machine:
         elif not previous.number:
             self.cache.limit_existing_leases()
 
-    def restart_empty(self, step: Step, epoch: int, state: ViewState) -> None:
-        """Continue from `state` as a new process whose main memory is about to be emptied.
+    def restart(self, step: Step, epoch: int, state: ViewState) -> None:
+        """Continue from `state` as a new process.
 
         The machine must be suspended, and `epoch` must be new and durable.
         """
         self._incarnation = epoch
-        self.directory.outcomes.clear()
         self.placement = Placement(list(self.membership.members.names))
         self._reset_replication(state)
         until_ms = max(self.directory.grants_from_ms, step.now_ms + self.settings.lease_ms)
@@ -631,7 +638,7 @@ class Machine:
         self.cache.lease_limit_ms = replication.lease_until_ms
         refusals = replication.refusals(step.now_ms)
         # With backups, calls wait for the failover instead of failing with the connection.
-        if self._link_errors and not replication.view.has_backups:
+        if (self._link_errors or self.held_members) and not replication.view.has_backups:
             refusals |= self._refusals_for_link_errors()
         if refusals != self._refusals:
             previous, self._refusals = self._refusals, refusals
@@ -647,7 +654,7 @@ class Machine:
 
     def _refusals_for_link_errors(self) -> dict[str, str]:
         """Return the homes that cannot serve because connections fail, each with a reason."""
-        errors, names = self._link_errors, self.membership.members.names
+        errors, names = {**self.held_members, **self._link_errors}, self.membership.members.names
         refusals = {name: f"{HOME_UNRESPONSIVE}: {reason}" for name, reason in errors.items()}
         reasons = [errors[name] for name in names if name in errors]
         if self.replication.awaits_first_majority and len(names) - len(reasons) <= len(names) // 2:
@@ -674,6 +681,8 @@ class Machine:
         self.directory.tick(step)
         if self._join_backups:
             self._join_backups.shipper.tick(step)
+        if self._suspensions:  # This directory must neither take keys nor complete a handover.
+            return
         # An old home may have to wait for a lease before it hands over. Give up shortly before the
         # call's own deadline, so that the error names the old home.
         timeout_ms = self.settings.call_timeout_ms - self.settings.store_timeout_ms
@@ -696,6 +705,6 @@ class Machine:
             self.cache.next_tick_ms(),
             self.directory.next_tick_ms(),
             self.lender.next_tick_ms(),
-            self.membership.next_tick_ms(),
+            float("inf") if self._suspensions else self.membership.next_tick_ms(),
             self.replication.next_tick_ms,
         )

@@ -27,3 +27,5 @@ class Settings(msgspec.Struct, frozen=True):
     # Whether each write waits for a disk sync. The home and the backup then sync at the same time,
     # so only the home can know when both are done.
     syncs_writes: bool = False
+    # The cluster time of the latest write that this member logged before it started, or 0.
+    last_write_us: int = 0

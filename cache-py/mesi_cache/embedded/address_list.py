@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from mesi_cache.config import Config, ConfigError
+from mesi_cache.config import Config
 from mesi_cache.storage.directory.members_file import StoredMembership, membership_file
+from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.vendor.nodekit.system import files
 
 _TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})
@@ -70,5 +71,5 @@ def read_membership(directory: Path) -> StoredMembership | None:
     """Return the member list in a data directory, or None if it is absent or unreadable."""
     try:
         return membership_file(directory).read()
-    except (OSError, ConfigError):
+    except (OSError, DamageError):
         return None  # Opening this slot reports an unreadable file. The other slots stay usable.

@@ -28,9 +28,11 @@ from mesi_cache.embedded.address_list import (
     has_local_data,
     startup_configs,
 )
+from mesi_cache.embedded.background_start import BackgroundStart
 from mesi_cache.embedded.fork_guard import close_resources, delaying_forks, open_resources
 from mesi_cache.embedded.slot_check import SlotCheck
-from mesi_cache.node.member import Member, MemberResources, SlotInUseError, bind, open_member
+from mesi_cache.node.lifecycle.resources import MemberResources
+from mesi_cache.node.member import Member, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
@@ -104,7 +106,7 @@ async def _open(slot: Config) -> MemberResources:
 
 def _open_resources(slot: Config) -> MemberResources:
     with delaying_forks():
-        resources = open_member(slot)
+        resources = open_member(slot, is_embedded=True)
         open_resources.add(resources)
     return resources
 
@@ -142,10 +144,11 @@ class _StandIn:
         self.resources = resources
         self.release_requested = asyncio.Event()
         self._member: Member | None = None
+        self._background_start: BackgroundStart | None = None  # Only with a damaged directory.
 
     async def start(self, hosted_by: str) -> None:
         route = Route("POST", RELEASE_PATH, self._handle_release, "", None)
-        self._member = await Member.start(
+        self._member = Member(
             self.resources,
             self.release_requested.set,
             transition_log_level=logging.DEBUG,
@@ -153,8 +156,16 @@ class _StandIn:
             expect_replacement=True,
             hosted_by=hosted_by,
         )
+        if self.resources.memory is not None:
+            await self._member.start(asyncio.Event())
+        else:
+            self._background_start = BackgroundStart(
+                self._member, lambda: None, self.release_requested.set
+            )
 
     async def stop(self) -> None:
+        if self._background_start is not None:
+            await self._background_start.stop()
         if self._member is not None:
             await self._member.stop()
 
@@ -226,7 +237,7 @@ class StandIns:
                 await self._start_stand_in(slot)
         elif stand_in.release_requested.is_set():
             await self._release(stand_in)
-        elif is_removed:
+        elif is_removed and self._member.node is not None:
             member_urls, is_change_in_progress = _member_urls(self._member)
             if is_change_in_progress:
                 return
@@ -241,7 +252,7 @@ class StandIns:
         own_urls = {self._member.url, *self._by_url}
         if not self._by_url:
             self._has_warned = False
-        elif not self._has_warned and self._member.connected - own_urls:
+        elif not self._has_warned and self._member.node and self._member.connected - own_urls:
             for warning in self._member.node.membership.shared_process_warnings():
                 self._has_warned = True
                 log.warning("%s", warning)
@@ -296,6 +307,8 @@ async def _close(stand_in: _StandIn) -> None:
 
 def _member_urls(member: Member) -> tuple[set[str], bool]:
     """Return the URLs of current and leaving members, and whether a change is in progress."""
+    if member.node is None:
+        return set(), False
     description: Any = member.node.members()
     change = description["change"]
     urls = {entry["url"] for entry in description["members"]}

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from mesi_cache.node.member import MemberResources
+from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.vendor.nodekit.client import forking
 
 POLL_INTERVAL_S = 0.002

@@ -17,12 +17,14 @@ from typing import Any, TypeVar
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, claim_slot
+from mesi_cache.embedded.background_start import BackgroundStart
 from mesi_cache.embedded.fork_guard import close_resources
 from mesi_cache.embedded.host_loop import HostLoop, running_members
 from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node import NodeDriver
-from mesi_cache.node.member import Member, MemberResources, SlotInUseError
+from mesi_cache.node.lifecycle.resources import MemberResources
+from mesi_cache.node.member import Member, SlotInUseError
 from mesi_cache.vendor.nodekit.client import forking
 
 log = logging.getLogger(__name__)
@@ -68,6 +70,7 @@ class EmbeddedMember:
         self._on_change = on_change
         self._resources: MemberResources | None = None
         self._member: Member | None = None
+        self._background_start: BackgroundStart | None = None  # Only with a damaged directory.
         self._stand_ins: StandIns | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._ready = asyncio.Event()
@@ -161,23 +164,35 @@ class EmbeddedMember:
         try:
             # Log line transitions at DEBUG, to keep them out of the host program's INFO log.
             shares_addresses = self._config_for is not None
-            member = await Member.start(
+            member = Member(
                 resources,
                 self._halt,
                 transition_log_level=logging.DEBUG,
                 expect_replacement=shares_addresses,
             )
+            if resources.memory is not None:
+                await member.start(asyncio.Event())
         except BaseException:
+            await resources.lifecycle.stop()
             await asyncio.to_thread(close_resources, resources)
             raise
-        await _wait_until_joined(member)
-        self._resources, self._member, self.node = resources, member, member.node
-        self.halted = False
-        self._ready.set()
-        self._on_change()
+        if member.node is not None:
+            await _wait_until_joined(member.node)
+        self._resources, self._member, self.halted = resources, member, False
+        if member.node is not None:
+            self._publish_node()
+        else:  # The stand-ins must start meanwhile, because the repair needs their keys.
+            self._not_running_reason = resources.lifecycle.not_ready_reason or "starting"
+            self._background_start = BackgroundStart(member, self._publish_node, self._halt)
         if self._config_for is not None:
             self._stand_ins = StandIns(self._slots, self._config_for, member)
             self._spawn(self._stand_ins.watch())
+
+    def _publish_node(self) -> None:
+        if self._member is not None:
+            self.node = self._member.node
+            self._ready.set()
+            self._on_change()
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
@@ -196,6 +211,8 @@ class EmbeddedMember:
         forking.check()
         if self.halted:
             raise CacheUnavailable(Unavailable(True, "The data directory failed"), self.config.url)
+        if self.node is None and self._background_start is not None:
+            raise CacheUnavailable(Unavailable(True, self._not_running_reason), self.config.url)
         if self.node is None:
             reason = (
                 f"this node is not running: use it inside `async with` ({self._not_running_reason})"
@@ -205,7 +222,7 @@ class EmbeddedMember:
 
     async def wait_for_node(self) -> NodeDriver:
         """Return the node like `require_node`, but first wait for a slot if necessary."""
-        if self.node is None and self._tasks:
+        if self.node is None and (self._tasks or self._background_start):
             try:
                 async with asyncio.timeout(READY_TIMEOUT_S):
                     await self._ready.wait()
@@ -258,6 +275,7 @@ class EmbeddedMember:
             await host.call(self.stop)
             return
         member, stand_ins, tasks = self._member, self._stand_ins, self._tasks
+        background_start = self._background_start
         resources = self._detach("it has been stopped")
         try:
             if host.has_ended():
@@ -269,6 +287,8 @@ class EmbeddedMember:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+            if background_start is not None:
+                await background_start.stop()
             stopping = [item.stop() for item in (member, stand_ins) if item is not None]
             await asyncio.gather(*stopping)
         finally:
@@ -277,7 +297,8 @@ class EmbeddedMember:
 
     def after_fork(self) -> None:
         """Detach from the node, which keeps running in the parent process."""
-        forking.abandon((self._member, self._stand_ins))  # Their finalizers must not run here.
+        # Their finalizers must not run here.
+        forking.abandon((self._member, self._stand_ins, self._background_start))
         self._detach("it runs in the process that this one was forked from")
 
     def _detach(self, reason: str) -> list[MemberResources]:
@@ -286,7 +307,7 @@ class EmbeddedMember:
         if self._stand_ins is not None:
             resources += self._stand_ins.resources
         self._resources = self._member = self.node = self.host = self._stand_ins = None
-        self._tasks = []
+        self._tasks, self._background_start = [], None
         self._ready = asyncio.Event()
         self._not_running_reason = reason
         self._on_change()
@@ -294,10 +315,10 @@ class EmbeddedMember:
         return resources
 
 
-async def _wait_until_joined(member: Member) -> None:
-    """Wait up to `JOIN_TIMEOUT_S` for `member` to join, which requires all other members."""
+async def _wait_until_joined(node: NodeDriver) -> None:
+    """Wait up to `JOIN_TIMEOUT_S` for `node` to join, which requires all other members."""
     for _ in range(100):
-        if member.node.membership.rejection_reason() is None:
+        if node.membership.rejection_reason() is None:
             return
         await asyncio.sleep(JOIN_TIMEOUT_S / 100)
 

@@ -16,7 +16,8 @@ STARTUP_COPY_WAIT_MS = 5_000
 
 # "off": Each key is stored once. "copying": Some keys are getting a new backup or home.
 # "in_sync": Every key has a running home and backup. "incomplete": A member that holds the only
-# copy of some keys is down. "unknown": This node holds no lease, so its view may be outdated.
+# copy of some keys is down or damaged. "unknown": This node holds no lease, so its view may be
+# outdated.
 ClusterState = Literal["off", "copying", "in_sync", "incomplete", "unknown"]
 MemberState = Literal["in_sync", "catching_up", "down"]
 
@@ -35,6 +36,8 @@ class BackupStatus:
             return "unknown" if replication.may_have_missed_views else "off"
         if now_ms >= replication.lease_until_ms:
             return "unknown"
+        if damaged := replication.damaged_homes(now_ms):
+            return "copying" if view.is_settled and len(damaged) == 1 else "incomplete"
         if view.is_settled:
             return "in_sync" if replication.is_in_view else "copying"
         return "copying" if view.can_copy else "incomplete"
@@ -140,6 +143,17 @@ class BackupStatus:
                     f"keys have no backups yet: waiting for {self._node_ids([*absent])}"
                 )
         return warnings
+
+    def unavailable_homes(self, now_ms: float, connected: Collection[str]) -> list[str]:
+        """Describe the other homes that cannot serve, if no view lists them as down."""
+        machine = self._machine
+        replication, me = machine.replication, machine.settings.me
+        impaired = {**replication.waiting_members, **machine.held_members}
+        causes = [cause for name, cause in impaired.items() if name in replication.view.homes]
+        if self.state(now_ms) == "off" and not machine.membership.members.previous:
+            down = {*replication.view.homes} - {*connected, *impaired, me}
+            causes += [f"{self._node_ids([name])} is down" for name in sorted(down)]
+        return [f"{cause}: some keys are unavailable" for cause in causes]
 
     def _node_ids(self, names: list[str]) -> str:
         return ", ".join(sorted(self._machine.names.get(name, name) for name in names))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from mesi_cache.clock import now_ms
 
 CONFLICT_TTL_MS = 2_000  # A conflict is cleared unless it is reported again.
@@ -17,6 +19,18 @@ class Conflicts(dict[str, float]):
     def report(self, reason: str) -> None:
         """Record that the conflict `reason` exists now."""
         self[reason] = now_ms()
+
+    def set_lasting(self, reason: str | None) -> None:
+        """Set or clear the one conflict that does not expire."""
+        for previous in [previous for previous, seen_ms in self.items() if seen_ms == inf]:
+            del self[previous]
+        if reason is not None:
+            self[reason] = inf
+
+    def clear_reported(self) -> None:
+        """Discard the conflicts of `report`."""
+        for reason in [reason for reason, seen_ms in self.items() if seen_ms != inf]:
+            del self[reason]
 
     def describe(self) -> str | None:
         """Discard the expired conflicts, and describe the others. Return None if there are none."""

@@ -28,12 +28,11 @@ from mesi_cache.node.commit_queue import (
     take_early_messages,
     take_failures,
 )
-from mesi_cache.node.directory_check import DirectoryCheck
 from mesi_cache.node.failover import Failover
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.node.watchers import LineWatchers
-from mesi_cache.storage.integrity.damage import describe_refusal
+from mesi_cache.storage.integrity.damage import describe_remedy
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.records.checkpoints import SaveInputs
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
@@ -101,7 +100,6 @@ class StepExecutor:
         membership: MembershipChanges,
         failover: Failover,
         cluster_view: ClusterView,
-        directory_check: DirectoryCheck,
     ) -> None:
         """Connect the receivers of the effects, and start main memory's background tasks."""
         self._peers = peers
@@ -112,7 +110,7 @@ class StepExecutor:
         inputs = SaveInputs(
             applied_rows=lambda: list(self._machine.directory.applied.rows()),
             # The writes of an outdated data directory must not reach an origin.
-            may_save=lambda: directory_check.is_verified and not self.is_halted,
+            may_save=lambda: not (self._machine.is_suspended or self.is_halted),
             may_collect=lambda: not self._machine.is_copying_keys,
         )
         self._memory.start(
@@ -378,7 +376,7 @@ class StepExecutor:
         """Halt, because the files are damaged and no other member can replace them."""
         loss = self._machine.replication.agreement.state.loss
         if loss is not None and not self.is_halted:
-            log.error("%s", describe_refusal(loss.description, self._memory.directory))
+            log.error("%s. %s", loss.description, describe_remedy(self._memory.directory))
             self.has_refused = True
             self.halt()
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from urllib.parse import urlsplit
 
 from mesi_cache import __version__
@@ -21,15 +22,11 @@ from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.core.near.messages import PATH as NEAR_PATH
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
+from mesi_cache.node.lifecycle.gate import wait_at_gate
+from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.storage.directory.data_dir import (
     DirectoryInUseError,
-    Identity,
-    LockedDirectory,
-    open_directory,
 )
-from mesi_cache.storage.directory.members_file import fingerprint, membership_file
-from mesi_cache.storage.directory.ownership import give_files_to_owner
-from mesi_cache.storage.integrity.emptied_directory import set_leftovers_aside
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store_factory import store_kind
 from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
@@ -37,11 +34,14 @@ from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health
 from mesi_cache.vendor.nodekit.http.application import Api
 from mesi_cache.vendor.nodekit.http.auth import Tokens
+from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.events import EventHub
 from mesi_cache.vendor.nodekit.http.origins import Origins
 from mesi_cache.vendor.nodekit.http.routes import Route
 from mesi_cache.vendor.nodekit.http.server import HttpServer
 from mesi_cache.vendor.nodekit.http.static import StaticFiles
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
+from mesi_cache.vendor.nodekit.lifecycle.gate import waiting_routes
 from mesi_cache.vendor.nodekit.observability.common_metrics import CommonMetrics
 from mesi_cache.vendor.nodekit.system import process
 
@@ -54,72 +54,54 @@ SERVER_NAME = "mesi-cache"  # The value of the Server header.
 _DASHBOARD_FILES = StaticFiles("mesi_cache.dashboard")
 
 
-class MemberResources:
-    """The socket, data directory and storage (`memory`) that a member opens before it runs."""
-
-    def __init__(
-        self, config: Config, listener: socket.socket, data_dir: LockedDirectory, memory: MainMemory
-    ) -> None:
-        self.config = config
-        self.listener = listener
-        self.data_dir = data_dir
-        self.memory = memory
-
-    def close(self) -> None:
-        """Release everything, after waiting for worker threads. The member must be stopped."""
-        self.memory.close()
-        _restore_ownership(self.config)
-        self.data_dir.close()
-        self.listener.close()
-
-
-def open_member(config: Config) -> MemberResources:
-    """Bind the port, lock the data directory and recover its state. This blocks on disk I/O.
+def open_member(config: Config, *, is_embedded: bool = False) -> MemberResources:
+    """Bind the port, lock the data directory, and open it if it is usable. This blocks on disk I/O.
 
     The port is bound first, so that a port conflict leaves no files behind.
 
     Raises:
-        ConfigError: The port or the directory is unavailable, or the directory is unusable.
+        ConfigError: The port or the directory is unavailable, or waiting cannot repair the data.
     """
-    listener = bind(config.addr, "--addr")
-    try:
-        data_dir = _lock_directory(config)
-        try:
-            return MemberResources(config, listener, data_dir, MainMemory.open(config))
-        except BaseException:
-            data_dir.close()
-            raise
-        finally:
-            _restore_ownership(config)
-    except BaseException:
-        listener.close()
-        raise
+    with ExitStack() as cleanup, _as_config_error(config):
+        listener = bind(config.addr, "--addr")
+        cleanup.callback(listener.close)
+        resources = MemberResources(config, listener, is_embedded=is_embedded)
+        cleanup.callback(resources.close)
+        resources.open_if_usable()
+        cleanup.pop_all()
+    return resources
 
 
-def _restore_ownership(config: Config) -> None:
+@contextmanager
+def _as_config_error(config: Config) -> Iterator[None]:
     try:
-        give_files_to_owner(config.data_dir)
-    except FileNotFoundError:
-        pass  # The directory has been moved or deleted.
+        yield
+    except DirectoryInUseError as e:
+        raise SlotInUseError(str(e)) from None
     except OSError as e:
-        log.warning("cannot transfer the files in %s to its owner: %s", config.data_dir, e)
+        raise ConfigError(f"{e.filename or config.data_dir}: {e.strerror or e}") from e
 
 
 class Member:
-    """A running member. Create one with `Member.start`."""
+    """A member on the running event loop.
+
+    Args:
+        resources: The result of `open_member`.
+        on_halt: Called after a fatal error. The member must then be stopped.
+        transition_log_level: The log level of line transitions.
+        routes: Additional HTTP routes.
+        expect_replacement: Whether unreachable members on this host are likely to be replaced
+            soon. If so, calls wait for them instead of failing immediately.
+        max_connections: The maximum number of HTTP connections.
+        offload_parsing: Whether a child process may parse large request bodies.
+        hosted_by: For a stand-in, the URL of the member whose process it runs in.
+
+    Attributes:
+        node: The member's runtime, or None until `start` has opened the data directory.
+    """
 
     def __init__(
-        self, url: str, node: NodeDriver, peers: Peers, server: HttpServer, hub: EventHub
-    ) -> None:
-        self.url = url
-        self.node = node
-        self._peers = peers
-        self._server = server
-        self._hub = hub
-
-    @classmethod
-    async def start(
-        cls,
+        self,
         resources: MemberResources,
         on_halt: Callable[[], None],
         *,
@@ -129,34 +111,88 @@ class Member:
         max_connections: int = 1 << 20,
         offload_parsing: bool = False,
         hosted_by: str = "",
-    ) -> Member:
-        """Start serving on the running event loop.
+    ) -> None:
+        config = resources.config
+        self.url = config.url
+        self.node: NodeDriver | None = None
+        self._resources = resources
+        self._on_halt = on_halt
+        self._transition_log_level = transition_log_level
+        self._routes = routes
+        self._expect_replacement = expect_replacement
+        self._offload_parsing = offload_parsing
+        self._hosted_by = hosted_by
+        self._peers: Peers | None = None
+        self._metrics, self._hub = Metrics(), EventHub()
+        self._tls = TlsContexts(config.tls) if config.tls else None
+        self._tokens = Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None
+        self._server = HttpServer(SERVER_NAME, max_connections)
+        self._common_metrics = CommonMetrics(
+            SERVER_NAME,
+            config.node_id,
+            __version__,
+            [config.data_dir],
+            self._tls.certificate_expiry if self._tls else dict,
+            lambda: resources.lifecycle.state,
+        )
 
-        Args:
-            resources: The result of `open_member`.
-            on_halt: Called after a fatal error. The member must then be stopped.
-            transition_log_level: The log level of line transitions.
-            routes: Additional HTTP routes.
-            expect_replacement: Whether unreachable members on this host are likely to be replaced
-                soon. If so, calls wait for them instead of failing immediately.
-            max_connections: The maximum number of HTTP connections.
-            offload_parsing: Whether a child process may parse large request bodies.
-            hosted_by: For a stand-in, the URL of the member whose process it runs in.
+    async def start(self, stop_event: asyncio.Event) -> NodeDriver | None:
+        """Wait until the data directory is usable, and start serving.
+
+        Returns:
+            The node, or None if `stop_event` has ended the wait.
+
+        Raises:
+            ConfigError: The directory cannot be used, and waiting does not help.
         """
-        config, memory = resources.config, resources.memory
+        resources = self._resources
+        if (memory := resources.memory) is None:
+            client_ssl = self._tls.client if self._tls else None
+            if not await wait_at_gate(resources, client_ssl, stop_event, self._listen_at_gate):
+                return None
+            with _as_config_error(resources.config):
+                if resources.lifecycle.condition is Condition.DAMAGED:
+                    resources.lifecycle.renew(await asyncio.to_thread(resources.discard_data))
+                memory = await asyncio.to_thread(resources.open_memory)
         if len(memory.members_file.members.names) > 1:
             await memory.epoch_file.wait_for_clock()
-        metrics, hub = Metrics(), EventHub()
-        tls = TlsContexts(config.tls) if config.tls else None
-        tokens = Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None
+        await resources.lifecycle.start(memory.position, resources.data_dir.has_moved)
+        self.node = self._start_node(memory)
+        await self._listen()
+        log.info(
+            "node %s listening on %s",
+            resources.config.node_id,
+            self.url,
+            extra={"event": "listening"},
+        )
+        return self.node
+
+    async def _listen(self) -> None:
+        await self._server.listen(self._resources.listener, self._tls.server if self._tls else None)
+
+    async def _listen_at_gate(self, link_route: Route) -> None:
+        def not_ready() -> ApiError:
+            return health.not_ready(
+                self._resources.lifecycle.not_ready_reason or "starting", definite=True
+            )
+
+        routes = (*waiting_routes(self._common_metrics), link_route, *self._routes)
+        self._server.serve(
+            Api(SERVER_NAME, routes, self._metrics, tokens=self._tokens, fallback_error=not_ready)
+        )
+        await self._listen()
+
+    def _start_node(self, memory: MainMemory) -> NodeDriver:
+        resources, metrics, hub, tokens = self._resources, self._metrics, self._hub, self._tokens
+        config = resources.config
         node = NodeDriver(
             config,
             memory,
             metrics,
             hub,
-            on_halt,
-            transition_log_level=transition_log_level,
-            replacement_ms=int(REPLACEMENT_TIMEOUT_S * 1000) if expect_replacement else 0,
+            self._on_halt,
+            transition_log_level=self._transition_log_level,
+            replacement_ms=int(REPLACEMENT_TIMEOUT_S * 1000) if self._expect_replacement else 0,
         )
         state = memory.members_file.state
         hello = PeerHello(
@@ -165,27 +201,30 @@ class Member:
             state.cluster,
             memory.epoch_file.epoch,
             config.url,
-            hosted_by=hosted_by,
+            hosted_by=self._hosted_by,
             store=store_kind(config),
         )
-        client_ssl = tls.client if tls else None
-        peers = Peers(
+        peers = self._peers = Peers(
             hello,
             node,
             config.cluster_secret,
-            client_ssl,
+            self._tls.client if self._tls else None,
             slow_motion=config.classroom,
             tokens=tokens,
             clock=memory.clock,
+            lifecycle=resources.lifecycle,
         )
-        if expect_replacement:
+        if self._expect_replacement:
             peers.on_unreachable = _delay_unreachable(peers, config.addr.host)
-        server = HttpServer(SERVER_NAME, max_connections)
         handlers = Handlers(
-            node, metrics, config.scheme, config.cluster_secret, offload_parsing=offload_parsing
+            node,
+            metrics,
+            config.scheme,
+            config.cluster_secret,
+            offload_parsing=self._offload_parsing,
         )
-        all_routes = (*build_routes(handlers), *routes)
-        server.serve(
+        all_routes = (*build_routes(handlers), *self._routes)
+        self._server.serve(
             Api(
                 SERVER_NAME,
                 (
@@ -200,13 +239,7 @@ class Member:
                         status_types=(documented_responses.Status,),
                         metrics_types=(documented_responses.NodeMetrics,),
                         current_warnings=node.warnings,
-                        common_metrics=CommonMetrics(
-                            SERVER_NAME,
-                            config.node_id,
-                            __version__,
-                            [config.data_dir],
-                            tls.certificate_expiry if tls else dict,
-                        ),
+                        common_metrics=self._common_metrics,
                     ),
                     *handlers.peer_routes(),
                     Route(
@@ -221,17 +254,14 @@ class Member:
                 max_body_bytes=config.max_body_bytes,
             )
         )
-        node.start(peers, resources.data_dir)
-        await server.listen(resources.listener, tls.server if tls else None)
-        log.info(
-            "node %s listening on %s", config.node_id, config.url, extra={"event": "listening"}
-        )
-        return cls(config.url, node, peers, server, hub)
+        node.start(peers, resources)
+        return node
 
     @property
     def connected(self) -> frozenset[str]:
         """The URLs of the members that this member is connected to."""
-        return frozenset(link.hello.url for link in self._peers.links.outgoing.values())
+        links = self._peers.links.outgoing.values() if self._peers else ()
+        return frozenset(link.hello.url for link in links)
 
     async def stop(self, linger_s: float = 0.0) -> None:
         """Hand over the keys, save logged writes and close all connections, within 4.5 s.
@@ -239,6 +269,10 @@ class Member:
         If other members have taken over, requests get a definite 503 for `linger_s` before the
         connections close. A write that hits a closing connection would have an unknown outcome.
         """
+        if self.node is None or self._peers is None:
+            await self._resources.lifecycle.stop()
+            await self._server.stop(CLOSE_TIMEOUT_S)
+            return
         deadline = asyncio.get_running_loop().time() + STOP_TIMEOUT_S
         try:
             async with asyncio.timeout_at(deadline):
@@ -246,11 +280,12 @@ class Member:
         except TimeoutError:
             log.warning("stopped before all writes reached the store: they remain in the log")
             await self.node.abandon()
+        self._resources.lifecycle.announce()  # The peers record the final position.
         if linger_s and self.node.has_handed_over:
             await asyncio.sleep(min(linger_s, deadline - asyncio.get_running_loop().time()))
         self._hub.close()
         await self._peers.links.stop()  # The server would otherwise wait for the link handlers.
-        await self._server.stop(CLOSE_TIMEOUT_S)
+        await asyncio.gather(self._server.stop(CLOSE_TIMEOUT_S), self._resources.lifecycle.stop())
 
 
 def _delay_unreachable(peers: Peers, host: str) -> Callable[[str, str], None]:
@@ -284,27 +319,9 @@ def bind(addr: Address, flag: str) -> socket.socket:
         raise PortInUseError(str(e)) from e
 
 
-def _lock_directory(config: Config) -> LockedDirectory:
-    def is_own() -> bool:
-        stored = membership_file(config.data_dir).read()
-        return stored is not None and stored.addresses.get(stored.me) == config.url
-
-    try:
-        return open_directory(
-            config.data_dir, identity(config), is_own, lambda: set_leftovers_aside(config)
-        )
-    except DirectoryInUseError as e:
-        raise SlotInUseError(str(e)) from None
-
-
 class SlotInUseError(ConfigError):
     """Another process holds the port or the data directory, and may release it soon."""
 
 
 class PortInUseError(SlotInUseError):
     """Another process is listening on the port."""
-
-
-def identity(config: Config) -> Identity:
-    """Return the identity to store in this member's data directory."""
-    return Identity("mesi_cache", f"{config.node_id} at {config.url}", fingerprint(config.members))

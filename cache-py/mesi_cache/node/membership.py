@@ -207,8 +207,7 @@ class MembershipChanges:
 
     async def _recover_from_disk_loss(self, hello: PeerHello) -> None:
         log.warning(
-            "this data directory is new, but %s has seen this node before: the values that this "
-            "node stored are lost, unless they have backups or --store is external",
+            "this data directory is new, but %s has seen this node before: check --data_dir",
             hello.node_id,
         )
         await self._memory.transfer.raise_version_floor()
@@ -217,16 +216,20 @@ class MembershipChanges:
 
     def execute(self, step: Step) -> None:
         """Start background tasks for the membership effects of `step`."""
-        if step.adopt is not None and self._is_newer(step.adopt):
-            if self._machine.replication.is_damaged:  # The change discards the keys' backups.
-                self._driver.refuse_damaged_data()
-                return
+        if step.adopt is not None and self._is_newer(step.adopt) and self._may_adopt(step.adopt):
             self._adopting = step.adopt
             self._adoption = self._tasks.spawn(self._adopt(step.adopt))
         for target, request in step.hand_over:
             self._tasks.spawn(self._hand_over(target, request))
         for source, page in step.take_over:
             self._tasks.spawn(self._take_over(source, page))
+
+    def _may_adopt(self, members: Members) -> bool:
+        """Return False if a directory that may be the wrong one would delete or receive keys.
+
+        An empty one needs the list to find the members that have joined.
+        """
+        return not (self._machine.is_suspended and (members.previous or self._memory.has_records))
 
     def _is_newer(self, members: Members) -> bool:
         known = self._adopting or self._machine.membership.members
@@ -410,8 +413,10 @@ class MembershipChanges:
         return pending if pending is not None and pending.previous else None
 
     def _find_absent(self, members: Members) -> list[str]:
-        """Return the participants to which this node has no connection."""
-        present = {self._me, *self._require_peers().connected}
+        """Return the participants that are disconnected, or cannot use their data directories."""
+        present = {*self._require_peers().connected} - {*self._machine.replication.waiting_members}
+        if not self._machine.is_suspended:
+            present.add(self._me)
         return [name for name in members.participants if name not in present]
 
     def change_warnings(self) -> list[str]:

@@ -11,6 +11,8 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Literal, get_args
 
+import msgspec
+
 from mesi_cache import metrics
 from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.clock import now_ms
@@ -34,20 +36,19 @@ from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.conflicts import PEERS_MISMATCH, Conflicts
-from mesi_cache.node.directory_check import DirectoryCheck
-from mesi_cache.node.disk_watch import DiskWatch
+from mesi_cache.node.diagnostics import Diagnostics
+from mesi_cache.node.disk_monitor import DiskMonitor
 from mesi_cache.node.eviction import Evictor
 from mesi_cache.node.executor import STOPPING, StepExecutor
 from mesi_cache.node.failover import Failover
-from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.key_listing import KeyListing
+from mesi_cache.node.lifecycle.guard import DirectoryGuard
+from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.near_sessions import NearSessions
 from mesi_cache.node.peer_dispatch import PeerDispatcher
-from mesi_cache.node.repair import DatabaseRepair
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
-from mesi_cache.storage.directory.data_dir import LockedDirectory
 from mesi_cache.storage.integrity.file_watch import watch_files
 from mesi_cache.storage.integrity.scan import scan_forever
 from mesi_cache.storage.main_memory import MainMemory
@@ -87,7 +88,7 @@ class NodeDriver(ClientCalls):
         wait_ms, me = memory.epoch_file.lease_wait_ms, memory.members_file.state.me
         stored = memory.replication_file.state
         machine = Machine(
-            core_settings(config, me, stored.copies, replacement_ms),
+            core_settings(config, me, stored.copies, replacement_ms, memory.last_write_us),
             memory.members_file.members,
             memory.epoch_file.epoch,
             applied=memory.restored.applied,
@@ -116,7 +117,7 @@ class NodeDriver(ClientCalls):
         self._config = config
         self._events = events
         self._peers: Peers | None = None
-        self._inspection = Inspection(
+        self._diagnostics = Diagnostics(
             config,
             machine,
             memory,
@@ -135,39 +136,38 @@ class NodeDriver(ClientCalls):
             config.node_id, machine, node_metrics, events, self.membership.describe
         )
 
-    def start(self, peers: Peers, directory: LockedDirectory) -> None:
+    def start(self, peers: Peers, resources: MemberResources) -> None:
         """Start the background tasks and connect to the other members."""
         machine, memory, executor = self.machine, self._memory, self._executor
         self._peers = peers
         self._failover = Failover(machine, memory, executor, peers)
-        self._directory_check = DirectoryCheck(self._config, machine, memory, executor, peers)
+        self._lifecycle = resources.lifecycle
+        self._guard = DirectoryGuard(
+            self._lifecycle, resources.proof, machine, memory, executor, peers, self.conflicts
+        )
         self._dispatcher = PeerDispatcher(
             machine,
             self.membership,
-            self._directory_check,
-            self._inspection,
+            self._guard.legacy_starts,
+            self._diagnostics,
             self._cluster_view,
             self._key_listing,
             self._bulk_deleter,
         )
-        machine.suspend()
-        executor.start(
-            peers, self.membership, self._failover, self._cluster_view, self._directory_check
-        )
+        executor.start(peers, self.membership, self._failover, self._cluster_view)
         self.membership.start(peers)
         self._cluster_view.start(peers)
         if memory.epoch_file.lease_wait_ms:
             self._wait_for_leases()
         machine.start(executor.step(), lease_ms=memory.epoch_file.lease_wait_ms)
-        self._directory_check.start()
+        self._guard.start()
         if memory.unsaved.usage is not None:
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
             self._tasks.spawn(evictor.run(memory.unsaved.usage))
-        self._disk_watch = DiskWatch(machine, memory, executor, self._failover, self._tasks)
-        self._repair = DatabaseRepair(machine, memory, executor, self._directory_check)
-        for activity in (self._disk_watch.run(), self._repair.run(), scan_forever(memory)):
-            self._tasks.spawn(activity)
-        self._tasks.spawn(watch_files(memory, directory))
+        self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover, self._tasks)
+        self._tasks.spawn(self._disk_monitor.run())
+        self._tasks.spawn(scan_forever(memory))
+        self._tasks.spawn(watch_files(memory, resources.data_dir))
         executor.schedule_tick()
 
     def _wait_for_leases(self) -> None:
@@ -214,11 +214,11 @@ class NodeDriver(ClientCalls):
 
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
-        return await self._inspection.lines(limit, after)
+        return await self._diagnostics.lines(limit, after)
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
         """Return the body of `GET /directory`."""
-        return await self._inspection.directory(key)
+        return await self._diagnostics.directory(key)
 
     async def copies(self, search: str, after: str) -> dict[str, object]:
         """Return the body of `GET /copies`."""
@@ -232,8 +232,8 @@ class NodeDriver(ClientCalls):
         self._metrics.peer_messages_dropped = links.dropped
         self._metrics.peer_replication_messages = self._require_peers().replication_messages_sent
         self._metrics.peers_connected = len(links.outgoing)
-        return self._inspection.metrics_json() | {
-            "disk_slow": int(self._disk_watch.is_slow),
+        return self._diagnostics.metrics_json() | {
+            "disk_slow": int(self._disk_monitor.report.is_slow),
             "disk_full": int(self._memory.log.is_full),
             "disk_damaged": int(bool(self._memory.damage) or self.machine.replication.is_damaged),
             "disk_repairs": len(self._memory.repairs),
@@ -266,7 +266,8 @@ class NodeDriver(ClientCalls):
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
         connected = self._peers.connected if self._peers is not None else frozenset[str]()
-        return self._inspection.status(connected, ready=self.not_ready_reason() is None)
+        status = self._diagnostics.status(connected, ready=self.not_ready_reason() is None)
+        return status | {"directory": msgspec.to_builtins(self._lifecycle.status())}
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node is not ready, or None if it is."""
@@ -274,9 +275,12 @@ class NodeDriver(ClientCalls):
             return STOPPING
         if reason := self.membership.rejection_reason():
             return reason
-        if self.machine.replication.is_withdrawn and not self.machine.replication.is_in_view:
-            return self._disk_watch.withdrawal_reason or self._repair.warning or REPAIRING
-        is_looking = self.membership.is_discovering or not self._directory_check.is_verified
+        self._guard.update_condition()
+        if reason := self.conflicts.describe() or self._lifecycle.not_ready_reason:
+            return reason
+        if self.machine.replication.withdrawal and not self.machine.replication.is_in_view:
+            return self._disk_monitor.withdrawal_reason or REPAIRING
+        is_looking = self.membership.is_discovering or self._guard.is_held
         if is_looking or not self._require_peers().has_tried_all:
             return "Looking for the other members"
         if (peers := self._require_peers()).store_mismatches and not peers.connected:
@@ -284,8 +288,8 @@ class NodeDriver(ClientCalls):
         backups_reason = self._backup_status.not_ready_reason(
             now_ms(), self._started_ms, self._require_peers().stopped
         )
-        if reason := self.conflicts.describe() or backups_reason:
-            return reason
+        if backups_reason:
+            return backups_reason
         directory, lender = self.machine.directory, self.machine.lender
         left_ms = max(directory.grants_from_ms, lender.earlier_leases_until_ms) - now_ms()
         if left_ms > 0:
@@ -302,11 +306,12 @@ class NodeDriver(ClientCalls):
             *self._config.token_warnings(self._config.addr),
             *self._memory.warnings,
             *self._memory.repairs.values(),
-            *self._disk_watch.warnings(),
+            *self._disk_monitor.warnings(),
             *self.membership.change_warnings(),
             *self._require_peers().store_mismatches.values(),
             *self._backup_status.warnings(now_ms(), self._config.copies),
-            *filter(None, (self._directory_check.warning, self._repair.warning)),
+            *filter(None, [self._memory.replication_file.state.unaccepted_loss]),
+            *self._backup_status.unavailable_homes(now_ms(), self._require_peers().connected),
             *self._require_peers().links.peer_warnings(),
         ]
 
@@ -329,10 +334,10 @@ class NodeDriver(ClientCalls):
     def on_up(self, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
         self._node_ids[hello.name] = hello.node_id
-        self.conflicts.clear()
+        self.conflicts.clear_reported()
         self._events.publish("peer_up", url=hello.url, id=hello.node_id)
         self.membership.on_up(hello)
-        self._directory_check.on_up(hello.name)
+        self._guard.on_up(hello)
         self._executor.run(self._greet, hello)
 
     def _greet(self, step: Step, hello: PeerHello) -> None:
@@ -346,7 +351,6 @@ class NodeDriver(ClientCalls):
 
     def on_down(self, name: str) -> None:
         """Publish the loss of a connection."""
-        self._directory_check.on_down()
         self._events.publish("peer_down", url=self._require_peers().addresses.get(name, name))
 
     def on_unreachable(self, name: str, reason: str) -> None:
@@ -430,7 +434,7 @@ class NodeDriver(ClientCalls):
         self._executor.stop()
         await self._failover.stop()
         await self._tasks.stop()
-        await self._directory_check.stop()
+        await self._guard.stop()
         await self._key_listing.stop()
         await self._bulk_deleter.stop()
         await self.membership.stop()

@@ -7,9 +7,9 @@ from mesi_cache.core.messages import MemberList
 from mesi_cache.core.step import Step
 from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.cluster_view import ClusterView
-from mesi_cache.node.directory_check import DirectoryCheck
-from mesi_cache.node.inspection import Inspection
+from mesi_cache.node.diagnostics import Diagnostics
 from mesi_cache.node.key_listing import KeyListing
+from mesi_cache.node.lifecycle.legacy_starts import LegacyStarts
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.transport.peers import PeerHello
 from mesi_cache.transport.wire import (
@@ -41,16 +41,16 @@ class PeerDispatcher:
         self,
         machine: Machine,
         membership: MembershipChanges,
-        directory_check: DirectoryCheck,
-        inspection: Inspection,
+        legacy_starts: LegacyStarts,
+        diagnostics: Diagnostics,
         cluster_view: ClusterView,
         key_listing: KeyListing,
         bulk_deleter: BulkDeleter,
     ) -> None:
         self._machine = machine
         self._membership = membership
-        self._directory_check = directory_check
-        self._inspection = inspection
+        self._legacy_starts = legacy_starts
+        self._diagnostics = diagnostics
         self._cluster_view = cluster_view
         self._key_listing = key_listing
         self._bulk_deleter = bulk_deleter
@@ -61,9 +61,9 @@ class PeerDispatcher:
             case NewEpoch(epoch):
                 hello.epoch = epoch
             case StartRecord():
-                self._directory_check.on_record(hello.name, message)
+                self._legacy_starts.on_record(hello.name, message)
             case StartAnnouncement():
-                self._directory_check.on_announcement(hello.name, message)
+                self._legacy_starts.on_announcement(hello.name, message)
             case MembershipRequest():
                 self._membership.on_request(hello.name, message)
             case MembershipResponse():
@@ -73,9 +73,9 @@ class PeerDispatcher:
             case VerifyResponse():
                 self._membership.verification.on_response(message)
             case EntryRequest():
-                self._inspection.on_request(hello.name, message)
+                self._diagnostics.on_request(hello.name, message)
             case EntryResponse():
-                self._inspection.on_response(message)
+                self._diagnostics.on_response(message)
             case Watch():
                 self._cluster_view.on_watch(hello.name)
             case Activity():

@@ -95,7 +95,8 @@ class RowVerification:
         try:
             if isinstance(store, FileStore):
                 await store.verify_complete()
-                await scan_database(store, PAGE_ROWS, pause_s=0)
+                async for _ in scan_database(store, PAGE_ROWS):
+                    pass
         except (OSError, StoreUnavailableError) as e:  # The store has recorded any damage.
             log.warning("cannot verify the rows before a membership change: %s", e)
             return

@@ -13,7 +13,9 @@ MIN_MEMBER_LEASE_MS = 1_000  # A shorter one would turn ordinary pauses into fai
 ISOLATION_SHARE = 0.6  # The part of a member lease after which an isolated node fails its calls.
 
 
-def core_settings(config: Config, me: str, copies: int, replacement_ms: int) -> Settings:
+def core_settings(
+    config: Config, me: str, copies: int, replacement_ms: int, last_write_us: int
+) -> Settings:
     """Return the settings of the core.
 
     Args:
@@ -21,6 +23,7 @@ def core_settings(config: Config, me: str, copies: int, replacement_ms: int) -> 
         me: This member's name.
         copies: The number of copies that is stored in the data directory.
         replacement_ms: How long calls should wait for stopped members to be replaced, or 0.
+        last_write_us: See `Settings`.
     """
     member_lease_ms = max(config.lease_ms, MIN_MEMBER_LEASE_MS)
     settings = Settings(
@@ -34,6 +37,7 @@ def core_settings(config: Config, me: str, copies: int, replacement_ms: int) -> 
         isolation_ms=max(int(ISOLATION_SHARE * member_lease_ms), replacement_ms),
         is_durable=config.store != "memory" and config.write_policy != "back_unsafe",
         syncs_writes=config.fsync == "always" or config.write_policy == "through",
+        last_write_us=last_write_us,
     )
     if config.classroom:
         settings = replace(

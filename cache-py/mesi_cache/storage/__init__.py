@@ -7,5 +7,5 @@ Start reading at `main_memory.py`, which combines these parts:
     origin/      Redis and HTTP origins as backing stores.
     records/     Loads, checkpoints and the transfer of keys between members.
     directory/   The lock, the epoch, the member list and the votes.
-    integrity/   Inspection, scan and salvage.
+    integrity/   Diagnostics, scan and salvage.
 """

@@ -10,13 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import LogEntry
-from mesi_cache.core.replication.state import DataLoss, LossKind
+from mesi_cache.core.replication.state import LossKind
+from mesi_cache.storage.database import database_check
 from mesi_cache.storage.database.file_store import FileStore, SqliteStore
 from mesi_cache.storage.database.free_space import MIN_FREE_BYTES
 from mesi_cache.storage.directory.data_dir import LockedDirectory
@@ -32,8 +35,12 @@ from mesi_cache.storage.directory.members_file import (
 from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.storage.directory.replication_file import ReplicationFile
 from mesi_cache.storage.executor import ExitSafeExecutor
-from mesi_cache.storage.integrity.damage import ACCEPT_LOSS_FILE, set_database_aside
-from mesi_cache.storage.integrity.recovery import Recovered, Recovery
+from mesi_cache.storage.integrity.damage import (
+    database_files,
+    describe_remedy,
+    set_database_aside,
+)
+from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.records.checkpoints import Checkpointer, SaveInputs
@@ -44,10 +51,10 @@ from mesi_cache.storage.records.unsaved import UnsavedWrites
 from mesi_cache.storage.store import RestoredState, StoreUnavailableError
 from mesi_cache.storage.store_factory import database_path, open_store
 from mesi_cache.storage.tasks import BackgroundTasks
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.system import files
-from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite
 
 log = logging.getLogger(__name__)
 
@@ -73,19 +80,17 @@ class MainMemory:
         loader: Reads records.
         transfer: Exports, imports and deletes keys in bulk.
         restored: The outcomes that were recovered at the start. It is not updated afterward.
+        last_write_us: The cluster time of the latest write before the start, or 0.
         probe: Measures the disk's speed.
         repairs: A report of the latest repair of each file in this run, by the file's name.
     """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, contents: Contents) -> None:
         self.directory = directory = config.data_dir
         self._reader = ExitSafeExecutor(1, "store-reader")
         self._writer = ExitSafeExecutor(1, "store-writer")
         self._tasks: BackgroundTasks | None = None  # None until `start`.
-        self._lost_database_reason = ""  # Blocks writes. See `verify_database_files`.
-        database = database_path(config)
-        if database is not None:
-            require_sqlite(3, 24)  # For ON CONFLICT DO UPDATE.
+        database = contents.database
         self.epoch_file = EpochFile(config, self._writer, str(database or ""))
         clock_record = load_clock_record(directory)
         self.clock = ClusterClock(
@@ -104,25 +109,36 @@ class MainMemory:
             for file in (self.epoch_file.file, stored_members, replication_file.file)
             if (report := file.repair())
         }
-        recovered = Recovered()
-        if database is not None:
-            views, previous = replication_file.state.views, self.epoch_file.previous_database
-            is_current = membership is not None and membership.version == views.members_version
-            recovered = Recovery(config, me, database, previous, replication_file).run(
-                has_other_holders=is_current and views.has_other_holders(me)
-            )
-            self.repairs |= {database.name: recovered.report} if recovered.report else {}
-        logged = recovered.log.entries
+        logged = contents.log.entries
         self.store = open_store(config, me, self._reader, self._writer, logged, self.clock.now_ms)
-        write_log = self._write_log = self._open_log(recovered)
-        self.log = CommitLog(config, write_log, self._writer)
+        self._file_store = self.store if isinstance(self.store, FileStore) else None
+        file = self._file_store.file if self._file_store else None
         self.unsaved = UnsavedWrites(logged, self.clock.now_ms)
         self.restored = self._restore_outcomes(logged)
         sources = {row[0] for row in self.restored.applied}
         self.members_file = MembersFile.open(config, stored_members, me, sources)
+        if file is not None and replication_file.was_salvaged:  # Lost versions must not recur.
+            file.set_version_floor(int(time.time() * 1000))
+        elif (
+            file is not None
+            and contents.inspection.condition is Condition.INTACT
+            and self.members_file.state.known_peers
+        ):
+            # Any transaction advances the position, so the peers recognize a copy that predates
+            # this start even if the node crashes before it has reported its first write.
+            with suppress(StoreUnavailableError):  # A node with a full disk can still serve reads.
+                file.set_version_floor(0)
+        self._record_log_loss(contents)
         replication_file.save()
-        files.unlink(directory / ACCEPT_LOSS_FILE, missing_ok=True)  # It applies to one start.
-        self.epoch_file.save()  # This comes last, because the file marks the directory as used.
+        self.last_write_us = contents.log.last_write_us
+        write_log = None
+        if file is not None:
+            write_log = WriteLog(directory, contents.log, file.log_start, file.commit_count)
+            file.on_commit = write_log.progress.record_commit
+        self._write_log = write_log
+        self.log = CommitLog(config, write_log, self._writer)
+        # This comes last, because the file marks the directory as used.
+        self.epoch_file.save(file.database_id if file else None)
         self.probe = DiskProbe(directory)
         startup_reserve.allocate()
         if write_log is not None:
@@ -141,30 +157,44 @@ class MainMemory:
         self.transfer = KeyTransfer(store, self.log, unsaved, cache, self.checkpoints, self._writer)
 
     @classmethod
-    def open(cls, config: Config) -> MainMemory:
-        """Recover the state from the data directory, which the caller has locked.
+    def open(cls, config: Config, contents: Contents | None = None) -> MainMemory:
+        """Recover the state from the locked data directory, which is inspected if necessary.
 
         Raises:
             ConfigError: A file is corrupt or inaccessible, or the store belongs to another node.
         """
         try:
-            return cls(config)
+            contents = contents or inspect_for(config)
+            if contents.inspection.condition is Condition.DAMAGED:
+                problem = contents.inspection.problem
+                raise ConfigError(f"{problem}. {describe_remedy(config.data_dir)}")
+            return cls(config, contents)
         except OSError as e:
             raise ConfigError(f"{e.filename or config.data_dir}: {e.strerror or e}") from e
         except StoreUnavailableError as e:
             raise ConfigError(f"--store: {database_path(config)}: {e}") from e
 
-    def _open_log(self, recovered: Recovered) -> WriteLog | None:
-        if not isinstance(self.store, FileStore):
-            return None
-        file = self.store.file
-        if recovered.has_accepted_loss:
-            file.set_version_floor(int(time.time() * 1000))
-        write_log = WriteLog(self.directory, recovered.log, file.log_start, file.commit_count)
-        file.on_commit = write_log.progress.record_commit
-        if recovered.has_accepted_loss:
-            self.replication_file.record_loss(DataLoss(LossKind.ACCEPTED, recovered.report))
-        return write_log
+    def _record_log_loss(self, contents: Contents) -> None:
+        """Store that the log has lost its end, so that a more complete holder keeps the keys."""
+        if size := contents.log.discarded_bytes:
+            log.warning(
+                "%s: discarded %d bytes of an incomplete record", contents.log.suspect.name, size
+            )
+        loss, views = contents.log_loss, self.replication_file.state.views
+        may_replace = views.loss is None or views.loss.kind is LossKind.POWER_FAILURE
+        if loss and may_replace and views.has_other_holders(self.members_file.state.me):
+            self.replication_file.record_loss(loss)
+
+    @property
+    def has_records(self) -> bool:
+        """Whether the log or the store has any key."""
+        return bool(self.unsaved.count) or self.store.has_records
+
+    def position(self) -> int:
+        """Return how far the durable data reaches. `integrity/inspection.py` defines this."""
+        if self._write_log is None or self._file_store is None:
+            return 0
+        return self._write_log.progress.synced_offset + self._file_store.file.commit_count
 
     def _restore_outcomes(self, logged: Sequence[LogEntry]) -> RestoredState:
         stored = self.store.read_saved_state()
@@ -213,9 +243,10 @@ class MainMemory:
             OSError: The log cannot be written. The node must not send anything further.
         """
         self.clock.mark_in_use()
-        position = self.log.append(entries)
         self.unsaved.add(entries)
-        return position
+        if self._write_log is not None:
+            self._write_log.progress.last_write_us = self.unsaved.latest_use_us
+        return self.log.append(entries)
 
     async def update_membership(
         self, update: Callable[[StoredMembership], StoredMembership]
@@ -236,8 +267,8 @@ class MainMemory:
         """The reason why new writes must be rejected, or "" if they can be accepted."""
         if self.log.is_full:
             return f"{DISK_FULL} at the key's home"
-        if self._lost_database_reason:
-            return self._lost_database_reason
+        if self._file_store is not None and self._file_store.is_file_lost:
+            return self._file_store.damage
         unsaved, pending_count = self.unsaved, self.store.pending_count
         # This runs for every step, so it avoids the call of `unsaved.count`.
         if len(unsaved.records) + len(unsaved.idempotency_rows) + pending_count < MAX_UNSAVED_KEYS:
@@ -252,11 +283,40 @@ class MainMemory:
         """The damage that has been found in the database since it was opened, or ""."""
         return self.store.damage if isinstance(self.store, FileStore) else ""
 
-    async def wait_for_damage(self) -> None:
-        """Wait until `damage` is not empty."""
-        await (
-            self.store.is_damaged if isinstance(self.store, FileStore) else asyncio.Event()
-        ).wait()
+    @property
+    def is_database_lost(self) -> bool:
+        """Whether the open database has been deleted or replaced."""
+        return self._file_store is not None and self._file_store.is_file_lost
+
+    async def rewrite_database(self) -> None:
+        """Create a lost database again from the open file, or raise `StoreUnavailableError`."""
+        store, damage = self._file_store, self.damage
+        if store is None:
+            raise TypeError("only a store with a file can be lost")
+        path = store.file.path
+        copy = path.with_name(f"{path.name}.new")
+
+        def write_copy() -> None:
+            try:
+                files.unlink(copy, missing_ok=True)
+                store.file.copy_to(copy)
+                database_check.verify_contents(copy)
+                database_check.verify_current(copy)
+            except (OSError, *database_check.DATABASE_ERRORS) as e:
+                files.try_unlink(copy)
+                raise StoreUnavailableError(f"cannot write {copy}: {e}") from e
+
+        def exchange() -> None:
+            if any(map(os.path.lexists, database_files(path))):
+                set_database_aside(self.directory, path)
+            files.replace(copy, path)
+            files.sync_directory(path.parent)
+            give_files_to_owner(self.directory)
+
+        async with self.checkpoints.paused():
+            await store.replace_file(exchange, write_copy)
+        self.repairs[path.name] = f"{damage}. It has been rewritten from the open file"
+        log.warning("%s", self.repairs[path.name])
 
     async def replace_database(self) -> None:
         """Set the damaged database aside, and continue with an empty one and an empty log."""
@@ -277,21 +337,11 @@ class MainMemory:
     async def repair_small_files(self) -> None:
         """Rewrite the damaged copies of `started.json`, `members.json` and `replication.json`."""
         loop = asyncio.get_running_loop()
-        # The member list comes last, because `emptied_directory.py` relies on its absence.
         if report := await self.replication_file.repair():
             self.repairs[self.replication_file.file.path.name] = report
         for file in (self.epoch_file.file, self.members_file.file):
             if report := await loop.run_in_executor(self._writer, file.repair):
                 self.repairs[file.path.name] = report
-
-    async def verify_database_files(self) -> None:
-        """Detect a deleted or replaced database, and block writes unless a backup logs them."""
-        store = self.store
-        if isinstance(store, FileStore):
-            await store.verify_files()
-            views, me = self.replication_file.state.views, self.members_file.state.me
-            is_blocked = store.is_file_lost and not views.has_other_holders(me)
-            self._lost_database_reason = store.damage if is_blocked else ""
 
     async def restore_files(self, directory: LockedDirectory) -> None:
         """Create the deleted files again, except for the database.

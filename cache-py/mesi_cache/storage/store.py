@@ -176,6 +176,10 @@ class Store(Protocol):
         """The number of keys that are stored locally until the origin accepts them."""
 
     @property
+    def has_records(self) -> bool:
+        """Whether this node stores anything about any key."""
+
+    @property
     def is_lagging(self) -> bool:
         """Whether a recently saved record has not reached the origin yet."""
 
@@ -292,6 +296,11 @@ class MemoryStore:
         """Return a queue of size changes, which starts empty like the store."""
         self._size_changes = deque()
         return self._size_changes
+
+    @property
+    def has_records(self) -> bool:
+        """Whether there is any record or tombstone."""
+        return bool(self._records)
 
     def get(self, key: str) -> Record | None:
         """Return the record of `key` synchronously."""

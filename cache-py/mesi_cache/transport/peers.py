@@ -20,9 +20,11 @@ from mesi_cache.core.records import IncrExisting
 from mesi_cache.core.replication.messages import ReplicationMessage
 from mesi_cache.transport.wire import NewEpoch, StartAnnouncement, StartRecord, WireMessage
 from mesi_cache.vendor.nodekit.http.auth import Tokens, access_digests
+from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
+LINK_SERVICE = "mesi-cache"
 LINK_PATH = "/peer/link"
 # Peers match on these rejection texts, so they are part of the protocol and must not change.
 REJECT_OTHER_CLUSTER = "was started with other --peers than this node"
@@ -104,6 +106,7 @@ class Peers:
         slow_motion: bool = False,
         tokens: Tokens | None = None,
         clock: ClusterClock | None = None,
+        lifecycle: Lifecycle | None = None,
     ) -> None:
         self.me = me
         self.client_ssl = client_ssl
@@ -117,7 +120,7 @@ class Peers:
         self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
         self.on_unreachable: Callable[[str, str], None] = listener.on_unreachable
         self.links: PeerLinks[str, PeerHello, WireMessage] = PeerLinks(
-            "mesi-cache",
+            LINK_SERVICE,
             me,
             path=LINK_PATH,
             message_type=WireMessage,
@@ -135,6 +138,7 @@ class Peers:
             name_of=lambda hello: hello.node_id,
             access_digests=lambda: access_digests(tokens),
             cluster_clock=clock,
+            lifecycle=lifecycle,
         )
         self._listener = listener
         self._proxied: Mapping[str, str] = {}
@@ -219,6 +223,11 @@ class Peers:
     def amending(self) -> list[str]:
         """The connected members whose protocol version supports amendments and join backups."""
         return self._connected_with(MIN_AMENDMENT_VERSION)
+
+    @property
+    def legacy(self) -> list[str]:
+        """The connected members that send no reports about their data directories."""
+        return [name for name, link in self.links.outgoing.items() if link.directory is None]
 
     @property
     def supports_incr_existing(self) -> bool:

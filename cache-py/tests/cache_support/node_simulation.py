@@ -242,6 +242,8 @@ class NodeSimulation:
         async with self._losing_data_of(host):
             host.erase()
             await asyncio.sleep(self.rng.choice((0, 2)))
+            if not self.has_backups:
+                host.accept_data_loss()
             host.start()
 
     async def damage_file(self) -> None:
@@ -263,8 +265,14 @@ class NodeSimulation:
         host.start()
         await self.cluster.until_healthy()
         await asyncio.sleep(1)
-        async with self._losing_data_of(host):
-            host.restore(copy)
+        await self.cluster.stop(host)
+        original = self._copy_directory(host)
+        self._set_clocks()
+        host.restore(copy)
+        host.start()
+        if not self.has_backups:  # The node waits for its real directory.
+            await asyncio.sleep(2)
+            host.restore(original)
             host.start()
 
     @asynccontextmanager

@@ -176,6 +176,11 @@ class Host(Machine):
         super().erase()
         self._mark_all_durable()
 
+    def accept_data_loss(self) -> None:
+        """Let the next start continue with whatever the data directory has."""
+        self.directory.mkdir(exist_ok=True)
+        (self.directory / "accept-data-loss").touch()
+
     def restore(self, copy: Path) -> None:
         """Kill the process, and replace the data directory with `copy`."""
         self.erase()
@@ -225,14 +230,15 @@ def simulated_disks(loop: WorkerLoop) -> Iterator[None]:
         # Heartbeats report the free space, so that of the real disk would influence the run.
         host = loop.current_host()
         has_capacity = host is not None and host.capacity_bytes is not None
-        return simulated_usage(path) if has_capacity else SimpleNamespace(free=1 << 40)
+        return (
+            simulated_usage(path) if has_capacity else SimpleNamespace(total=1 << 41, free=1 << 40)
+        )
 
     log_files = SimpleNamespace(
         sync=sync,
         sync_directory=sync_directory,
         unlink=unlink,
         try_unlink=try_unlink,
-        is_replaced=files.is_replaced,
     )
     monotonic_clocks = SimpleNamespace(monotonic=monotonic_s, clock_gettime=monotonic_s)
     with (

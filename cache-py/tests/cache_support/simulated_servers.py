@@ -60,7 +60,8 @@ class Servers:
         members: The hosts that belong to the cluster, whether or not their nodes are running.
         leaving: The member that is being removed. Its node refuses to start once it has left.
         flags: Additional flags for every node that starts.
-        host_flags: Additional flags for single nodes, which override `flags`.
+        host_flags: Additional flags for single nodes, which override `flags`. They may contain
+            the placeholder `{data_dir}`.
         expects_errors: Whether logged errors and exit statuses are left for the test to check.
         errors: The errors that the nodes have logged.
         expects_refusals: Whether a node may refuse to start.
@@ -109,6 +110,14 @@ class Servers:
         host.start()
         return host
 
+    def clone(self, original: Host) -> Host:
+        """Return a stopped host whose node has the ID and the peers of `original`."""
+        host = self._new_host()
+        peers = ",".join(self.url(other) for other in self.members if other is not original)
+        self._member_flags[host] = f"--peers={peers}"
+        self.host_flags[host] = [f"--id={original.name}"]
+        return host
+
     def is_initial_member(self, host: Host) -> bool:
         return self._member_flags[host].startswith("--peers")
 
@@ -142,10 +151,13 @@ class Servers:
             "--insecure",
             self._member_flags[host],
             *self.flags,
-            *self.host_flags.get(host, ()),
+            *(flag.format(data_dir=host.directory) for flag in self.host_flags.get(host, ())),
         ]
         try:
             resources = member.open_member(config.read(flags, {}))
+            self._cleanup.callback(resources.close)
+            await asyncio.sleep(0)  # A process that has crashed during its recovery ends here.
+            status = await server.serve(resources, MAX_CONNECTIONS)
         except config.ConfigError as error:
             if host is self.leaving and "has left the cluster" in str(error):
                 return 2
@@ -153,9 +165,6 @@ class Servers:
                 self.refusals.append(str(error))
                 return 2
             raise
-        self._cleanup.callback(resources.close)
-        await asyncio.sleep(0)  # A process that has crashed during its recovery ends here.
-        status = await server.serve(resources, MAX_CONNECTIONS)
         if not status:
             resources.close()  # SQLite then moves its WAL into the database.
         assert not status or self.expects_errors, f"{host.name} has exited with status {status}"

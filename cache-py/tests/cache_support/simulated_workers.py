@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -26,9 +27,12 @@ from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
 from mesi_cache.memoize import computations
 from mesi_cache.node import member
-from mesi_cache.node.member import MemberResources, PortInUseError
+from mesi_cache.node.lifecycle.resources import MemberResources
+from mesi_cache.node.member import PortInUseError
 from mesi_cache.storage.directory import epoch_file, members_file
 from mesi_cache.storage.records import transfer
+from mesi_cache.vendor.nodekit.lifecycle import lifecycle as directory_lifecycle
+from mesi_cache.vendor.nodekit.lifecycle import record
 from mesi_cache.vendor.nodekit.peers import clock_comparison, cluster_clock
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
@@ -94,9 +98,7 @@ class Workers:
         open_member = address_slots.open_member
         monkeypatch.setattr(member, "bind", self._bind)
         monkeypatch.setattr(address_slots, "bind", self._bind)
-        monkeypatch.setattr(
-            address_slots, "open_member", lambda config: self._open(open_member, config)
-        )
+        monkeypatch.setattr(address_slots, "open_member", partial(self._open, open_member))
         monkeypatch.setattr(lifecycle, "running_members", PerProcessSet())
         monkeypatch.setattr(clock, "seconds", self.now_s)
         monkeypatch.setattr(cache_node, "seconds", self.now_s)
@@ -106,13 +108,18 @@ class Workers:
         readers = (epoch_file, members_file, transfer, operations, computations)
         for module in (*readers, clock_comparison, cluster_clock):
             monkeypatch.setattr(module, "time", SimpleNamespace(time=self._wall_s))
+        for module in (directory_lifecycle, record):
+            monkeypatch.setattr(
+                module, "time", SimpleNamespace(time=self._wall_s, monotonic=self.now_s)
+            )
         # The length of a generation affects message sizes, and thus the network's random choices.
         seeded_secrets = SimpleNamespace(
+            randbelow=self._secrets_rng.randrange,
             randbits=self._secrets_rng.getrandbits,
             token_hex=lambda size: self._secrets_rng.randbytes(size).hex(),
         )
-        monkeypatch.setattr(computations, "secrets", seeded_secrets)
-        monkeypatch.setattr(cluster_clock, "secrets", seeded_secrets)
+        for module in (computations, cluster_clock, directory_lifecycle, record):
+            monkeypatch.setattr(module, "secrets", seeded_secrets)
 
     def _wall_s(self) -> float:
         process = current_process()
@@ -158,9 +165,9 @@ class Workers:
         self._opened = [entry for entry in self._opened if not matches(entry[0])]
 
     def _open(
-        self, open_member: Callable[[Config], MemberResources], config: Config
+        self, open_member: Callable[..., MemberResources], config: Config, **options: bool
     ) -> MemberResources:
-        resources = open_member(config)
+        resources = open_member(config, **options)
         self._opened.append((current_process(), resources))
         return resources
 

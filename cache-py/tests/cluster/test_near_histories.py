@@ -83,6 +83,7 @@ async def test_reads_are_linearizable(tmp_path):
             await until_copied(3)
 
             direct.kill()
+            direct.wait()  # The test supervisor would take a zombie for a crashed worker.
             deletes = [history.invoke(f"clear {key}", "delete", key) for key in KEYS]
             await cache.clear()
             for delete in deletes:

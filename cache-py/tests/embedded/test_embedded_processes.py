@@ -29,10 +29,10 @@ from mesi_cache.storage.main_memory import MainMemory
 
 is_opening, is_forking, open_memory = threading.Event(), threading.Event(), MainMemory.open
 os.register_at_fork(before=is_forking.set)  # This runs before the handlers of the cache.
-def open_slowly(config):
+def open_slowly(*arguments):
     is_opening.set()
     is_forking.wait()
-    return open_memory(config)
+    return open_memory(*arguments)
 MainMemory.open = open_slowly
 
 async def start_and_stop():

@@ -161,11 +161,11 @@ def test_copied_data_directory_is_rejected(workers: Workers, tmp_path: Path) -> 
         copy_node = copy.cache._member.node
         assert copy_node is not None
         await until(
-            lambda: "a copy of its data" in str(copy_node.not_ready_reason()),
+            lambda: "A copy of a data directory" in str(copy_node.not_ready_reason()),
             "the node is rejected",
         )
         own_key = next(key for key in KEYS if _home(copy, key) == b.cache.url)
-        with pytest.raises(CacheUnavailable, match="a copy of its data"):
+        with pytest.raises(CacheUnavailable, match="A copy of a data directory"):
             await copy.call(copy.cache.get(own_key))
         assert _status(a)["peers_connected"] == ["http://127.0.0.1:2"]
         assert await a.call(a.cache.get("k0")) == "newer"
@@ -529,3 +529,23 @@ def test_coordinator_can_leave_but_last_member_cannot(workers: Workers, tmp_path
         assert (status, body["error"]) == (409, "The last member cannot leave")
 
     workers.run(main, seed=6)
+
+
+def test_only_worker_repairs_its_own_slot_from_its_stand_ins(
+    workers: Workers, tmp_path: Path
+) -> None:
+    async def start_pool() -> Worker:
+        addresses = [f"127.0.0.1:{port}" for port in (1, 2, 3)]
+        return await workers.start(CacheNode(addr=addresses, data_dir=tmp_path))
+
+    async def main(loop: StreamLoop) -> None:
+        worker = await start_pool()
+        await until(lambda: _status(worker)["backups"]["state"] == "in_sync", "backups exist")
+        await worker.call(worker.cache.set_many(KEYS))
+        await worker.call(worker.cache.stop())
+        (tmp_path / "127.0.0.1-1" / "memory.db").write_bytes(b"damaged")
+        worker = await start_pool()
+        await worker.call(worker.cache.stop())  # This ends the wait for the other members.
+        await assert_all_keys_present(await start_pool())
+
+    workers.run(main, seed=1)

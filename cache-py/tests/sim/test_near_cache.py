@@ -141,6 +141,8 @@ def test_new_home_waits_for_a_worker_that_misses_the_change(tmp_path, event, siz
                 await cluster.stop(host)
             else:
                 getattr(host, event)()
+            if event == "erase" and copies == 1:
+                host.accept_data_loss()
             host.start()
         for key in keys:
             assert await duration_s(writer.set(key, "new", idempotency_key=key)) < 3

@@ -187,10 +187,12 @@ def test_lack_of_resources_at_the_start_is_not_damage(
                 patch.setattr(Path, "open", open_or_fail)
                 host.start()
                 await asyncio.sleep(1)
-            assert os.strerror(code) in cluster.refusals.pop()
+                report = (
+                    cluster.refusals.pop() if cluster.refusals else await readiness(cluster, host)
+                )
+            assert os.strerror(code) in report
             assert not [*host.directory.glob("damaged-*")]
-            host.kill()
-            host.start()
+            host.start()  # This has no effect on a node that has kept trying.
             await cluster.until_ready(host)
             await victim.data.check()
 
@@ -252,33 +254,6 @@ def test_more_complete_log_wins_after_a_power_failure(tmp_path: Path) -> None:
         cluster.start_all()
         await cluster.until_healthy()
         await data.check()
-
-    simulate(tmp_path, script)
-
-
-def test_only_holder_refuses_although_its_own_view_shows_backups(tmp_path: Path) -> None:
-    """Two damaged members are more than the cluster tolerates, so they must not hide the loss."""
-
-    async def script(cluster: Servers) -> None:
-        hosts, data = await cluster.start(3), Dataset(cluster)
-        cluster.expects_errors = cluster.expects_refusals = True
-        await data.write()
-        await cluster.stop(*hosts)
-        for host in hosts[1:]:
-            (host.directory / "memory.db").unlink()
-        cluster.start_all()
-        await asyncio.sleep(5)
-        assert hosts[2].exit_codes[-1] == 2
-        assert "memory.db is damaged" in cluster.errors[0]
-        assert await data.check_or_fail(hosts[0])
-        hosts[2].start()
-        await asyncio.sleep(1)
-        await accept_loss(cluster, hosts[2])
-        await cluster.until_healthy()
-        async with cluster.client() as cache:
-            values = await cache.get_many(KEYS)
-        assert values
-        assert values.items() < data.values.items()
 
     simulate(tmp_path, script)
 
@@ -363,7 +338,8 @@ def test_read_of_a_damaged_row_fails_or_uses_the_backup(tmp_path: Path, size: in
         failure_count = await data.check_or_fail(hosts[0])
         assert failure_count == (1 if size == 1 else 0)
         remedy = "accept-data-loss" if size == 1 else "damaged-1"
-        await cluster.until_healthy()
+        if size > 1:
+            await cluster.until_healthy()
         assert remedy in await readiness(cluster, hosts[0])
         if size == 1:
             await cluster.stop(hosts[0])

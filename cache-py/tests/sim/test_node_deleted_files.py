@@ -124,15 +124,24 @@ def test_idle_node_replaces_a_deleted_log_segment(tmp_path: Path) -> None:
     simulate(tmp_path, script)
 
 
-def test_only_holder_rejects_writes_to_a_deleted_database(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("size", "pattern"), [(1, "memory.db"), (1, "*-wal"), (3, "*")])
+def test_deleted_databases_are_rewritten_if_no_member_can_take_over(
+    tmp_path: Path, size: int, pattern: str
+) -> None:
     async def script(cluster: Servers) -> None:
-        (host,), data = await cluster.start(1), Dataset(cluster)
+        hosts, data = await cluster.start(size), Dataset(cluster)
         await data.write()
-        delete_files(host, "memory.db")
+        await asyncio.sleep(1.5)
+        for host in hosts:
+            delete_files(host, pattern)
         await asyncio.sleep(1)
-        status, body = await cluster.request(host, "/write", {"key": "new", "value": 1})
-        assert (status, body["definite"]) == (503, True)
-        assert "memory.db is damaged" in body["reason"]
+        await cluster.until_healthy()
+        assert all((host.directory / "memory.db").exists() for host in hosts)
+        await data.write(KEYS[12:])
+        for host in hosts:
+            host.kill()
+        cluster.start_all()
+        await cluster.until_healthy()
         await data.check()
 
     simulate(tmp_path, script)

@@ -229,20 +229,27 @@ def test_outdated_data_directory_is_never_served(tmp_path: Path, size: int, copi
         await write_all(cluster, first, "old")
         await cluster.stop(last)
         copy = shutil.copytree(last.directory, tmp_path / "copy")
-        last.erase()
         last.start()
         await cluster.until_healthy()
         await write_all(cluster, first, "new")
-        await cluster.stop(last)
+        last.kill()
+        original = last.directory
         last.restore(copy)
         last.start()
         await asyncio.sleep(0.11)  # The node listens once the clock has passed its epoch.
-        expected = {"new"} if copies == 2 else {"new", None}
-        assert await read_all(cluster, cluster.members) == expected
+        if copies == 1:
+            await asyncio.sleep(2)  # The cached copies expire.
+            for host in cluster.members:
+                status, body = await cluster.request(
+                    host, f"/read?key={cluster.keys_at(last, 1)[0]}"
+                )
+                assert status == 503
+                assert "outdated" in body["reason"]
+            last.restore(original)
+            last.start()
         await cluster.until_healthy()
-        warnings = (await cluster.get(last, "/readyz"))["warnings"]
-        assert str(last.directory / "outdated") in " ".join(warnings)
-        assert (last.directory / "outdated" / "memory.db").exists()
+        assert await read_all(cluster, cluster.members) == {"new"}
+        assert (last.directory / "outdated" / "memory.db").exists() == (copies == 2)
         # An ordinary restart must not be mistaken for another change of the directory.
         await write_all(cluster, first, "newest")
         last.kill()

@@ -19,6 +19,7 @@ database with rollback markers. `snapshot.json` is the origin's content before t
 nodeA to nodeC had backups. `k0` to `k19` were set to 1 and saved. `k0` to `k9` were then set to 2,
 and the nodes were killed. `checksum_total.tar.xz` has the same history, and its databases also
 store the sum of their checksums. In `near_copies.tar.xz`, a client also held copies of all keys.
+`lifecycle.tar.xz` adds `directory.json`, the database's ID and the time of the latest write.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from mesi_cache.config import Config
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import IdempotencyKey, Record
 from mesi_cache.core.sequence import first_sequence
-from mesi_cache.node.member import identity
+from mesi_cache.node.lifecycle.resources import identity
 from mesi_cache.storage import store_factory
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.data_dir import open_directory
@@ -201,7 +202,7 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
     assert records_by_key == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]
 
 
-@pytest.mark.parametrize("name", ["checksums", "checksum_total", "near_copies"])
+@pytest.mark.parametrize("name", ["checksums", "checksum_total", "near_copies", "lifecycle"])
 async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path, name: str) -> None:
     with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
@@ -212,5 +213,6 @@ async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path, 
         memory, records = await _load_records(_config(tmp_path, node, url), keys)
         assert records == {key: expected[key] for key in keys}
         assert not memory.repairs
+        assert bool(memory.last_write_us) == (name == "lifecycle")
         assert memory.epoch_file.has_lent == (name == "near_copies")
         assert memory.replication_file.state.views.loss is None

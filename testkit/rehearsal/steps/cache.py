@@ -77,6 +77,7 @@ async def replace_node(production: Production, rng: Random) -> None:
 async def move_node(production: Production, rng: Random) -> None:
     """Start a node with its data at another address."""
     cache, node = production.cache, rng.choice(production.cache.nodes[1:])
+    await cache.wait_safe_to_stop(node)
     await cache.stop(node)
     node.move()
     cache.start(node)
@@ -96,6 +97,7 @@ async def change_all_addresses(production: Production, rng: Random) -> None:
         await production.application.deploy_sites()
     await cache.wait_healthy()
     await production.traffic.wait_for_success()
+    await cache.wait_safe_to_stop(first_node)
     await cache.stop(first_node)
     first_node.move(first_machine)
     cache.start(first_node)
@@ -147,6 +149,7 @@ async def turn_backups_off_and_on(production: Production, rng: Random) -> None:
     cache = production.cache
     cache.copies = 1
     for node in cache.nodes:
+        await cache.wait_safe_to_stop(node)
         await cache.restart(node)
     await cache.wait_healthy()
     cache.copies = 2

@@ -14,7 +14,7 @@
 A cluster with one copy of each key stays in view 0, where none of this is active.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from msgspec.structs import replace
@@ -46,6 +46,7 @@ from mesi_cache.core.replication.messages import (
     Promise,
     Replicated,
     ViewChosen,
+    Withdrawal,
 )
 from mesi_cache.core.replication.planner import plan_last_view, plan_view
 from mesi_cache.core.replication.shipping import LogShipper
@@ -74,7 +75,9 @@ class Replication:
             always for a non-member or a cluster that is too small for backups.
         is_retired: Whether the member list is being replaced. See `retire`.
         is_leaving: Whether the other members should take over this member's keys, because it stops.
-        is_withdrawn: The same, because of this member's disk. It can become false again.
+        withdrawal: Why they should do so while this member keeps running. It can end again.
+        waiting_members: The running peers whose directories are not intact, each with a
+            description. The caller sets it.
         disk: The latest measurement of that disk, or None if there is none yet.
         may_have_missed_views: Whether this member is in view 0 but cannot rule out that the
             cluster has a later view. It serves no key meanwhile. It is false in every other view.
@@ -115,7 +118,8 @@ class Replication:
         self.copy = self._new_copy()
         self.successor: Members | None = None
         self.is_leaving = False
-        self.is_withdrawn = False
+        self.withdrawal = Withdrawal.NONE
+        self.waiting_members: Mapping[str, str] = {}
         self.disk: DiskStatus | None = None
         self.is_running = False
         self.is_retired = False
@@ -188,9 +192,9 @@ class Replication:
         self.agreement.abandon_round()  # The proposal may rely on this member to take over keys.
         self.advance(step)
 
-    def report_disk(self, step: Step, disk: DiskStatus, *, is_withdrawn: bool) -> None:
+    def report_disk(self, step: Step, disk: DiskStatus, withdrawal: Withdrawal) -> None:
         """Announce the state of the disk, and whether this member withdraws because of it."""
-        self.disk, self.is_withdrawn = disk, is_withdrawn
+        self.disk, self.withdrawal = disk, withdrawal
         self.advance(step)
 
     # --- Status ---
@@ -203,7 +207,7 @@ class Replication:
         view, it gives up its lease and can serve its clients although its disk does not respond.
         """
         view = self.agreement.state.view
-        if not (self.is_withdrawn and self.is_running) or view is None or view.successor:
+        if not (self.withdrawal and self.is_running) or view is None or view.successor:
             return None
         has_role = self._me in view.running or self._me in view.homes
         return view if view.number > self.view.number and not has_role else None
@@ -224,6 +228,13 @@ class Replication:
         """Return the members that have announced that they are shutting down."""
         leaving = {name for name, status in self.detector.heartbeats.items() if status.is_leaving}
         return leaving | {self._me} if self.is_leaving else leaving
+
+    def damaged_homes(self, now_ms: float) -> list[str]:
+        """Return the running homes that have found damage in their databases."""
+        heartbeats = self.detector.live_heartbeats(now_ms)
+        withdrawals = {name: status.withdrawal for name, status in heartbeats.items()}
+        withdrawals[self._me] = self.withdrawal
+        return [name for name in self.view.homes if withdrawals.get(name) is Withdrawal.DAMAGE]
 
     def is_handing_over(self, now_ms: float, connected: Collection[str]) -> bool:
         """Return whether the other members are expected to take over this member's keys soon."""
@@ -339,7 +350,7 @@ class Replication:
     def _heartbeat(self, now_ms: float) -> Heartbeat:
         state = self.agreement.state
         is_incomplete = state.is_blank or not self._settings.is_durable
-        loss = None if is_incomplete else state.loss
+        loss = state.loss if self._settings.is_durable else None
         return Heartbeat(
             self._members.version,
             self.view.number,
@@ -350,12 +361,14 @@ class Replication:
             self._stage,
             self.detector.direct_peers(now_ms),
             self.detector.silent_peers(now_ms),
-            self.is_leaving or self.is_withdrawn,
+            self.is_leaving or bool(self.withdrawal),
             is_incomplete or (loss is not None and loss.kind is not LossKind.POWER_FAILURE),
             self._directory.write_block_reason,
             self._is_active,
             loss.log_bytes if loss else 0,
             self.disk,
+            Withdrawal.NONE if self.is_leaving else self.withdrawal,
+            self._settings.last_write_us,
         )
 
     # --- Messages ---
@@ -495,7 +508,9 @@ class Replication:
             self.agreement.update(step, replace(state, is_blank=False, loss=None))
         if not holds_same_keys:  # Hashing the key of every outcome would delay the failover.
             self._directory.outcomes.retain(self.holds)
-        step.prune = view.number
+        # While a home is down, a failed member's old records may be the last ones of their keys.
+        if view.can_copy or self._me in view.intact:
+            step.prune = view.number
 
     def holds(self, key: str) -> bool:
         """Return whether this member is the home or the backup of `key`."""
@@ -621,7 +636,9 @@ class Replication:
         if agreement.is_proposing or is_superseded:
             return NEVER
         statuses = self._statuses(step.now_ms)
-        view = plan_view(self._members, self.view, statuses) if self._may_vote() else None
+        view = None
+        if self._may_vote():
+            view = plan_view(self._members, self.view, statuses, self.waiting_members)
         # A withdrawn member comes last, because it may be unable to store its own promise.
         rank = sorted(statuses, key=lambda name: (statuses[name].is_leaving, name)).index(self._me)
         if self.successor is not None and step.now_ms < self.leases.until_ms:

@@ -24,6 +24,14 @@ class CopyStage(IntEnum):
     DRAINED = 2  # It has also stopped serving, and all of its writes are confirmed.
 
 
+class Withdrawal(IntEnum):
+    """Why a member that keeps running requests that the others take over its keys."""
+
+    NONE = 0
+    DISK = 1  # Its disk is slow or full.
+    DAMAGE = 2  # Its database needs a repair, so it is no source for another member's repair.
+
+
 class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Base class of these messages. A receiver with a different member list ignores them."""
 
@@ -50,13 +58,15 @@ class Heartbeat(ReplicationMessage, frozen=True):
     stage: CopyStage
     direct: tuple[str, ...]  # Members whose heartbeats reach the sender without a relay.
     silent: tuple[str, ...]  # Members that have sent nothing for a whole member lease.
-    is_leaving: bool  # The sender is shutting down, or has withdrawn because of its disk.
+    is_leaving: bool  # The sender is shutting down, or has withdrawn.
     may_lack_writes: bool  # The sender may have lost acknowledged writes before it started.
     write_block_reason: str  # Why the sender cannot log more writes, or "".
     is_periodic: bool  # False if the sender has no backups and only responds to heartbeats.
     # Earlier releases omit and ignore the remaining fields.
-    lost_log_bytes: int = 0  # The size of the log's lost end. 0 if nothing or much more is lost.
+    lost_log_bytes: int = 0  # `DataLoss.log_bytes`, or 0 without a loss.
     disk: DiskStatus | None = None  # None until the sender has measured its disk.
+    withdrawal: Withdrawal = Withdrawal.NONE  # Also `NONE` if the sender is shutting down.
+    last_write_us: int = 0  # See `Settings`.
 
 
 class LeaseGrant(ReplicationMessage, frozen=True):

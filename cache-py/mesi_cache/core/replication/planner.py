@@ -4,19 +4,25 @@
 for safety only on facts that stay true for as long as the current view lasts.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.replication.messages import CopyStage, Heartbeat
+from mesi_cache.core.replication.messages import CopyStage, Heartbeat, Withdrawal
+from mesi_cache.core.replication.state import UNKNOWN_LOSS
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View
 
 Statuses = Mapping[str, Heartbeat]  # The latest heartbeat of each live member, including this one.
 
 
-def plan_view(members: Members, view: View, statuses: Statuses) -> View | None:
-    """Return the view that should follow `view`, or None if no change is needed or possible."""
+def plan_view(
+    members: Members, view: View, statuses: Statuses, waiting: Collection[str] = ()
+) -> View | None:
+    """Return the view that should follow `view`, or None if no change is needed or possible.
+
+    `waiting` are the members that send no heartbeats, because they cannot use their directories.
+    """
     if not view.number:
         return _plan_first_view(members, view, statuses)
     majority = len(members.names) // 2 + 1
@@ -26,13 +32,17 @@ def plan_view(members: Members, view: View, statuses: Statuses) -> View | None:
     running = {name: status.incarnation for name, status in sorted(statuses.items())}
     leaving = [name for name, status in sorted(statuses.items()) if status.is_leaving]
     # When the whole cluster stops, a handover would only leave keys with a single holder.
-    is_majority_staying = len(running) - len(leaving) >= majority
+    stopping = [name for name in leaving if not statuses[name].withdrawal]
+    is_majority_staying = len(running) - len(stopping) >= majority
+    damaged = {name for name in leaving if statuses[name].withdrawal is Withdrawal.DAMAGE}
     for name in leaving:
-        may_leave = is_majority_staying or name not in view.running
+        # A damaged member cannot replace another holder, so both keep their intact rows.
+        is_replaceable = name not in view.homes or damaged.isdisjoint({*view.homes} - {name})
+        may_leave = (is_majority_staying and is_replaceable) or name not in view.running
         if may_leave and len(running) > majority and _can_spare(view, running, name):
             del running[name]
     if running != view.running:
-        return _with_running(view, running, statuses)
+        return _with_running(view, running, statuses, waiting)
     if view.can_copy:
         return _plan_settled_view(view, statuses)
     if view.is_settled and all(status.copies == 1 for status in statuses.values()):
@@ -78,7 +88,9 @@ def _can_spare(view: View, running: Mapping[str, int], name: str) -> bool:
     return all(running.get(other) == view.running[other] for other in view.base)
 
 
-def _with_running(view: View, running: dict[str, int], statuses: Statuses) -> View:
+def _with_running(
+    view: View, running: dict[str, int], statuses: Statuses, waiting: Collection[str]
+) -> View:
     """Return the next view, in which the members that have stopped or restarted count as failed.
 
     Even a member that restarted with its disk intact has failed. It may have logged writes that
@@ -88,20 +100,27 @@ def _with_running(view: View, running: dict[str, int], statuses: Statuses) -> Vi
     if not view.has_backups:
         return replace(view, number=number, running=running)  # No key has another home to go to.
 
-    def reliability(name: str) -> tuple[int, float]:
+    def reliability(name: str) -> tuple[int, float, int]:
         """Rank a failed member. If both holders of a key fail, the higher rank keeps the key."""
         status = statuses.get(name)
         if status is None:
-            return 1, 0
+            return (0, -2 * UNKNOWN_LOSS, 0) if name in waiting else (1, 0, 0)
+        # An old snapshot looks intact, but the other holder has logged a later write.
         if status.may_lack_writes:
-            return 0, -(status.lost_log_bytes or float("inf"))
-        return 2, -status.lost_log_bytes
+            return 0, -(status.lost_log_bytes or float("inf")), status.last_write_us
+        return 2, -status.lost_log_bytes, status.last_write_us
 
     newly_failed = [name for name in view.intact if running.get(name) != view.running[name]]
-    failed = (*view.failed, *sorted(newly_failed, key=reliability))
+    reordered = iter(sorted((name for name in view.failed if name in view.tied), key=reliability))
+    earlier = [next(reordered) if name in view.tied else name for name in view.failed]
+    failed = (*earlier, *sorted(newly_failed, key=reliability))
+    absent = tuple(name for name in view.tied or newly_failed if name not in running)
+    # A returning member that ranks between two absent ones fixes their order.
+    places = sorted(map(failed.index, absent))
+    tied = absent if len(absent) > 1 and places[-1] - places[0] < len(absent) else ()
     # A failed member can still be a home. The copies that it granted before a restart must expire.
     term = number if newly_failed or len(failed) > 1 else view.term
-    return replace(view, number=number, term=term, failed=failed, running=running)
+    return replace(view, number=number, term=term, failed=failed, running=running, tied=tied)
 
 
 def _plan_settled_view(view: View, statuses: Statuses) -> View | None:

@@ -7,6 +7,8 @@ import msgspec
 from mesi_cache.core.replication.messages import NO_BALLOT, Ballot
 from mesi_cache.core.replication.view import View
 
+UNKNOWN_LOSS = 1 << 40  # The size of a loss that cannot be measured, but has left some records.
+
 
 class LossKind(StrEnum):
     """The ways in which a member's main memory can lack writes. The values are stored."""
@@ -26,7 +28,9 @@ class DataLoss(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     kind: LossKind
     description: str  # It names the file.
-    log_bytes: int = 0  # The size of the lost end of the log, or 0 if more than that is lost.
+    # The size of the lost end of the log, or after a salvage, a measure of the lost rows. It only
+    # ranks the members, and is 0 if everything is lost.
+    log_bytes: int = 0
 
 
 class ViewState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -35,6 +35,9 @@ class View(msgspec.Struct, frozen=True, array_like=True, dict=True):
             member that restarts does not act as a home or backup until a later view lists its new
             incarnation.
         successor: The next member list. A view that has one is the last view of its own list.
+        tied: Members that failed in the same view, and have not run since. Each still has every
+            write to the keys that they share, so their order in `failed` may change. Earlier
+            releases omit and ignore this field.
     """
 
     number: int
@@ -44,6 +47,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, dict=True):
     failed: tuple[str, ...] = ()
     running: dict[str, int] = {}
     successor: Members | None = None
+    tied: tuple[str, ...] = ()
 
     @property
     def has_backups(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sqlite3
 import zlib
@@ -12,31 +13,16 @@ from pathlib import Path
 from mesi_cache.config import ConfigError
 from mesi_cache.storage.database import current_rows, row_checksums
 from mesi_cache.storage.integrity.damage import DamageError, database_files
-from mesi_cache.vendor.nodekit.system.files import indicates_damage
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import SQLITE_ERRORS, indicates_damage, is_busy
 from mesi_cache.vendor.nodekit.system.sqlite import connect_read_only
 
 _WRITE_VERSION_OFFSET = 18  # In the file's header. SQLite writes to no file with a version above 2.
-# The statements are fixed, so a missing column or a violated constraint also means damage.
-_DAMAGE_CODES = frozenset(
-    {
-        sqlite3.SQLITE_CORRUPT,
-        sqlite3.SQLITE_NOTADB,
-        sqlite3.SQLITE_ERROR,
-        sqlite3.SQLITE_CONSTRAINT,
-        sqlite3.SQLITE_TOOBIG,
-    }
-)
-_READ_ERROR_CODES = frozenset({sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ})
-# The exceptions that `is_damage` must examine. SQLite's error messages can quote damaged text.
-DATABASE_ERRORS = (DamageError, sqlite3.DatabaseError, UnicodeDecodeError)
+DATABASE_ERRORS = (DamageError, *SQLITE_ERRORS)  # The exceptions that `is_damage` must examine.
 
 
 def is_damage(error: Exception) -> bool:
     """Return whether one of `DATABASE_ERRORS` means damage, as opposed to a full or busy file."""
-    code = getattr(error, "sqlite_errorcode", None)
-    if code is None:  # Python raises an `OperationalError` without a code for invalid UTF-8.
-        return not isinstance(error, sqlite3.ProgrammingError)
-    return code & 0xFF in _DAMAGE_CODES or code in _READ_ERROR_CODES
+    return isinstance(error, DamageError) or indicates_damage(error)
 
 
 def schema_checksum(connection: sqlite3.Connection) -> str:
@@ -46,18 +32,6 @@ def schema_checksum(connection: sqlite3.Connection) -> str:
         "ORDER BY name"
     )
     return str(zlib.crc32(ascii(rows.fetchall()).encode()))
-
-
-def identify_files(path: Path) -> list[int | None]:
-    """Return the inode numbers of a database and its WAL, with None for a missing file."""
-    return [_inode(file) for file in database_files(path)[:2]]
-
-
-def _inode(path: Path) -> int | None:
-    try:
-        return path.stat().st_ino
-    except (FileNotFoundError, NotADirectoryError):
-        return None
 
 
 def require_access(path: Path) -> None:
@@ -73,9 +47,8 @@ def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
 
     Raises:
         DamageError: The file is missing, or an error in the block indicates damage.
-        ConfigError: The file is locked or not accessible.
+        OSError: The file is locked, or cannot be read at the moment.
     """
-    require_access(path)
     _check_files(path)
     try:
         with closing(connect_read_only(path)) as connection:
@@ -84,7 +57,7 @@ def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     except DATABASE_ERRORS as e:
         if is_damage(e):
             raise DamageError(str(e)) from e
-        raise ConfigError(f"--store: {path}: {e}") from e
+        raise OSError(errno.EBUSY if is_busy(e) else None, str(e), str(path)) from e
 
 
 def _check_files(path: Path) -> None:
@@ -93,8 +66,8 @@ def _check_files(path: Path) -> None:
         with database.open("rb") as file:
             header = file.read(_WRITE_VERSION_OFFSET + 1)
     except OSError as e:
-        if not (indicates_damage(e) or database.is_dir()):  # Windows reports a PermissionError.
-            raise ConfigError(f"--store: {database}: {e.strerror or e}") from e
+        if not indicates_damage(e, database):
+            raise
         raise DamageError(e.strerror or str(e)) from e
     if len(header) <= _WRITE_VERSION_OFFSET or header[_WRITE_VERSION_OFFSET] > 2:
         raise DamageError("its header is invalid")

@@ -39,7 +39,6 @@ class FileStore:
     Attributes:
         damage: The first damage that was found in the file since it was opened, or "".
         is_file_lost: Whether the open file has been deleted or replaced.
-        is_damaged: Set exactly while `damage` is not empty.
     """
 
     def __init__(
@@ -50,7 +49,6 @@ class FileStore:
         self._writer = writer
         self.damage = ""
         self.is_file_lost = False
-        self.is_damaged = asyncio.Event()
         self._is_replacing = False  # Whether `replace_file` is in progress.
 
     @property
@@ -76,7 +74,6 @@ class FileStore:
                 raise
             damage = describe_damage(self._file.path, e)
             self.damage = self.damage or damage
-            self.is_damaged.set()
             raise StoreDamagedError(damage) from e
 
     async def verify_files(self) -> None:
@@ -101,20 +98,31 @@ class FileStore:
         reclaim = partial(self._file.reclaim_space, expects_growth=expects_growth)
         return await self._write(reclaim, directory)
 
-    async def replace_file(self, set_aside: Callable[[], T]) -> T:
-        """Let `set_aside` move the damaged file, and continue with an empty one."""
+    async def replace_file(
+        self, exchange: Callable[[], T], prepare: Callable[[], None] = lambda: None
+    ) -> T:
+        """Call `SqliteFile.replace`. If `prepare` raises before that, the file stays in use."""
         loop = asyncio.get_running_loop()
         self._is_replacing = True
         await loop.run_in_executor(self._reader, lambda: None)  # Wait for the reads in progress.
-        result = await loop.run_in_executor(self._writer, self._file.replace_with_empty, set_aside)
+        try:
+            await loop.run_in_executor(self._writer, prepare)
+        except BaseException:
+            self._is_replacing = False
+            raise
+        result = await loop.run_in_executor(self._writer, self._file.replace, exchange)
         self.damage, self.is_file_lost, self._is_replacing = "", False, False
-        self.is_damaged.clear()
         return result
 
     @property
     def needs_sweep(self) -> bool:
         """Whether `save` would remove expired values or excess tombstones."""
         return self._file.needs_sweep
+
+    @property
+    def has_records(self) -> bool:
+        """Whether the file stores anything about any key."""
+        return self._file.rows.count > 0
 
     def track_sizes(self) -> deque[SizeChange]:
         """Return a queue with the size of every value, to which later changes are appended."""

@@ -10,13 +10,14 @@ from __future__ import annotations
 import sqlite3
 from typing import NamedTuple
 
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import ErrorKind, classify_write
+
 MIN_FREE_BYTES = 2 << 20  # For deletes, for the writes in progress, and for the small files.
 LOW_SPACE_BYTES = 64 << 20  # With less free space, the WAL is emptied after every checkpoint.
 MIN_SHRINK_BYTES = 1 << 20
 MAX_SHRINK_BYTES = 8 << 20  # Per checkpoint, because the writer thread also syncs the log.
 MAX_REBUILD_BYTES = 32 << 20
 _INCREMENTAL = 2  # A value of `PRAGMA auto_vacuum`.
-_RETRY_LATER_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_BUSY)
 
 
 class DiskSpace(NamedTuple):
@@ -58,7 +59,7 @@ def reclaim(connection: sqlite3.Connection, space: DiskSpace, *, expects_growth:
         if should_shrink or is_low:
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
     except sqlite3.OperationalError as e:
-        if getattr(e, "sqlite_errorcode", None) not in _RETRY_LATER_CODES:
+        if classify_write(e) not in (ErrorKind.FULL, ErrorKind.TEMPORARY):
             raise
 
 

@@ -13,7 +13,7 @@ reading, which WAL mode allows to run concurrently.
 from __future__ import annotations
 
 import logging
-import shutil
+import secrets
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,10 +31,10 @@ from mesi_cache.storage.database import free_space, row_checksums
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.current_rows import TOTAL_NAME, CurrentRows, verify_total
 from mesi_cache.storage.database.database_check import (
-    identify_files,
     require_access,
     schema_checksum,
 )
+from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.storage.origin.origin_address import is_same_origin
 from mesi_cache.storage.store import (
@@ -56,6 +56,13 @@ from mesi_cache.storage.store import (
     unix_ms,
     value_info,
 )
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import (
+    ErrorKind,
+    classify_write,
+    indicates_full_disk,
+)
+from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
+from mesi_cache.vendor.nodekit.lifecycle.disk.space import measure_space
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -144,6 +151,9 @@ class SqliteFile:
         self.on_commit: Callable[[int], None] = lambda _: None
         self.size_changes: deque[SizeChange] = deque(maxlen=0)  # See `track_sizes`.
         self._owner, self._store = owner, store
+        # Ties the file to its data directory. It is "" if release 0.4.0 has added the checksums.
+        self.database_id = secrets.token_hex(8)
+        self._watch = FileWatch()
         self._open(store_moved=store_moved)
 
     def _open(self, *, store_moved: bool = False) -> None:
@@ -167,6 +177,7 @@ class SqliteFile:
             self.rows = CurrentRows(self._writer)
             metadata = dict(self._writer.execute("SELECT name, value FROM about"))
             self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
+            self.database_id = metadata.get("id", "")
             self.log_start = LogStart.from_metadata(metadata)  # As of the start.
             self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
             self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
@@ -181,7 +192,7 @@ class SqliteFile:
             self.next_sweep_ms = self._query_next_sweep_ms()
             self._writer.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
             self._reader = self._connect()
-            self._file_ids = identify_files(path)
+            self._watch.add_database(path)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
         if metadata["owner"] != owner:
@@ -208,19 +219,20 @@ class SqliteFile:
         """Create the missing tables and all checksums, in one transaction."""
         writer = self._writer
         writer.executescript(f"BEGIN IMMEDIATE; {sql.SCHEMA}")
-        if not writer.execute("SELECT 1 FROM about").fetchall():
-            metadata = {"owner": self._owner, "store": self._store, "met": "no"}
-            writer.executemany("INSERT INTO about VALUES (?, ?)", metadata.items())
+        metadata = {"owner": self._owner, "store": self._store, "id": self.database_id}
+        if not writer.execute("SELECT 1 FROM about WHERE name = 'owner'").fetchall():
+            metadata["met"] = "no"
+        writer.executemany("INSERT OR IGNORE INTO about VALUES (?, ?)", metadata.items())
         row_checksums.create_tables(writer)
         writer.execute("INSERT INTO about VALUES ('schema', ?)", (schema_checksum(writer),))
         row_checksums.add_checksums(writer)
         writer.execute("COMMIT")
 
-    def replace_with_empty(self, set_aside: Callable[[], T]) -> T:
-        """Close the file, call `set_aside` to move it, and create a new one. No read may run."""
+    def replace(self, exchange: Callable[[], T]) -> T:
+        """Close the file, let `exchange` remove or replace it, and open it. No read may run."""
         commit_count = self.commit_count
         self.close()
-        result = set_aside()
+        result = exchange()
         self._open()
         self.commit_count = commit_count
         self.set_version_floor(0)  # Any transaction stores the count.
@@ -235,7 +247,7 @@ class SqliteFile:
 
     def verify_files(self) -> None:
         """Raise `DamageError` if the database or its WAL has been deleted or replaced."""
-        if identify_files(self.path) != self._file_ids:
+        if self._watch.find_lost() is not None:
             raise DamageError("the file or its WAL has been deleted or replaced")
 
     def verify_complete(self) -> None:
@@ -565,7 +577,7 @@ class SqliteFile:
 
     def measure_space(self, directory: Path) -> free_space.DiskSpace:
         """Measure the space for the database and for the log's `directory`."""
-        free_bytes = min(shutil.disk_usage(path).free for path in {directory, self.path.parent})
+        free_bytes = min(measure_space(path).free_bytes for path in {directory, self.path.parent})
         return free_space.measure(self._writer, free_bytes)
 
     def reclaim_space(self, directory: Path, *, expects_growth: bool) -> free_space.DiskSpace:
@@ -716,13 +728,8 @@ class SqliteFile:
         except BaseException as e:
             if self._writer.in_transaction:  # SQLite rolls back by itself on a full disk.
                 self._writer.execute("ROLLBACK")
-            code = getattr(e, "sqlite_errorcode", None)
-            if code == sqlite3.SQLITE_FULL:
-                raise StoreUnavailableError("the disk is full", may_take_effect=False) from e
-            if code == sqlite3.SQLITE_IOERR_WRITE:  # Unlike a failed sync, this commits nothing.
-                raise StoreUnavailableError(
-                    "cannot write to the disk, possibly because of a quota", may_take_effect=False
-                ) from e
+            if indicates_full_disk(e):
+                raise StoreUnavailableError(DISK_FULL, may_take_effect=False) from e
             raise_if_busy(e)
             raise
         self.commit_count += 1
@@ -771,13 +778,15 @@ class SqliteFile:
         """Close both connections."""
         self._writer.close()
         self._reader.close()
+        self._watch.close()
 
 
 def raise_if_busy(error: BaseException) -> None:
-    """Convert SQLITE_BUSY and SQLITE_LOCKED, which are temporary, to `StoreUnavailableError`."""
-    primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    if primary_code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-        raise StoreUnavailableError(FILE_IS_BUSY, may_take_effect=False) from error
+    """Convert a temporary error of SQLite to `StoreUnavailableError`."""
+    if isinstance(error, sqlite3.Error) and classify_write(error) is ErrorKind.TEMPORARY:
+        is_locked = error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
+        reason = FILE_IS_BUSY if is_locked else str(error)
+        raise StoreUnavailableError(reason, may_take_effect=False) from error
 
 
 def _placeholders(values: Sequence[object]) -> str:

@@ -15,7 +15,7 @@ import msgspec
 from mesi_cache.storage.directory.ownership import create_directory, remove_unfinished_files
 from mesi_cache.storage.integrity.damage import set_aside
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
-from mesi_cache.vendor.nodekit.system import data_dir, files
+from mesi_cache.vendor.nodekit.system import data_dir
 
 log = logging.getLogger(__name__)
 
@@ -54,17 +54,20 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LockedDirectory:
-    """A data directory that this process has locked, and whose `identity.json` names this node."""
+    """A data directory that this process has locked, and that belongs to no other node."""
 
     def __init__(self, directory: data_dir.DataDir[Identity], identity: Identity) -> None:
         self._directory = directory
         self._identity = directory.identity or identity
-        self._lock_status = (directory.path / "lock").stat()
+
+    def has_moved(self) -> bool:
+        """Return whether the directory was renamed or unmounted."""
+        return self._directory.has_moved()
 
     def lost_files(self) -> list[Path]:
         """Return the files that `restore_lock` and `restore_identity` must create again."""
         lock, identity = self._directory.path / "lock", self._directory.path / "identity.json"
-        lost = [lock] if files.is_replaced(lock, self._lock_status) else []
+        lost = [lock] if self._directory.is_lock_lost() else []
         return lost if identity.exists() else [*lost, identity]
 
     def restore_lock(self) -> None:
@@ -76,17 +79,22 @@ class LockedDirectory:
         path = self._directory.path
         if self._directory.has_moved():
             raise ConfigError(data_dir.MOVED_MESSAGE.format(path))
-        if files.is_replaced(path / "lock", self._lock_status):
+        if self._directory.is_lock_lost():
             create_directory(path)
             (path / "lock").open("ab").close()  # A full disk must not cause a `ConfigError`.
             previous, self._directory = self._directory, _lock(path, self._identity)
-            self._lock_status = (path / "lock").stat()
             previous.close()
 
     def restore_identity(self) -> None:
         """Write `identity.json` if it is missing."""
         if not (self._directory.path / "identity.json").exists():
             self._directory.claim(self._identity)
+
+    def claim(self) -> None:
+        """Begin to use the directory, which has been unchanged so far."""
+        remove_unfinished_files(self._directory.path)
+        self.restore_identity()
+        self._directory.add_identity_checksum()
 
     def close(self) -> None:
         """Release the lock."""
@@ -97,7 +105,6 @@ def open_directory(
     path: Path,
     identity: Identity,
     is_own: Callable[[], bool] = lambda: False,
-    before_claim: Callable[[], None] = lambda: None,
 ) -> LockedDirectory:
     """Lock the data directory for `identity`, and create it if necessary.
 
@@ -106,7 +113,6 @@ def open_directory(
         identity: This node's identity.
         is_own: Returns whether the other files show that the directory belongs to this node. If so,
             a damaged `identity.json` is replaced.
-        before_claim: Called under the lock if the directory has no `identity.json`.
 
     Raises:
         ConfigError: The directory belongs to another node, is in use, or is not accessible. Nothing
@@ -115,26 +121,12 @@ def open_directory(
     try:
         create_directory(path)
         _set_aside_unusable_files(path, is_own)
-        directory = _lock(path, identity)
+        return LockedDirectory(_lock(path, identity), identity)
     except OSError as e:
         raise ConfigError(f"{path}: {e.strerror or e}") from e
     except ConfigError as e:
         if str(e).endswith("is in use by another process"):
             raise DirectoryInUseError(str(e)) from None
-        raise
-    try:
-        remove_unfinished_files(path)
-        if directory.identity is None:
-            before_claim()
-            directory.claim(identity)
-        else:
-            directory.add_identity_checksum()
-        return LockedDirectory(directory, identity)
-    except OSError as e:
-        directory.close()
-        raise ConfigError(f"{e.filename or path}: {e.strerror or e}") from e
-    except ConfigError:
-        directory.close()
         raise
 
 

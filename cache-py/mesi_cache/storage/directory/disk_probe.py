@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from mesi_cache.storage.directory.disk_reserve import NO_SPACE_ERRNOS
 from mesi_cache.storage.executor import ExitSafeExecutor
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from mesi_cache.vendor.nodekit.system import files
 
 
@@ -33,7 +33,7 @@ class DiskProbe:
             self._file.write(b"\1")
             files.sync(self._file.fileno())
         except OSError as e:
-            if e.errno not in NO_SPACE_ERRNOS:  # `free_space.py` reports a full disk.
+            if not indicates_full_disk(e):  # `free_space.py` reports a full disk.
                 raise
 
     def close(self) -> None:

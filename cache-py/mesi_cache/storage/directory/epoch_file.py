@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from concurrent.futures import Executor
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -26,6 +27,16 @@ class EpochRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     longest_lease_ms: int
     database: str = ""  # The SQLite file of this run. Empty if there is none, or it is not known.
     has_lent: bool = False  # Whether the near caches of clients may hold copies from this node.
+    # `SqliteFile.database_id` of that file, or None if the next start may use any database.
+    database_id: str | None = None
+    # The path of `--store=sqlite:PATH`, which is absolute unless the data directory contains it.
+    # It is "" with any other store, and None if release 0.4.0 or earlier has written the file.
+    external_path: str | None = None
+
+
+def epoch_record_file(directory: Path) -> MirroredFile[EpochRecord]:
+    """Return the file `started.json` of a data directory."""
+    return MirroredFile(directory / "started.json", EpochRecord)
 
 
 class EpochFile:
@@ -35,20 +46,18 @@ class EpochFile:
         is_new: Whether no node has run from this directory before.
         lease_wait_ms: How long the leases from before this start may last. It is 0 at the first
             start, and after a shutdown that left no valid lease behind.
-        previous_database: The SQLite file of the previous run, or "".
         epoch: The latest epoch that was issued. It only increases, and it exceeds the stored one by
             at most `SPARE_EPOCHS`.
 
     Raises:
-        ConfigError: Both copies of the file are damaged.
+        DamageError: Both copies of the file are damaged.
     """
 
     def __init__(self, config: Config, writer: Executor, database: str) -> None:
-        self.file = MirroredFile(config.data_dir / "started.json", EpochRecord)
+        self.file = epoch_record_file(config.data_dir)
         self._writer = writer
         self._lease_ms = config.lease_ms
         previous = self.file.read()
-        self.previous_database = previous.database if previous else ""
         self.is_new = previous is None
         self.lease_wait_ms = previous.longest_lease_ms if previous else 0
         # The record keeps the longest earlier lease until `reset_longest_lease` is called, because
@@ -58,12 +67,14 @@ class EpochFile:
             max(config.lease_ms, self.lease_wait_ms),
             database,
             previous is not None and previous.has_lent,
+            external_path=_external_path(config),
         )
         self.epoch = self._record.epoch
         self._lock = asyncio.Lock()  # A concurrent update could otherwise restore an old epoch.
 
-    def save(self) -> None:
-        """Store the epoch of this start. This blocks on disk I/O."""
+    def save(self, database_id: str | None) -> None:
+        """Store the epoch and the database of this start. This blocks on disk I/O."""
+        self._record = replace(self._record, database_id=database_id)
         self.file.write(self._record)
 
     async def advance(self) -> int:
@@ -122,6 +133,16 @@ class EpochFile:
     async def _store(self, record: EpochRecord) -> None:
         await asyncio.get_running_loop().run_in_executor(self._writer, self.file.write, record)
         self._record = record
+
+
+def _external_path(config: Config) -> str:
+    if not config.store.startswith("sqlite:"):
+        return ""
+    path, directory = (
+        Path(config.store.removeprefix("sqlite:")).absolute(),
+        config.data_dir.absolute(),
+    )
+    return str(path.relative_to(directory) if path.is_relative_to(directory) else path)
 
 
 def _incarnation(previous: int) -> int:

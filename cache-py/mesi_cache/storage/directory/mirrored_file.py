@@ -14,9 +14,9 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from mesi_cache.config import ConfigError
-from mesi_cache.storage.integrity.damage import describe_damage, set_aside
+from mesi_cache.storage.integrity.damage import DamageError, describe_damage, set_aside
 from mesi_cache.vendor.nodekit.formats import checked_json
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
@@ -51,18 +51,14 @@ class MirroredFile(Generic[T]):
         """Return the current content, or None if neither copy exists. No file is changed.
 
         Raises:
-            ConfigError: No copy is valid.
+            DamageError: No copy is valid.
             PermissionError: This process may not read a copy.
         """
         copies = self._read_copies()
         current = max(copies, key=lambda copy: copy.generation)
         for copy in copies:
             if copy.problem and current.value is None:
-                raise ConfigError(
-                    f"{describe_damage(copy.path, copy.problem)}. Restore the data directories "
-                    f"from a copy, or move {self.path.parent} away and start the node as after the "
-                    "loss of its disk"
-                )
+                raise DamageError(describe_damage(copy.path, copy.problem))
         self._generation, self._value = max(current.generation, 0), current.value
         return current.value
 
@@ -112,6 +108,6 @@ class MirroredFile(Generic[T]):
         except (FileNotFoundError, NotADirectoryError):
             return _Copy(path)
         except (OSError, msgspec.MsgspecError) as e:
-            if isinstance(e, OSError) and not files.indicates_damage(e):
+            if isinstance(e, OSError) and not indicates_damage(e, path):
                 raise
             return _Copy(path, problem=f"it is not readable ({e})")

@@ -24,6 +24,8 @@ _NODE_FILES = (
     "progress.bin*",
     "probe.bin",
     "outdated",
+    "directory.json*",
+    "sightings.json*",
     "damaged-*",
     *(f"{name}.mirror.json*" for name in ("members", "replication", "started")),
     *(f"{name}.json*" for name in ("clock", "identity", "members", "replication", "started")),

@@ -1,13 +1,14 @@
 """The contents of `replication.json` in the data directory.
 
-The file holds this member's views and votes (see `core/replication/`), and the evidence from which
-it detects an outdated data directory (see `node/directory_check.py`).
+The file holds this member's views and votes (see `core/replication/`), and what it knows about the
+completeness of its data. `node/legacy_starts.py` explains the fields about incarnations.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -30,6 +31,8 @@ class StoredReplication(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         data_since: No data in this directory is older than this epoch. It is 0 if unknown.
         announced: For each peer, the latest incarnation of this directory that was sent to it.
         peer_starts: For each peer, the latest incarnation that it has announced.
+        is_salvaged: Whether an operator has accepted a loss since the latest start.
+        unaccepted_loss: A loss after which the node has continued without an operator, or "".
     """
 
     copies: int
@@ -37,6 +40,13 @@ class StoredReplication(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     data_since: int = 0
     announced: dict[str, int] = {}
     peer_starts: dict[str, int] = {}
+    is_salvaged: bool = False
+    unaccepted_loss: str = ""
+
+
+def stored_replication_file(directory: Path) -> MirroredFile[StoredReplication]:
+    """Return the file `replication.json` of a data directory."""
+    return MirroredFile(directory / REPLICATION_FILE, StoredReplication)
 
 
 class ReplicationFile:
@@ -51,17 +61,19 @@ class ReplicationFile:
             is_new: Whether no node has run from this directory before.
 
         Raises:
-            ConfigError: Both copies of the file are damaged.
+            DamageError: Both copies of the file are damaged.
             OSError: The file is not accessible.
         """
-        self.file = MirroredFile(config.data_dir / REPLICATION_FILE, StoredReplication)
+        self.file = stored_replication_file(config.data_dir)
         state = self._stored = self.file.read()
         if state is None:
             # An existing directory without this file is from a release that had no backups.
             copies, data_since = (COPIES, incarnation) if is_new else (1, 0)
             state = StoredReplication(copies, ViewState(is_blank=True), data_since)
         copies = 1 if config.has_origin else config.copies or state.copies
-        self.state = replace(state, copies=copies)
+        self.was_salvaged = state.is_salvaged
+        data_since = incarnation if state.is_salvaged else state.data_since
+        self.state = replace(state, copies=copies, data_since=data_since, is_salvaged=False)
         self._writer = ExitSafeExecutor(1, "view-writer")
 
     def save(self) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from mesi_cache.storage.directory.ownership import give_files_to_owner
-from mesi_cache.vendor.nodekit.system import files
+from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside as move_aside
 
 ACCEPT_LOSS_FILE = "accept-data-loss"  # An operator creates it in the data directory.
 
@@ -20,12 +20,13 @@ def describe_damage(path: Path, problem: object) -> str:
     return f"{path} is damaged: {problem}"
 
 
-def describe_refusal(damage: str, directory: Path) -> str:
-    """Return the message for damage that no other member can repair."""
+def describe_remedy(directory: Path) -> str:
+    """Return what an operator can do about data that no other member can replace."""
     return (
-        f"{damage}. No other member is known to have all of this node's keys. Restore the data "
-        "directories from a copy, or accept the loss of the affected values: create the empty file "
-        f"{directory / ACCEPT_LOSS_FILE} and restart the node"
+        "No other member is known to have all of this node's keys. Check --data_dir and --store, "
+        "put the original files back, and start the other members. If no copy is left, stop the "
+        f"node and run `mesi-cache doctor --data_dir {directory} --accept_data_loss`, or create "
+        f"the empty file {directory / ACCEPT_LOSS_FILE} and restart the node"
     )
 
 
@@ -33,7 +34,7 @@ def set_database_aside(directory: Path, database: Path, other_files: Sequence[Pa
     """Move a database and some files of the data directory away. Return where they are now."""
     if database.parent == directory:
         return str(set_aside(directory, [*database_files(database), *other_files]))
-    target = files.set_aside(database.parent, database_files(database))
+    target = move_aside(database.parent, database_files(database))
     return f"{target} and {set_aside(directory, other_files)}" if other_files else str(target)
 
 
@@ -44,6 +45,6 @@ def database_files(path: Path) -> list[Path]:
 
 def set_aside(directory: Path, paths: Sequence[Path]) -> Path:
     """Move `paths` into a new subdirectory `damaged-N` of `directory`, and return that."""
-    target = files.set_aside(directory, paths)
+    target = move_aside(directory, paths)
     give_files_to_owner(directory)
     return target

@@ -6,15 +6,13 @@ because a checkpoint saves its entries from memory within a second.
 
 from __future__ import annotations
 
-import asyncio
-import logging
+from collections.abc import AsyncIterator
 
 from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.database.row_checksums import TABLES
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
-
-log = logging.getLogger(__name__)
+from mesi_cache.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
 
 PASS_INTERVAL_S = 30.0
 PAGE_INTERVAL_S = 0.4
@@ -23,20 +21,19 @@ PAGE_ROWS = 100  # The loads of clients wait for a page, because they use the sa
 
 async def scan_forever(memory: MainMemory) -> None:
     """Verify the files again and again. The store records the damage that a read finds."""
-    while True:
-        await asyncio.sleep(PASS_INTERVAL_S)  # The start has verified everything.
-        try:
-            await memory.repair_small_files()
-            if isinstance(memory.store, FileStore) and not memory.store.damage:
-                await scan_database(memory.store, PAGE_ROWS, PAGE_INTERVAL_S)
-        except (OSError, StoreUnavailableError) as e:
-            log.warning("the scan of %s has ended early: %s", memory.directory, e)
+
+    async def run_pass() -> AsyncIterator[float]:
+        await memory.repair_small_files()
+        if isinstance(memory.store, FileStore) and not memory.store.damage:
+            async for _ in scan_database(memory.store, PAGE_ROWS):
+                yield PAGE_INTERVAL_S
+
+    await ScanSchedule(memory.directory, PASS_INTERVAL_S).run(run_pass, StoreUnavailableError)
 
 
-async def scan_database(store: FileStore, page_rows: int, pause_s: float) -> None:
-    """Read every row, with a pause after each page. Raise `StoreUnavailableError` on damage."""
+async def scan_database(store: FileStore, page_rows: int) -> AsyncIterator[None]:
+    """Read every row, and yield between pages. Raise `StoreUnavailableError` on damage."""
     for table in TABLES:
-        after = await store.verify_page(table, None, page_rows)
-        while after is not None:
-            await asyncio.sleep(pause_s)
-            after = await store.verify_page(table, after, page_rows)
+        after = None
+        while (after := await store.verify_page(table, after, page_rows)) is not None:
+            yield

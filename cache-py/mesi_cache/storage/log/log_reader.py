@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -13,9 +12,7 @@ import msgspec
 from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.integrity.damage import DamageError, describe_damage
 from mesi_cache.storage.store import LogStart
-from mesi_cache.vendor.nodekit.system.files import indicates_damage
-
-log = logging.getLogger(__name__)
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 
 _HEADER_BYTES = 8
 _decoder = msgspec.msgpack.Decoder(LogEntry)
@@ -31,6 +28,7 @@ class LogContents:
         segments: The files that were read, oldest first.
         suspect: The file to name if entries are missing, or a pattern if that is not known.
         discarded: For each segment with an invalid frame, the bytes from that frame on.
+        last_write_us: See `Progress`.
     """
 
     entries: list[LogEntry] = field(default_factory=list)
@@ -38,6 +36,7 @@ class LogContents:
     segments: list[Path] = field(default_factory=list)
     suspect: Path = Path()
     discarded: list[bytes] = field(default_factory=list)
+    last_write_us: int = 0
 
     @property
     def discarded_bytes(self) -> int:
@@ -84,8 +83,7 @@ def read_log(directory: Path, start: LogStart) -> LogContents:
             # An empty segment may be unreadable, if root was killed right after creating it.
             data = b"" if path.is_file() and not path.stat().st_size else path.read_bytes()
         except OSError as e:
-            # Windows reports a directory in the place of a file as a lack of permission.
-            if not (indicates_damage(e) or path.is_dir()):
+            if not indicates_damage(e, path):
                 raise
             raise DamageError(describe_damage(path, e.strerror or e)) from e
         end = 0
@@ -95,10 +93,26 @@ def read_log(directory: Path, start: LogStart) -> LogContents:
         if end < len(data):
             contents.suspect = path
             contents.discarded.append(data[end:])
-            log.warning(
-                "%s: discarded %d bytes of an incomplete record", path.name, len(data) - end
-            )
     return contents
+
+
+def read_intact_frames(directory: Path, start: LogStart) -> list[bytes]:
+    """Return every valid frame from `start` on, including those that follow damage."""
+    frames: list[bytes] = []
+    for path in list_segments(directory):
+        try:
+            data = path.read_bytes() if segment_number(path) >= start.segment else b""
+        except OSError as e:
+            if not indicates_damage(e, path):
+                raise
+            continue
+        offset = 0
+        while offset < len(data):
+            for _, end in _iter_frames(data, offset):
+                frames.append(data[offset:end])
+                offset = end
+            offset += 1
+    return frames
 
 
 def _iter_frames(data: bytes, offset: int) -> Iterator[tuple[LogEntry, int]]:

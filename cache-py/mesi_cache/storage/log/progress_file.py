@@ -19,17 +19,18 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
-from mesi_cache.storage.directory.disk_reserve import NO_SPACE_ERRNOS
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage, indicates_full_disk
+from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
 from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
 
 PROGRESS_FILE = "progress.bin"
-# The file has two records, each of two numbers and their CRC-32. The event loop writes the first
-# one, and the writer thread the second.
-_NUMBERS = struct.Struct("<QQ")
-_RECORD_BYTES = _NUMBERS.size + 4
+# The file has two records, each of some numbers and their CRC-32. The event loop writes the first
+# one, and the writer thread the second. In release 0.4.0, the first had only two numbers too.
+_WRITE_RECORD, _SYNC_RECORD = struct.Struct("<QQQ"), struct.Struct("<QQ")
+_CRC_BYTES = 4
 
 
 class Progress(NamedTuple):
@@ -40,12 +41,14 @@ class Progress(NamedTuple):
         boot: A hash of the machine's boot ID at that time, or 0 if the system has none.
         synced_offset: The offset up to which the log survives a power failure.
         commit_count: The number of durable transactions in the database.
+        last_write_us: The cluster time of the latest logged write, or 0 if that is not known.
     """
 
     written_offset: int
     boot: int
     synced_offset: int
     commit_count: int
+    last_write_us: int = 0
 
     @property
     def is_from_this_boot(self) -> bool:
@@ -62,14 +65,16 @@ def read_progress(directory: Path) -> Progress | None:
         return None
     except OSError as e:
         # Root may have left the file behind.
-        if not (files.indicates_damage(e) or isinstance(e, PermissionError)):
+        if not (indicates_damage(e, path) or isinstance(e, PermissionError)):
             raise
-        log.warning("%s is not readable, and will be rewritten: %s", path, e.strerror or e)
+        log.info("ignoring %s, which is not readable: %s", path, e.strerror or e)
         return None
-    if len(content) == 2 * _RECORD_BYTES:
-        first, second = _NUMBERS.unpack_from(content), _NUMBERS.unpack_from(content, _RECORD_BYTES)
-        if content == _encode(*first) + _encode(*second):
-            return Progress(*first, *second)
+    for layout in (_WRITE_RECORD, _SYNC_RECORD):
+        if len(content) == layout.size + _SYNC_RECORD.size + 2 * _CRC_BYTES:
+            first = layout.unpack_from(content)
+            second = _SYNC_RECORD.unpack_from(content, layout.size + _CRC_BYTES)
+            if content == _with_crc(layout.pack(*first)) + _with_crc(_SYNC_RECORD.pack(*second)):
+                return Progress(*first[:2], *second, *first[2:])
     log.warning("%s is damaged, and will be rewritten", path)
     return None
 
@@ -77,24 +82,26 @@ def read_progress(directory: Path) -> Progress | None:
 class ProgressFile:
     """The writer of the file. The constructor stores the state that recovery has made durable."""
 
-    def __init__(self, directory: Path, offset: int, commit_count: int) -> None:
+    def __init__(self, directory: Path, offset: int, commit_count: int, last_write_us: int) -> None:
         self._path = directory / PROGRESS_FILE
-        self._boot, self._synced_offset, self._commit_count = _current_boot(), offset, commit_count
+        self.last_write_us = last_write_us  # The next `record_write` stores it.
+        self._boot, self.synced_offset, self._commit_count = _current_boot(), offset, commit_count
         # The event loop may still be writing to its previous descriptor, so only `close` closes it.
         self._replaced_files: list[FileIO] = []
         self._create()
 
     def _create(self) -> None:
-        path, offset = self._path, self._synced_offset
-        files.write_durably(path, _encode(offset, self._boot) + _encode(offset, self._commit_count))
+        path, offset = self._path, self.synced_offset
+        write_record = _with_crc(_WRITE_RECORD.pack(offset, self._boot, self.last_write_us))
+        sync_record = _with_crc(_SYNC_RECORD.pack(offset, self._commit_count))
+        files.write_durably(path, write_record + sync_record)
         # Each thread has its own descriptor, because Windows cannot write at a given position.
         self._loop_file = path.open("r+b", buffering=0)
         self._writer_file = path.open("r+b", buffering=0)
-        self._status = os.fstat(self._writer_file.fileno())
 
     def lost_files(self) -> list[Path]:
         """Return the file if it has been deleted or replaced."""
-        return [self._path] if files.is_replaced(self._path, self._status) else []
+        return [self._path] if is_lost(self._path, self._writer_file.fileno()) else []
 
     def restore(self) -> None:
         """Create the file again if it is lost. Call this on the writer thread."""
@@ -105,24 +112,26 @@ class ProgressFile:
 
     def record_write(self, offset: int) -> None:
         """Record that the log has been written up to `offset`. Call this on the event loop."""
-        _overwrite(self._loop_file, 0, _encode(offset, self._boot))
+        record = _with_crc(_WRITE_RECORD.pack(offset, self._boot, self.last_write_us))
+        _overwrite(self._loop_file, 0, record)
 
     def record_sync(self, offset: int) -> None:
         """Record that the log is durable up to `offset`. Call this on the writer thread."""
-        self._synced_offset = offset
-        _overwrite(self._writer_file, _RECORD_BYTES, _encode(offset, self._commit_count))
+        self.synced_offset = offset
+        record = _with_crc(_SYNC_RECORD.pack(offset, self._commit_count))
+        _overwrite(self._writer_file, _WRITE_RECORD.size + _CRC_BYTES, record)
 
     def record_commit(self, commit_count: int) -> None:
         """Record a durable transaction of the database. Call this on the writer thread."""
         self._commit_count = commit_count
-        self.record_sync(self._synced_offset)
+        self.record_sync(self.synced_offset)
 
     def sync(self) -> None:
         """Make the recorded numbers survive a power failure, unless the disk is full."""
         try:
             files.sync(self._writer_file.fileno())
         except OSError as e:
-            if e.errno not in NO_SPACE_ERRNOS:
+            if not indicates_full_disk(e):
                 raise
 
     def close(self) -> None:
@@ -135,9 +144,8 @@ def _current_boot() -> int:
     return zlib.crc32(HostClocks().boot_id().encode())
 
 
-def _encode(first: int, second: int) -> bytes:
-    numbers = _NUMBERS.pack(first, second)
-    return numbers + zlib.crc32(numbers).to_bytes(4, "little")
+def _with_crc(numbers: bytes) -> bytes:
+    return numbers + zlib.crc32(numbers).to_bytes(_CRC_BYTES, "little")
 
 
 def _overwrite(file: FileIO, position: int, record: bytes) -> None:
@@ -149,5 +157,5 @@ def _overwrite(file: FileIO, position: int, record: bytes) -> None:
             os.pwrite(file.fileno(), record, position)
     except OSError as e:
         # A full copy-on-write file system rejects even this. The previous record is still true.
-        if e.errno not in NO_SPACE_ERRNOS:
+        if not indicates_full_disk(e):
             raise

@@ -9,7 +9,6 @@ Frames are appended with a plain `write`, which survives a process crash. Only f
 
 from __future__ import annotations
 
-import os
 import shutil
 import sys
 import zlib
@@ -20,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.core.records import LogEntry
-from mesi_cache.storage.directory.disk_reserve import NO_SPACE_ERRNOS, DiskReserve
+from mesi_cache.storage.directory.disk_reserve import DiskReserve
 from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.storage.log.log_reader import (
     LogContents,
@@ -30,6 +29,8 @@ from mesi_cache.storage.log.log_reader import (
 )
 from mesi_cache.storage.log.progress_file import ProgressFile
 from mesi_cache.storage.store import LogStart
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
+from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from mesi_cache.vendor.nodekit.system import files
 
 _encoder = msgspec.msgpack.Encoder()
@@ -54,7 +55,6 @@ class WriteLog:
             commit_count: The number of transactions in the database.
         """
         self._directory = directory
-        self._statuses: dict[int, os.stat_result] = {}  # Of the latest segments, by number.
         self._lost_segment = 0  # The latest one that was deleted or replaced while it was current.
         self.recovered_start = saved
         # Dropped, but not yet deleted. Recovery skips them, because they precede `LogStart`.
@@ -73,7 +73,9 @@ class WriteLog:
         # The offset at which the current segment begins, and the one up to which the operating
         # system has every frame. See `progress_file.py`.
         self._start_offset = self.written_offset = max(recovered.end_offset, saved.offset)
-        self.progress = ProgressFile(directory, self.written_offset, commit_count)
+        self.progress = ProgressFile(
+            directory, self.written_offset, commit_count, recovered.last_write_us
+        )
         if not recovered.entries:
             self.drop(last_segment)
 
@@ -108,7 +110,7 @@ class WriteLog:
             try:
                 unwritten = unwritten[self._file.write(unwritten) :]
             except OSError as e:
-                if e.errno not in NO_SPACE_ERRNOS:
+                if not indicates_full_disk(e):
                     raise
                 if not self.reserve.release():
                     self._backlog = bytearray(unwritten)
@@ -141,13 +143,15 @@ class WriteLog:
 
     def lost_files(self) -> list[Path]:
         """Return the current segment if it is found to be deleted or replaced, and note that."""
-        number = self._segment_number
-        path, status = segment_path(self._directory, number), self._statuses.get(number)
-        if self.is_segment_lost or status is None or not files.is_replaced(path, status):
+        file = self._file  # The event loop may rotate, after which the writer thread closes it.
+        path = Path(str(file.name))
+        try:
+            if self.is_segment_lost or not is_lost(path, file.fileno()) or file is not self._file:
+                return []
+        except ValueError:  # The file is closed.
             return []
-        self._lost_segment = number
-        is_current = number == self._segment_number  # A checkpoint may have just dropped it.
-        return [path] if is_current else []
+        self._lost_segment = segment_number(path)
+        return [path]
 
     @property
     def is_segment_lost(self) -> bool:
@@ -214,8 +218,6 @@ class WriteLog:
             file.close()
             files.unlink(path)
             raise
-        self._statuses[number] = os.fstat(file.fileno())
-        self._statuses.pop(number - 2, None)
         return file
 
 

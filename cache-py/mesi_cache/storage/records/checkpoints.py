@@ -62,7 +62,6 @@ class Checkpointer:
         self._poll_interval_s = min(config.flush_ms / 1000, CHECKPOINT_INTERVAL_S)
         self._has_origin = config.has_origin
         self._directory = config.data_dir
-        self._was_full = False  # As of the latest log message.
         self._inputs = SaveInputs()
         self.has_probed_store = not store.needs_save
         self._save_error = ""  # Why the last save failed, or "" if it succeeded.
@@ -113,11 +112,6 @@ class Checkpointer:
             return
         self._log.record_space(space)
         await self._log.adjust_reserve(space.free_bytes)
-        if self._log.is_full and not self._was_full:
-            log.warning("%s at %s: accepting only deletes", DISK_FULL, self._directory)
-        elif self._was_full and not self._log.is_full:
-            log.info("the disk at %s has space again", self._directory)
-        self._was_full = self._log.is_full
 
     @property
     def _needs_sweep(self) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
@@ -16,6 +15,7 @@ import msgspec
 from mesi_cache.config import ConfigError
 from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.storage.integrity.damage import set_aside
 from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.records.checkpoints import STORE_RETRY_S, Checkpointer
 from mesi_cache.storage.records.read_cache import ReadCache
@@ -112,7 +112,7 @@ class KeyTransfer:
                 self._read_cache.clear()
 
     async def set_aside(self, directory: Path) -> None:
-        """Move all data to a subdirectory of the data directory, replacing it, and start empty."""
+        """Move all data to a subdirectory of the data directory, and start empty."""
         loop = asyncio.get_running_loop()
         async with self._lock:
             async with self._checkpoints.paused():
@@ -126,7 +126,8 @@ class KeyTransfer:
             await self.raise_version_floor()
 
     def _copy_log(self, directory: Path) -> None:
-        shutil.rmtree(directory, ignore_errors=True)
+        if directory.exists():
+            set_aside(directory.parent, [directory])
         directory.mkdir(mode=0o700)
         self._log.copy_to(directory)
         give_files_to_owner(directory.parent)

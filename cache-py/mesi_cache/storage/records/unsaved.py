@@ -41,7 +41,7 @@ class UnsavedWrites:
         self.records: dict[str, Record] = {}
         self.idempotency_rows: dict[str, IdempotencyRow] = {}
         self.last_uses: dict[str, int] = {}
-        self._latest_use_us = 0  # The highest last use so far.
+        self.latest_use_us = 0  # The highest last use so far.
         self.usage: StoreUsage | None = None
         # The store's threads append the values that they have removed or imported.
         self._size_changes: deque[SizeChange] = deque()
@@ -118,8 +118,8 @@ class UnsavedWrites:
 
     def _next_use_us(self) -> int:
         """Return the cluster time in microseconds, or more, so that the results always increase."""
-        self._latest_use_us = max(self._latest_use_us + 1, self._cluster_ms() * 1000)
-        return self._latest_use_us
+        self.latest_use_us = max(self.latest_use_us + 1, self._cluster_ms() * 1000)
+        return self.latest_use_us
 
     def apply_size_changes(self) -> None:
         """Account for the values that the store has removed or imported."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from mesi_cache.core.membership.members import initial_members
 from mesi_cache.core.replication.disk_health import DiskFault, DiskPolicy
 from mesi_cache.core.replication.leases import MemberLeases
-from mesi_cache.core.replication.messages import CopyStage, DiskStatus, Heartbeat
+from mesi_cache.core.replication.messages import CopyStage, DiskStatus, Heartbeat, Withdrawal
 from mesi_cache.core.replication.planner import plan_view
 from mesi_cache.core.replication.view import View
 from mesi_cache.core.step import Step
@@ -96,3 +96,20 @@ def test_no_lease_is_granted_for_a_term_that_a_restart_would_forget() -> None:
     assert not step.send
     leases.grant(step)
     assert step.send
+
+
+@pytest.mark.parametrize(
+    ("withdrawals", "failed"),
+    [
+        ((Withdrawal.NONE, Withdrawal.NONE), ()),  # The cluster is shutting down.
+        ((Withdrawal.DISK, Withdrawal.DISK), ("a",)),
+        ((Withdrawal.DISK, Withdrawal.DAMAGE), ("b",)),
+        ((Withdrawal.DAMAGE, Withdrawal.DAMAGE), ()),
+    ],
+)
+def test_two_leaving_members_take_turns_unless_both_stop_or_are_damaged(
+    withdrawals: tuple[Withdrawal, Withdrawal], failed: tuple[str, ...]
+) -> None:
+    a, b = (replace(RUNNING, is_leaving=True, withdrawal=each) for each in withdrawals)
+    view = plan_view(initial_members(NAMES), SETTLED, {"a": a, "b": b, "c": RUNNING})
+    assert (view or SETTLED).failed == failed

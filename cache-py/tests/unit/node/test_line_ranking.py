@@ -11,14 +11,14 @@ import pytest
 from mesi_cache import CacheNode
 from mesi_cache.core.cache import slots
 from mesi_cache.core.cache.line import Line, Session
-from mesi_cache.node import inspection
+from mesi_cache.node import diagnostics
 from testkit.cluster import free_port
 
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slots, "SORT_CHUNK_SIZE", 7)
-    monkeypatch.setattr(inspection, "SORT_CHUNK_SIZE", 7)
+    monkeypatch.setattr(diagnostics, "SORT_CHUNK_SIZE", 7)
 
 
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])

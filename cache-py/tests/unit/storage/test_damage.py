@@ -16,7 +16,8 @@ from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.epoch_file import EpochRecord
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
 from mesi_cache.storage.integrity.damage import DamageError
-from mesi_cache.storage.integrity.salvage import copy_intact_rows
+from mesi_cache.storage.integrity.inspection import inspect
+from mesi_cache.storage.integrity.salvage import salvage
 from mesi_cache.storage.store import SaveBatch
 from testkit.damage import Damage, apply_damage, sample_matrix
 
@@ -97,14 +98,14 @@ def test_damaged_row_is_neither_read_nor_exported(database: Path, statement: str
 def test_rescue_keeps_the_rows_outside_a_zeroed_page(database: Path) -> None:
     offset = database.read_bytes().rindex(b"key77" + RECORDS["key77"].value)
     apply_damage(database, Damage.ZEROED_BLOCK, Random(0), offset=offset)
-    rescued = copy_intact_rows(database)
-    assert rescued is not None
-    with closing(SqliteFile(rescued, "me", "sqlite")) as file:
+    (database.parent / "log-0000000001.bin").touch()
+    salvage(inspect(database.parent, database))
+    with closing(SqliteFile(database, "me", "sqlite")) as file:
         records = file.read_records(list(RECORDS))
     assert "key77" not in records
     assert len(records) > 90
     assert records.items() < RECORDS.items()
-    assert _is_accepted(rescued)
+    assert _is_accepted(database)
 
 
 def test_interrupted_migration_is_repeated(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,7 +31,7 @@ REPLY_TIMEOUT_S = 2.0
 MAX_REPLY_TASKS = 1_000
 
 
-class Inspection:
+class Diagnostics:
     """Read-only views of this node's state, and of directory entries at any home."""
 
     def __init__(

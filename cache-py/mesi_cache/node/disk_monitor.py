@@ -13,12 +13,13 @@ from mesi_cache.core.replication.disk_health import (
     DiskFault,
     DiskPolicy,
 )
-from mesi_cache.core.replication.messages import DiskStatus
+from mesi_cache.core.replication.messages import DiskStatus, Withdrawal
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.directory.disk_probe import DiskProbe
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.tasks import BackgroundTasks
+from mesi_cache.vendor.nodekit.lifecycle.disk.condition import DiskReport
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ class SyncTimer:
 
         Args:
             is_needed: Whether this member or a peer needs a current result.
-            are_all_peers_slow: Whether every running peer reports a slow disk.
+            are_all_peers_slow: Whether every peer that could take over reports a slow disk.
             log_sync_ms: The duration of the write log's fastest sync since the previous poll.
         """
         if self._pending_polls is not None:
@@ -76,7 +77,7 @@ class SyncTimer:
         self._pending_polls = None
 
 
-class DiskWatch:
+class DiskMonitor:
     """The task that measures the disk, reports it to the peers, and withdraws the member."""
 
     def __init__(
@@ -95,7 +96,9 @@ class DiskWatch:
         self._policy = DiskPolicy()
         self._status = DiskStatus()
         self._awaited_work: object = None  # What waited for the disk at the previous poll.
-        self._was_slow = False  # As of the latest log message.
+        self.report = DiskReport(
+            memory.directory, slow_ms=STALLED_SYNC_MS, when_full="accepting only deletes"
+        )
 
     async def run(self) -> None:
         """Poll until canceled."""
@@ -108,19 +111,21 @@ class DiskWatch:
         replication, at_ms = machine.replication, now_ms()
         heartbeats = replication.detector.live_heartbeats(at_ms).values()
         slow_count = sum(item.disk.sync_ms >= SLOW_SYNC_MS for item in heartbeats if item.disk)
+        has_backups = replication.is_running and replication.view.has_backups
         self._status = self._measure(
             needs_probe=slow_count > 0 or previous_fault is DiskFault.SLOW,
-            are_all_peers_slow=0 < slow_count == len(heartbeats),
+            are_all_peers_slow=not has_backups or 0 < slow_count == len(heartbeats),
         )
-        has_backups = replication.is_running and replication.view.has_backups
         peers = [item.disk for item in heartbeats if item.disk and not item.is_leaving]
         majority = len(machine.membership.members.names) // 2 + 1
         self._policy.update(at_ms, self._status, peers if has_backups else (), majority)
         self._log_changes(previous_fault)
-        is_withdrawn = has_backups and bool(self._policy.fault or self._memory.damage)
-        if (self._status, is_withdrawn) != (replication.disk, replication.is_withdrawn):
+        withdrawal = Withdrawal.NONE
+        if has_backups and (self._memory.damage or self._policy.fault):
+            withdrawal = Withdrawal.DAMAGE if self._memory.damage else Withdrawal.DISK
+        if (self._status, withdrawal) != (replication.disk, replication.withdrawal):
             step = self._driver.step()
-            replication.report_disk(step, self._status, is_withdrawn=is_withdrawn)
+            replication.report_disk(step, self._status, withdrawal)
             self._driver.execute(step)
         self._failover.install_unsaved_view()
         if self._policy.fault is DiskFault.FULL:
@@ -143,25 +148,12 @@ class DiskWatch:
 
     def _log_changes(self, previous_fault: DiskFault | None) -> None:
         directory = self._memory.directory
-        if self.is_slow and not self._was_slow:
-            log.warning("%s", self._slow_warning)
-        elif self._was_slow and not self.is_slow:
-            log.info("the disk of %s is fast again", directory)
-        self._was_slow = self.is_slow
+        self.report.set_latency(self._status.sync_ms)
+        self.report.set_full(self._status.is_full)
         if self._policy.fault and not previous_fault:
             log.warning("%s", self.withdrawal_reason)
         elif previous_fault and not self._policy.fault:
             log.info("the disk of %s has recovered: taking back this node's keys", directory)
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether a sync hangs or takes very long."""
-        return self._status.sync_ms >= STALLED_SYNC_MS
-
-    @property
-    def _slow_warning(self) -> str:
-        directory, sync_ms = self._memory.directory, self._status.sync_ms
-        return f"the disk of {directory} is slow or hung: a sync has taken {sync_ms} ms"
 
     @property
     def withdrawal_reason(self) -> str:
@@ -176,7 +168,10 @@ class DiskWatch:
 
     def warnings(self) -> list[str]:
         """Return the problems of this member's disk and of its peers' disks."""
-        warnings, names = [self._slow_warning] if self.is_slow else [], self._machine.names
+        warnings, names = (
+            [self.report.describe_slowness()] if self.report.is_slow else [],
+            self._machine.names,
+        )
         for name, status in self._machine.replication.detector.live_heartbeats(now_ms()).items():
             disk = status.disk
             if disk is not None and (disk.is_full or disk.sync_ms >= STALLED_SYNC_MS):

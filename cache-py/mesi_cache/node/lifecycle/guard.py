@@ -1,0 +1,317 @@
+"""The decision whether a member with open storage may take part in its cluster.
+
+A member is *held* while its core is suspended. It neither serves, votes nor sends heartbeats, so
+the others fail over as if it were down. Each member is held until it has dialed its peers. It is
+held again whenever its directory turns out to be outdated, to belong to another cluster, or to be
+empty although the cluster exists.
+
+A member that finds damage is not held. It withdraws (see `disk_monitor.py`), and serves its intact
+rows until the others have taken over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+
+from mesi_cache.clock import now_ms
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.messages import MemberList
+from mesi_cache.core.near.messages import MAX_LEASE_MS
+from mesi_cache.node.conflicts import Conflicts
+from mesi_cache.node.driver import Driver
+from mesi_cache.node.lifecycle.legacy_starts import LegacyStarts
+from mesi_cache.node.lifecycle.proof import Holders, Proof
+from mesi_cache.node.lifecycle.repair import Repair
+from mesi_cache.storage.directory.members_file import is_initial_member
+from mesi_cache.storage.log.commit_log import wait_and_clear
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.storage.tasks import BackgroundTasks
+from mesi_cache.transport.peers import PeerHello, Peers
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report, State
+from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+
+log = logging.getLogger(__name__)
+
+RESPONSE_TIMEOUT_S = 2.0  # How long a starting member waits for a peer that is connected.
+POLL_INTERVAL_S = 0.2
+BUSY_POLL_INTERVAL_S = 0.05  # While the member is about to serve.
+HANDOVER_WAIT_MS = 1_000  # How long a member with a deleted database waits for the others.
+REWRITE_RETRY_MS = 5_000
+
+
+class DirectoryGuard:
+    """The task that applies the lifecycle's state to a running member.
+
+    Attributes:
+        is_held: Whether this object has suspended the core.
+        legacy_starts: The receiver of the messages about starts.
+    """
+
+    def __init__(
+        self,
+        lifecycle: Lifecycle,
+        proof: Proof,
+        machine: Machine,
+        memory: MainMemory,
+        driver: Driver,
+        peers: Peers,
+        conflicts: Conflicts,
+    ) -> None:
+        self._lifecycle = lifecycle
+        self._proof = proof
+        self._machine = machine
+        self._memory = memory
+        self._driver = driver
+        self._peers = peers
+        self._conflicts = conflicts
+        self._tasks = BackgroundTasks("checking the data directory", driver.halt)
+        self._repair = Repair(machine, memory, driver)
+        self.legacy_starts = LegacyStarts(
+            memory.replication_file, peers, self._tasks, self._on_start_record
+        )
+        self._changed = asyncio.Event()
+        self._started_ms = now_ms()
+        self._was_interrupted = False  # Whether the core was running when it was last held.
+        self._rewrite_at_ms: float | None = None  # None unless the database is lost.
+        self._announced = Holders()
+        self.is_held = True
+        machine.suspend()
+
+    def start(self) -> None:
+        """Follow the lifecycle from now on."""
+        lifecycle, machine = self._lifecycle, self._machine
+        self._proof.own = lambda: Holders.of(
+            machine.settings.me,
+            machine.replication,
+            now_ms(),
+            is_waiting=self.is_held and self._must_wait,
+        )
+        self._proof.is_waived = self._is_proof_waived
+        lifecycle.members, lifecycle.on_change = self._member_ids, self._on_change
+        lifecycle.refresh()
+        if self._memory.replication_file.was_salvaged:
+            self._wait_for_unknown_leases()
+        if not self._peers.addresses and lifecycle.not_ready_reason is None:
+            self._release()
+        self._tasks.spawn(self._run())
+
+    async def stop(self) -> None:
+        """Cancel the work in progress."""
+        await self._tasks.stop()
+
+    # --- Facts for the lifecycle ---
+
+    def _member_ids(self) -> list[str]:
+        names = self._machine.membership.members.names
+        if len(names) == 1:
+            return []  # A cluster ID would keep a corrected `--peers` from taking effect.
+        ids = [self._machine.names.get(name, "") for name in names]
+        return ids if all(ids) else sorted({*ids, *self._lifecycle.record.sightings})
+
+    def _is_proof_waived(self, peers: Sequence[Report]) -> bool:
+        condition = self._lifecycle.condition
+        if condition is Condition.DAMAGED:
+            return False
+        if condition is Condition.INCOMPLETE and not self.is_held:
+            return True  # It has had the proof.
+        if self._peers.legacy and not peers:
+            return True  # Release 0.4.0 ranks such a member last, and sends no proof.
+        return self._is_newcomer or (
+            condition is not Condition.INCOMPLETE and self._proof.may_continue_empty(peers)
+        )
+
+    @property
+    def _is_newcomer(self) -> bool:
+        """Whether this is an empty directory under a new member name, which has had no keys."""
+        is_empty = self._lifecycle.condition is Condition.EMPTY
+        return is_empty and not is_initial_member(self._machine.settings.me)
+
+    @property
+    def _must_wait(self) -> bool:
+        return self._lifecycle.state in (State.WAITING, State.REFUSED)
+
+    def _report(self, condition: Condition, problem: str = "") -> Inspection:
+        return Inspection(condition, self._memory.position(), problem)
+
+    def update_condition(self) -> None:
+        """Report new damage, or that the member has begun to hold keys."""
+        lifecycle, machine = self._lifecycle, self._machine
+        replication, condition = machine.replication, lifecycle.condition
+        if self.is_held:
+            return
+        if self._memory.damage:
+            if condition is not Condition.DAMAGED:
+                lifecycle.update(self._report(Condition.DAMAGED, self._memory.damage))
+            return
+        if condition is Condition.INTACT or not machine.membership.members.version:
+            return
+        if replication.view.number:
+            if replication.is_in_view and machine.settings.me in replication.view.homes:
+                lifecycle.update(self._report(Condition.INTACT))
+        elif replication.can_serve_as_home(now_ms()):
+            # Members that are down may know this one with its real directory.
+            is_founder = condition is Condition.EMPTY and not (
+                self._is_newcomer or self._proof.may_continue_empty(())
+            )
+            (lifecycle.bootstrap if is_founder else lifecycle.update)(
+                self._report(Condition.INTACT)
+            )
+
+    # --- Events ---
+
+    def on_up(self, hello: PeerHello) -> None:
+        """Handle a new connection to a peer."""
+        self.legacy_starts.on_up(hello.name)
+        if hello.knows_receiver and self._memory.epoch_file.is_new:
+            self._wait_for_unknown_leases()
+
+    def _on_start_record(self) -> None:
+        witness = self.legacy_starts.find_witness()
+        if witness is not None and self._lifecycle.condition is Condition.INTACT:
+            name = self._machine.names.get(witness, witness)
+            problem = f"The data directory is outdated: {name} has seen this node with a later one"
+            self._lifecycle.update(self._report(Condition.OUTDATED, problem))
+        self._changed.set()
+
+    def _on_change(self) -> None:
+        """Hold the member before it handles any message of the peer that has caused the change."""
+        lifecycle = self._lifecycle
+        is_claimed = lifecycle.condition is Condition.EMPTY and not (
+            lifecycle.state is State.BOOTSTRAPPING or self._is_newcomer
+        )
+        if (
+            is_claimed
+            or lifecycle.condition is Condition.OUTDATED
+            or lifecycle.state is State.REFUSED
+        ):
+            self._hold()
+            self._wait_for_unknown_leases()
+        self._block_calls()
+        self._changed.set()
+
+    def _wait_for_unknown_leases(self) -> None:
+        """Wait for the near caches, to which a process on another directory may have lent."""
+        if now_ms() < (leases_until_ms := self._started_ms + MAX_LEASE_MS):
+            self._machine.lender.earlier_leases_until_ms = leases_until_ms
+
+    def _hold(self) -> None:
+        if not self.is_held:
+            self.is_held = self._was_interrupted = True
+            self._machine.suspend()
+
+    def _block_calls(self) -> None:
+        """Reject calls while the member is held, unless they can wait for an imminent release."""
+        lifecycle = self._lifecycle
+        may_have_stale_copies = (
+            self._was_interrupted and lifecycle.condition is not Condition.DAMAGED
+        )
+        is_blocked = self.is_held and (
+            lifecycle.state is not State.REPAIRING or may_have_stale_copies
+        )
+        self._conflicts.set_lasting(lifecycle.not_ready_reason if is_blocked else None)
+
+    def _release(self) -> None:
+        self.is_held = False
+        self._block_calls()
+        self.legacy_starts.announce(self._machine.epoch)
+        step = self._driver.step()
+        self._machine.resume(step, self._peers.replicating)
+        # A peer replies with its list if this member has ignored a newer one.
+        members = MemberList(self._machine.membership.members)
+        step.send += [(name, members) for name in sorted(self._peers.connected)]
+        self._driver.execute(step)
+        self.update_condition()
+
+    # --- The task ---
+
+    async def _run(self) -> None:
+        lifecycle = self._lifecycle
+        await self._peers.all_dialed.wait()
+        with suppress(TimeoutError):  # A late record is still acted on.
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                while not self.legacy_starts.has_all_records:
+                    await wait_and_clear(self._changed, BUSY_POLL_INTERVAL_S)
+        while True:
+            self.update_condition()
+            if lifecycle.state is not State.SERVING:
+                lifecycle.refresh()
+            await self._act()
+            self._block_calls()
+            self._exchange_facts()
+            is_busy = lifecycle.state in (State.BOOTSTRAPPING, State.REPAIRING)
+            await wait_and_clear(
+                self._changed, BUSY_POLL_INTERVAL_S if is_busy else POLL_INTERVAL_S
+            )
+
+    async def _act(self) -> None:
+        lifecycle = self._lifecycle
+        if self._was_interrupted:
+            await self._repair.restart(self._machine.replication.agreement.state)
+            self._was_interrupted = False
+        if lifecycle.state is State.REPAIRING and self._has_data_to_give_up():
+            await self._give_up_data()
+        elif self.is_held and not self._must_wait:
+            self._release()
+        await self._rewrite_lost_database()
+
+    def _has_data_to_give_up(self) -> bool:
+        return not (self._lifecycle.condition is Condition.INCOMPLETE or self._is_newcomer)
+
+    async def _give_up_data(self) -> None:
+        lifecycle = self._lifecycle
+        condition, has_backups = lifecycle.condition, self._proof.exists(lifecycle.running_peers())
+        problem = self._memory.damage or f"The data directory was {condition}"
+        self._hold()
+        if self._memory.damage:
+            await self._repair.replace_damaged_database()
+        if condition is not Condition.DAMAGED:
+            await self._repair.start_over(problem, has_backups=has_backups)
+        self._was_interrupted = False
+        lifecycle.renew(self._report(Condition.INCOMPLETE, problem))
+        if lifecycle.state is not State.REFUSED:
+            self._release()
+
+    async def _rewrite_lost_database(self) -> None:
+        """Save a deleted database from its open file, unless the other members take over."""
+        memory, machine = self._memory, self._machine
+        if not memory.is_database_lost:
+            self._rewrite_at_ms = None
+            return
+        if self._rewrite_at_ms is None:
+            may_hand_over = machine.replication.agreement.state.has_other_holders(
+                machine.settings.me
+            )
+            self._rewrite_at_ms = now_ms() + HANDOVER_WAIT_MS * may_hand_over
+        if now_ms() < self._rewrite_at_ms:
+            return
+        try:
+            await memory.rewrite_database()
+        except StoreUnavailableError as e:
+            log.warning("will retry: %s", e)
+            self._rewrite_at_ms = now_ms() + REWRITE_RETRY_MS
+            return
+        if self._lifecycle.condition is Condition.DAMAGED:
+            self._lifecycle.update(self._report(Condition.INTACT))
+
+    def _exchange_facts(self) -> None:
+        """Send a changed proof to the peers, and pass the peers that wait on to the core."""
+        if (holders := self._proof.own()) != self._announced:
+            self._announced = holders
+            self._lifecycle.announce()
+        impaired, held = dict[str, str](), dict[str, str]()
+        for peer in self._lifecycle.running_peers():
+            holders = Holders.from_report(peer)
+            cause = f"the data directory of {peer.member} is {peer.condition}"
+            if not peer.condition.is_current and peer.member in self._lifecycle.record.sightings:
+                impaired[holders.name] = cause
+            if holders.is_waiting:
+                held[holders.name] = impaired.get(holders.name, f"{peer.member} is not serving")
+        self._machine.replication.waiting_members = impaired
+        if held != self._machine.held_members:
+            self._machine.held_members, step = held, self._driver.step()
+            self._machine.sync_with_replication(step)
+            self._driver.execute(step)

@@ -1,0 +1,104 @@
+"""The proof that a member may give up its data, because the running members have all of its keys.
+
+The proof is a view in which the member holds no key and all homes are running, reported by a member
+that has a lease in it. The member cannot become a holder again without copying the keys first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from mesi_cache.config import Config
+from mesi_cache.core.membership.members import first_url
+from mesi_cache.core.replication.controller import Replication
+from mesi_cache.core.replication.view import MIN_MEMBERS
+from mesi_cache.storage.integrity.damage import describe_remedy
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Report
+
+
+class Holders(msgspec.Struct, frozen=True):
+    """The cache's `Report.detail`.
+
+    Attributes:
+        name: The sender's member name. The report itself has its `--id`.
+        has_backups: Whether the sender's latest view has backups.
+        homes: Running, undamaged members that together have every key. Empty if none are known.
+        is_waiting: Whether the sender keeps its links open, but serves none of its keys.
+    """
+
+    name: str = ""
+    has_backups: bool = False
+    homes: tuple[str, ...] = ()
+    is_waiting: bool = False
+
+    @classmethod
+    def of(cls, name: str, replication: Replication, now_ms: float, *, is_waiting: bool) -> Holders:
+        """Describe the view of a running member."""
+        view = replication.view
+        is_complete = (
+            replication.is_running
+            and view.has_backups
+            and now_ms < replication.lease_until_ms
+            and {*view.homes} <= {*view.running}
+            and not replication.damaged_homes(now_ms)
+        )
+        return cls(name, view.has_backups, view.homes if is_complete else (), is_waiting)
+
+    @classmethod
+    def from_report(cls, report: Report) -> Holders:
+        """Decode a peer's detail. An invalid one proves nothing."""
+        try:
+            return msgspec.msgpack.decode(report.detail, type=cls)
+        except msgspec.DecodeError:
+            return cls()
+
+    def can_spare(self, name: str) -> bool:
+        """Return whether other members have all keys. A lost disk may have changed the suffix."""
+        return bool(self.homes) and first_url(name) not in map(first_url, self.homes)
+
+
+class Proof:
+    """The rule for a repair. The gate and the guard supply its local facts.
+
+    Attributes:
+        own: Returns what this member knows itself.
+        is_waived: Takes the peers' reports, and returns whether the repair needs no further proof.
+    """
+
+    def __init__(self, config: Config, *, is_embedded: bool) -> None:
+        self._config = config
+        self._is_embedded = is_embedded
+        self.own: Callable[[], Holders] = Holders
+        self.is_waived: Callable[[Sequence[Report]], bool] = lambda _: False
+
+    def exists(self, peers: Sequence[Report]) -> bool:
+        """Return whether this member or one of `peers` knows that other members have all keys."""
+        own = self.own()
+        witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
+        return any(witness.can_spare(own.name) for witness in (own, *witnesses))
+
+    def find_missing(self, peers: Sequence[Report]) -> str | None:
+        """Implement nodekit's `FindMissingProof`."""
+        if self.exists(peers) or self.is_waived(peers):
+            return None
+        return describe_remedy(self._config.data_dir)
+
+    def may_continue_empty(self, peers: Sequence[Report]) -> bool:
+        """Return whether the node may replace an empty or outdated directory without any copy.
+
+        With memory or an origin as the store, the values are not in the directory. An embedded node
+        has no operator, and without backups it has nothing to wait for.
+        """
+        config = self._config
+        if config.store == "memory" or config.has_origin:
+            return True
+        witnesses = [
+            Holders.from_report(peer) for peer in peers if peer.condition is Condition.INTACT
+        ]
+        if witnesses:
+            return self._is_embedded and not any(
+                each.has_backups for each in (self.own(), *witnesses)
+            )
+        return self._is_embedded and (config.copies == 1 or len(config.members) < MIN_MEMBERS)

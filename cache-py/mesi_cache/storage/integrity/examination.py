@@ -1,0 +1,74 @@
+"""The inspection and the salvage for `doctor`, which does not have the node's flags."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from mesi_cache.config import ConfigError
+from mesi_cache.storage.directory.data_dir import Identity
+from mesi_cache.storage.directory.epoch_file import epoch_record_file
+from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.integrity.inspection import inspect
+from mesi_cache.storage.integrity.salvage import preview_salvage, salvage
+from mesi_cache.vendor.nodekit.lifecycle.doctor import Findings
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection
+from mesi_cache.vendor.nodekit.lifecycle.record import read_record
+from mesi_cache.vendor.nodekit.system.data_dir import DamagedIdentityError, stored_identity
+from mesi_cache.vendor.nodekit.system.sqlite import temporary_copy
+
+
+def examine(directory: Path, store: str | None) -> Findings:
+    """Describe a directory without changing it. `store` is the node's `--store`, if known."""
+    identity = None
+    with suppress(DamagedIdentityError):  # A node replaces that file by itself.
+        identity = stored_identity(directory, Identity)
+    member = identity.id if identity else ""
+    try:
+        with ExitStack() as cleanup:
+            database, copy = _find_database(directory, store), None
+            if database is not None:
+                with suppress(OSError):  # The inspection reads the original, and names any damage.
+                    copy = cleanup.enter_context(temporary_copy(database))
+            contents = inspect(directory, database, copy=copy)
+            loss = preview_salvage(contents)
+    except OSError as e:
+        problem = f"Cannot read {e.filename or directory}: {e.strerror or e}"
+        return Findings(Inspection(Condition.UNREADABLE, problem=problem), member)
+    inspection, record = contents.inspection, read_record(directory)
+    if contents.membership and not (record and record.cluster_id):
+        # A single node and release 0.4.0 have only the fingerprint of their initial members.
+        inspection = replace(inspection, cluster_id=contents.membership.cluster)
+    if contents.replication and not inspection.problem:
+        inspection = replace(inspection, problem=contents.replication.unaccepted_loss)
+    return Findings(inspection, member, loss)
+
+
+def salvage_directory(directory: Path, store: str | None) -> str:
+    """Salvage a directory that the caller has locked, and return a report."""
+    return salvage(inspect(directory, _find_database(directory, store)))
+
+
+def _find_database(directory: Path, store: str | None) -> Path | None:
+    default, started = directory / "memory.db", None
+    if store is not None:
+        if store.startswith("sqlite:"):
+            return Path(store.removeprefix("sqlite:")).expanduser()
+        return None if store == "memory" else default
+    with suppress(DamageError):  # The inspection reports it.
+        started = epoch_record_file(directory).read()
+    if started is not None and started.external_path:
+        return directory / started.external_path
+    # Release 0.4.0 stored only a path that may be relative to the node's working directory.
+    if started is not None and started.external_path is None and started.database:
+        previous = Path(started.database)
+        if not default.exists() and (previous.parent.name, previous.name) != (
+            directory.resolve().name,
+            default.name,
+        ):
+            raise ConfigError(
+                f"the last start used {previous}: pass its path as --store=sqlite:PATH"
+            )
+    return default
