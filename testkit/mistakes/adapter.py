@@ -104,6 +104,10 @@ class Adapter(ABC):
         """Return whether these nodes might serve any key without the others."""
         return 2 * len(nodes) > self.layout.size
 
+    def may_serve_new_cluster(self, nodes: Set[int]) -> bool:
+        """Return the same for a cluster that has never had all of its members."""
+        return self.may_serve(nodes)
+
     def must_serve(self, nodes: Set[int]) -> bool:
         """Return whether these intact nodes must serve all keys, whatever the others do."""
         return 2 * len(nodes) > self.layout.size

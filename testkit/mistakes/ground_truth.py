@@ -100,7 +100,8 @@ class GroundTruth:
         """
         foreign = self.select(running, Content.OTHER_CLUSTER)
         is_majority = 2 * len(self.select(self._nodes, Content.OTHER_CLUSTER)) > len(self._nodes)
-        if self._adapter.may_serve(foreign) and (is_majority or not self._informed(settled)):
+        may_serve = self._adapter.may_serve_new_cluster if is_majority else self._adapter.may_serve
+        if may_serve(foreign) and (is_majority or not self._informed(settled)):
             return foreign
         return set()
 

@@ -275,6 +275,8 @@ class NodeDriver(ClientCalls):
             return STOPPING
         if reason := self.membership.rejection_reason():
             return reason
+        if (peers := self._require_peers()).store_mismatches and not peers.connected:
+            return min(peers.store_mismatches.values())
         self._guard.update_condition()
         if reason := self.conflicts.describe() or self._lifecycle.not_ready_reason:
             return reason
@@ -283,8 +285,6 @@ class NodeDriver(ClientCalls):
         is_looking = self.membership.is_discovering or self._guard.is_held
         if is_looking or not self._require_peers().has_tried_all:
             return "Looking for the other members"
-        if (peers := self._require_peers()).store_mismatches and not peers.connected:
-            return min(peers.store_mismatches.values())
         backups_reason = self._backup_status.not_ready_reason(
             now_ms(), self._started_ms, self._require_peers().stopped
         )

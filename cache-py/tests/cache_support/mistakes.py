@@ -95,6 +95,9 @@ class CacheAdapter(Adapter):
     def may_serve(self, nodes: Set[int]) -> bool:
         return bool(nodes) if self.layout.copies == 1 else super().may_serve(nodes)
 
+    def may_serve_new_cluster(self, nodes: Set[int]) -> bool:
+        return bool(nodes)  # It has no backups yet, so each home serves without a lease.
+
     def must_serve(self, nodes: Set[int]) -> bool:
         return len(nodes) > self.layout.size - self.layout.copies
 

@@ -118,6 +118,8 @@ class DirectoryGuard:
             return False
         if condition is Condition.INCOMPLETE and not self.is_held:
             return True  # It has had the proof.
+        if self._peers.store_mismatches and not self._peers.connected:
+            return False  # This node's `--store` does not show where the cluster's values are.
         if self._peers.legacy and not peers:
             return True  # Release 0.4.0 ranks such a member last, and sends no proof.
         return self._is_newcomer or (
