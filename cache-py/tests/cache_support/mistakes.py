@@ -70,7 +70,7 @@ class CacheAdapter(Adapter):
     # --- Clients ---
 
     async def find_unready_reason(self, machine: Host) -> object:
-        """Also count a warning about other members' keys, with which a node stays ready."""
+        """Count a warning about other members' keys too, although the node stays ready."""
         status, body = await self.cluster.request(machine, "/readyz")
         warnings = " ".join(body.get("warnings", ()))
         is_limited = "keys are unavailable" in warnings or "no key is served" in warnings

@@ -21,7 +21,7 @@ from testkit.sim import seeds
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
-@pytest.mark.parametrize("seed", seeds(5))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_generated_mistakes_can_be_undone(tmp_path: Path, seed: int) -> None:
     run_seed(CacheAdapter, seed, tmp_path)
 

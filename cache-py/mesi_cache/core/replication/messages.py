@@ -25,7 +25,7 @@ class CopyStage(IntEnum):
 
 
 class Withdrawal(IntEnum):
-    """Why a member that keeps running requests that the others take over its keys."""
+    """The reason for which a running member hands over its keys."""
 
     NONE = 0
     DISK = 1  # Its disk is slow or full.

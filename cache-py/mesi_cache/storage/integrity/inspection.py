@@ -46,7 +46,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 @dataclass
 class Contents:
-    """What a data directory contains. A small file is None if it is missing or damaged.
+    """The result of an inspection. A small file is None if it is missing or damaged.
 
     Attributes:
         directory: The data directory.

@@ -97,10 +97,10 @@ def _read_frames(contents: Contents) -> list[bytes]:
 
 
 def _describe(contents: Contents, counts: RowCounts, frame_count: int) -> str:
-    kept = f"keeps {counts.intact} stored keys and {frame_count} logged writes"
+    summary = f"keeps {counts.intact} stored keys and {frame_count} logged writes"
     if contents.is_current:
-        return f"{kept}, and loses at least {counts.damaged} keys"
-    return f"{kept}. Any other key is lost, and the kept keys can have older values"
+        return f"{summary}, and loses at least {counts.damaged} keys"
+    return f"{summary}. Any other key is lost, and the kept keys can have older values"
 
 
 def _write_rescued(contents: Contents, database: Path, target: Path) -> RowCounts:
