@@ -156,6 +156,21 @@ def test_new_home_waits_for_a_worker_that_misses_the_change(tmp_path, event, siz
     simulate(tmp_path, script)
 
 
+def test_home_that_continues_without_its_directory_waits_for_the_workers(tmp_path):
+    async def script(cluster):
+        await start(cluster, "--store=memory")
+        host = cluster.members[0]
+        (key,) = cluster.keys_at(host, 1)
+        worker = await Worker(cluster).warm([key])
+        worker.process.pause()
+        host.erase()
+        host.start()
+        await cluster.client(cluster.members[1:]).set(key, "new")
+        assert await worker.cache.get(key) == "new"
+
+    simulate(tmp_path, script)
+
+
 def test_copies_expire_with_the_lease_of_an_isolated_home(tmp_path):
     async def script(cluster):
         await start(cluster)

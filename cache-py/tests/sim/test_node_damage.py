@@ -242,14 +242,15 @@ def test_crash_during_a_repair_loses_nothing(tmp_path: Path, syncs: int) -> None
     simulate(tmp_path, script)
 
 
-def test_more_complete_log_wins_after_a_power_failure(tmp_path: Path) -> None:
+@pytest.mark.parametrize("role", ROLES)  # One of them has logged the latest write.
+def test_more_complete_log_wins_after_a_power_failure(tmp_path: Path, role: int) -> None:
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3, "--flush_ms=1000"), Dataset(cluster)
         await data.write()
         await stop(cluster, hosts, "kill")
         for host in hosts:
             host.boot_count += 1
-        segment = max(hosts[2].directory.glob("log-*.bin"), key=lambda path: path.stat().st_size)
+        segment = max(hosts[role].directory.glob("log-*.bin"), key=lambda path: path.stat().st_size)
         segment.write_bytes(segment.read_bytes()[:100])
         cluster.start_all()
         await cluster.until_healthy()
