@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from nodekit.lifecycle.set_aside import set_aside
 from nodekit.system import files
 
 
@@ -173,6 +174,6 @@ def test_setting_files_aside_never_overwrites_earlier_ones(tmp_path):
     targets = []
     for content in ("first", "second"):
         file.write_text(content)
-        targets.append(files.set_aside(tmp_path, [tmp_path / "missing", file]))
+        targets.append(set_aside(tmp_path, [tmp_path / "missing", file]))
     assert not file.exists()
     assert [(target / "log" / "1.bin").read_text() for target in targets] == ["first", "second"]
