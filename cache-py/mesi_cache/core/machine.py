@@ -30,6 +30,7 @@ from mesi_cache.core.directory.controller import Directory
 from mesi_cache.core.directory.idempotency import MAX_ENTRIES, IdempotencyRow, IdempotencyTable
 from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.change import Membership
+from mesi_cache.core.membership.join_backups import JoinBackups
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
     Fetch,
@@ -95,6 +96,8 @@ class Machine:
             nothing since this process started.
         placement: The home of each key. It follows the view, or the member list in view 0.
         names: The node ID of each member, for display. The caller fills it.
+        held_members: The peers that serve no key because of their data directories, each with a
+            description. The caller sets it, and calls `sync_with_replication`.
         replication: The state of the backups. It is replaced with each member list, and when the
             data directory is emptied, so background work must check that its instance still runs.
     """
@@ -134,6 +137,7 @@ class Machine:
         self.counts = Counters()
         self.epochs: dict[str, int] = {settings.me: epoch}
         self.names: dict[str, str] = {}
+        self.held_members: Mapping[str, str] = {}
         self.cache = CacheController(settings, self.placement, epoch, self.counts, self.epochs)
         restored = AppliedOperations()
         for row in applied:
@@ -163,6 +167,7 @@ class Machine:
         self._earlier_leases_ms: float | None = None
         # The calls of `suspend` that `resume` has not undone. The member serves only if this is 0.
         self._suspensions = 0
+        self._join_backups: JoinBackups | None = None  # Set while the member list requires them.
         self._reset_replication(view_state or ViewState())
 
     def _reset_replication(self, state: ViewState) -> None:
@@ -174,6 +179,10 @@ class Machine:
             self.directory,
             self.lender,
         )
+        members, self._join_backups = self.membership.members, None
+        if members.has_join_backups:
+            resend_ms = self.settings.resend_ms
+            self._join_backups = JoinBackups(self._me, members, self._incarnation, resend_ms)
         self._apply_view()
 
     def _apply_view(self) -> None:
@@ -215,10 +224,13 @@ class Machine:
                 self._on_coherence_message(step, source, source_epoch, message)  # type: ignore[arg-type]  # Checked above.
             return
         match message:
-            case Replicate():
+            case Replicate() if self._join_backups is None:
                 self.replication.on_replicate(step, source, source_epoch, message)
-            case Replicated():
+            case Replicated() if self._join_backups is None:
                 self.replication.on_replicated(step, source, message)
+            case Replicate() | Replicated():
+                if self._join_backups and not (self._suspensions or self.replication.is_retired):
+                    self._join_backups.receive(step, source, message, self.directory.outcomes)
             case ReplicationMessage():
                 self._on_replication_message(step, source, source_epoch, message, is_direct)
             case Relay(sender, sender_epoch, target, content):
@@ -234,7 +246,7 @@ class Machine:
                 | PageRequest()
             ):
                 self._on_membership_message(step, source, message)
-            case OutcomesResponse() | RecordResponse() | PageResponse():
+            case OutcomesResponse() | RecordResponse() | PageResponse() if not self._suspensions:
                 self._on_handover_response(step, source, message)
             case _:
                 pass  # A Hello only announces the epoch.
@@ -310,7 +322,7 @@ class Machine:
         """
         return (
             version == self.membership.members.version
-            and not (self._suspensions or self.lender.is_recalling)
+            and not (self._suspensions or self.lender.is_recalling or self.replication.is_damaged)
             and step.now_ms >= self.directory.grants_from_ms
         )
 
@@ -368,6 +380,9 @@ class Machine:
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
         """Deliver the record that `Step.load` requested from main memory."""
+        entry = self.directory.entries.get(key)
+        if self._join_backups and entry is not None and entry.state == "BUSY_LOAD":
+            self._join_backups.on_loaded(step, key, record)
         self.directory.loaded(step, key, record)
 
     def load_failed(self, step: Step, key: str, reason: str) -> None:
@@ -398,6 +413,10 @@ class Machine:
         replication = self.replication
         replication.retire()
         self.cache.lease_limit_ms = replication.lease_until_ms
+        if members.is_amendment:
+            # The handover continues. Only the records that a lost member has taken may be stale.
+            home = self.placement.home
+            return lambda key: members.has_join_backups or home(key) not in members.lost
         survivors = Placement([*{*self.membership.members.names} - {*members.lost}, self._me])
 
         def should_keep(key: str) -> bool:
@@ -418,6 +437,8 @@ class Machine:
         if needs_reset:
             self.placement = Placement(list(members.names))
             self._incarnation = epoch
+        elif self._join_backups:  # The join is complete.
+            step.send += self._join_backups.shipper.held_messages()
         self._reset_replication(old_replication.agreement.state)
         if not old_replication.may_have_missed_views:
             self.replication.may_have_missed_views = False
@@ -524,6 +545,11 @@ class Machine:
         self._suspensions -= 1
         self._start_replication(step, connected)
 
+    @property
+    def is_suspended(self) -> bool:
+        """Whether a call of `suspend` has not been undone."""
+        return self._suspensions > 0
+
     def can_serve_as_home(self, now_ms: float) -> bool:
         """Return whether the directory may start requests now."""
         if self._suspensions or self.lender.is_recalling:
@@ -587,13 +613,12 @@ class Machine:
         elif not previous.number:
             self.cache.limit_existing_leases()
 
-    def restart_empty(self, step: Step, epoch: int, state: ViewState) -> None:
-        """Continue from `state` as a new process whose main memory is about to be emptied.
+    def restart(self, step: Step, epoch: int, state: ViewState) -> None:
+        """Continue from `state` as a new process.
 
         The machine must be suspended, and `epoch` must be new and durable.
         """
         self._incarnation = epoch
-        self.directory.outcomes.clear()
         self.placement = Placement(list(self.membership.members.names))
         self._reset_replication(state)
         until_ms = max(self.directory.grants_from_ms, step.now_ms + self.settings.lease_ms)
@@ -613,7 +638,7 @@ class Machine:
         self.cache.lease_limit_ms = replication.lease_until_ms
         refusals = replication.refusals(step.now_ms)
         # With backups, calls wait for the failover instead of failing with the connection.
-        if self._link_errors and not replication.view.has_backups:
+        if (self._link_errors or self.held_members) and not replication.view.has_backups:
             refusals |= self._refusals_for_link_errors()
         if refusals != self._refusals:
             previous, self._refusals = self._refusals, refusals
@@ -629,7 +654,7 @@ class Machine:
 
     def _refusals_for_link_errors(self) -> dict[str, str]:
         """Return the homes that cannot serve because connections fail, each with a reason."""
-        errors, names = self._link_errors, self.membership.members.names
+        errors, names = {**self.held_members, **self._link_errors}, self.membership.members.names
         refusals = {name: f"{HOME_UNRESPONSIVE}: {reason}" for name, reason in errors.items()}
         reasons = [errors[name] for name in names if name in errors]
         if self.replication.awaits_first_majority and len(names) - len(reasons) <= len(names) // 2:
@@ -640,6 +665,8 @@ class Machine:
         """Complete `step` after its last input. Its effects must not be executed before this."""
         if self.replication.view.number:
             self.replication.finish(step, self.epoch)
+        elif self._join_backups:
+            self._join_backups.finish(step)
 
     # --- Timers and shutdown ---
 
@@ -652,6 +679,10 @@ class Machine:
             self._tick_lender(step)
         self.cache.tick(step)
         self.directory.tick(step)
+        if self._join_backups:
+            self._join_backups.shipper.tick(step)
+        if self._suspensions:  # This directory must neither take keys nor complete a handover.
+            return
         # An old home may have to wait for a lease before it hands over. Give up shortly before the
         # call's own deadline, so that the error names the old home.
         timeout_ms = self.settings.call_timeout_ms - self.settings.store_timeout_ms
@@ -674,6 +705,6 @@ class Machine:
             self.cache.next_tick_ms(),
             self.directory.next_tick_ms(),
             self.lender.next_tick_ms(),
-            self.membership.next_tick_ms(),
+            float("inf") if self._suspensions else self.membership.next_tick_ms(),
             self.replication.next_tick_ms,
         )

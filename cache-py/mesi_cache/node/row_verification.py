@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from mesi_cache.node.queries import PendingReplies
-from mesi_cache.storage.file_store import FileStore
+from mesi_cache.storage.database.file_store import FileStore
+from mesi_cache.storage.integrity.scan import scan_database
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.scan import scan_database
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import Peers
@@ -95,7 +95,8 @@ class RowVerification:
         try:
             if isinstance(store, FileStore):
                 await store.verify_complete()
-                await scan_database(store, PAGE_ROWS, pause_s=0)
+                async for _ in scan_database(store, PAGE_ROWS):
+                    pass
         except (OSError, StoreUnavailableError) as e:  # The store has recorded any damage.
             log.warning("cannot verify the rows before a membership change: %s", e)
             return

@@ -1,0 +1,226 @@
+"""The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+import msgspec
+
+from mesi_cache import __version__, metrics
+from mesi_cache.clock import now_ms
+from mesi_cache.config import Config
+from mesi_cache.core.cache.slots import SORT_CHUNK_SIZE
+from mesi_cache.core.cache.table import MESI_LETTER
+from mesi_cache.core.directory.entry import DirectoryEntry
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.membership.members import first_url
+from mesi_cache.core.records import Record
+from mesi_cache.core.sequence import counter_of, epoch_of
+from mesi_cache.core.step import Unavailable
+from mesi_cache.metrics import Metrics
+from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node.queries import PendingReplies
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.transport.wire import EntryRequest, EntryResponse, WireMessage
+from mesi_cache.vendor.nodekit.http.chunking import join_chunks
+
+REPLY_TIMEOUT_S = 2.0
+MAX_REPLY_TASKS = 1_000
+
+
+class Diagnostics:
+    """Read-only views of this node's state, and of directory entries at any home."""
+
+    def __init__(
+        self,
+        config: Config,
+        machine: Machine,
+        memory: MainMemory,
+        node_metrics: Metrics,
+        send: Callable[[str, WireMessage], None],
+    ) -> None:
+        self._config = config
+        self._machine = machine
+        self._memory = memory
+        self._metrics = node_metrics
+        self._send = send
+        self._backup_status = BackupStatus(machine)
+        self._replies = PendingReplies[bytes]()
+        self._reply_tasks: set[asyncio.Task[None]] = set()
+
+    async def lines(self, limit: int, after: int) -> bytes:
+        """Return the body of `GET /lines`. Lines that are dropped meanwhile are omitted."""
+        return await join_chunks(self._encode_lines(limit, after))
+
+    def _encode_lines(self, limit: int, after: int) -> Iterator[bytes]:
+        """Yield the JSON for up to `limit` lines in pieces, after skipping the first `after` lines.
+
+        An empty piece lets the caller return to the event loop during work that produces no output.
+        """
+        slots, end = self._machine.cache.lines, after + limit
+        next_field = b',"next":%d' % end if len(slots) > end else b""
+        is_small = min(end, len(slots)) <= SORT_CHUNK_SIZE
+        ranked = list(islice(slots.in_order(), end)) if is_small else slots.ranked()
+        yield b'{"lines":['
+        position, comma = 0, b""
+        for line in ranked:
+            position += line is not None  # `ranked` yields None while it is still sorting.
+            if position > end:
+                break
+            if line is None or position <= after or line.state not in MESI_LETTER:
+                yield b""
+                continue
+            row = {
+                "key": line.key,
+                "state": MESI_LETTER[line.state],
+                "version": line.record.version,
+                "lease_left_ms": int(line.lease_left_ms(now_ms())),
+            }
+            yield comma + msgspec.json.encode(row)
+            comma = b","
+        yield b"]%b}" % next_field
+
+    def metrics_json(self) -> dict[str, object]:
+        """Return the body of `GET /metrics`."""
+        lines, owned = self._machine.cache.lines, self._machine.cache.owned
+        usage, backups = self._memory.unsaved.usage, self._backup_status.state(now_ms())
+        states = {**owned, "S": len(lines) - sum(owned.values())}
+        return metrics.as_json(
+            self._metrics, self._machine.counts, len(lines), self._config.capacity, states
+        ) | {
+            "bytes": self._machine.cache.bytes,
+            "near_clients": len(self._machine.lender.sessions),
+            "near_copies": self._machine.lender.copy_count,
+            "view": self._machine.replication.view.number,
+            "backups_in_sync": int(backups == "in_sync"),
+            "has_majority": int(backups != "unknown"),
+            **({} if usage is None else {"stored_bytes": usage.total_bytes}),
+        }
+
+    def status(self, connected: frozenset[str], *, ready: bool) -> dict[str, object]:
+        """Return the body of `GET /status`."""
+        state = self._memory.members_file.state
+        addresses = {**state.addresses, state.me: self._config.url}
+        return {
+            "id": self._config.node_id,
+            "url": self._config.url,
+            "members": sorted(
+                addresses.get(name, name) for name in self._machine.placement.members
+            ),
+            "list": self._machine.membership.members.version,
+            "peers_connected": sorted(addresses.get(name, first_url(name)) for name in connected),
+            "epoch": self._machine.epoch,
+            "lines": len(self._machine.cache.lines),
+            "bytes": self._machine.cache.bytes,
+            "capacity": self._config.capacity,
+            "capacity_bytes": self._config.capacity_bytes,
+            "keys_in_directory": len(self._machine.directory.entries),
+            "backups": self._backup_status.describe(now_ms()),
+            "store_bytes": self._config.store_bytes,
+            "lease_ms": self._config.lease_ms,
+            "policy": self._config.policy,
+            "write_policy": self._config.write_policy,
+            "store_trouble": self._memory.checkpoints.outage_reason or None,
+            "store_warnings": self._memory.warnings,
+            "ready": ready,
+            "version": __version__,
+        }
+
+    # --- Directory entries ---
+
+    async def directory(self, key: str) -> dict[str, object] | Unavailable:
+        """Return the directory entry of `key` from its home."""
+        home = self._machine.placement.home(key)
+        if home == self._machine.settings.me:
+            return await self._describe_local_key(key)
+        if reason := self._machine.cache.unreachable_reason(home):
+            return Unavailable(True, reason)
+        try:
+            with self._replies.expect() as (request_id, reply):
+                self._send(home, EntryRequest(key, request_id))
+                entry: dict[str, object] = msgspec.json.decode(
+                    await asyncio.wait_for(reply, REPLY_TIMEOUT_S)
+                )
+            if "unavailable" in entry:
+                return Unavailable(True, str(entry["unavailable"]))
+            return entry
+        except TimeoutError:
+            return Unavailable(True, f"The key's home {home} is not responding")
+
+    def on_request(self, source: str, request: EntryRequest) -> None:
+        """Reply to a peer that has forwarded `GET /directory`."""
+        if len(self._reply_tasks) < MAX_REPLY_TASKS:
+            task = asyncio.ensure_future(self._reply(source, request))
+            self._reply_tasks.add(task)
+            task.add_done_callback(self._reply_tasks.discard)
+
+    def on_response(self, response: EntryResponse) -> None:
+        """Deliver a home's reply to the waiting `directory` call."""
+        self._replies.resolve(response.request_id, response.entry)
+
+    async def _reply(self, source: str, request: EntryRequest) -> None:
+        entry = await self._describe_local_key(request.key)
+        if isinstance(entry, Unavailable):
+            entry = {"unavailable": entry.reason}
+        self._send(source, EntryResponse(request.request_id, msgspec.json.encode(entry)))
+
+    async def _describe_local_key(self, key: str) -> dict[str, object] | Unavailable:
+        """Describe `key` from its directory entry, or from main memory if it is not loaded.
+
+        A deleted or absent key has version 0, as it does for clients.
+        """
+        if not self._machine.can_serve_as_home(now_ms()):
+            return Unavailable(True, "The key's home is not serving at the moment")
+        entry = self._machine.directory.entries.get(key)
+        if entry is None or entry.state in ("N", "BUSY_LOAD"):  # The record is not loaded.
+            record = await self._memory.loader.peek(key)
+            entry = self._machine.directory.entries.get(key) or entry  # Possibly loaded by now.
+            if isinstance(record, StoreUnavailableError):
+                return Unavailable(True, f"The store is unavailable: {record}")
+        else:
+            record = entry.record
+        return _describe_entry(
+            key, self._node_id(self._machine.settings.me), entry, record, self._node_id
+        )
+
+    def _node_id(self, member: str) -> str:
+        return self._machine.names.get(member, member)
+
+
+def _describe_entry(
+    key: str,
+    home: str,
+    entry: DirectoryEntry | None,
+    record: Record | None,
+    node_id_of: Callable[[str], str],
+) -> dict[str, object]:
+    """Return the body of `GET /directory`. State U means that no node has a copy."""
+    body: dict[str, object] = {
+        "key": key,
+        "home": home,
+        "state": "U",
+        "owner": None,
+        "sharers": [],
+        "version": record.version if record is not None and record.value is not None else 0,
+        "transaction": None,
+    }
+    if entry is None:
+        return body
+    copies = {node_id_of(member): copy.state for member, copy in entry.copies.items()}
+    body["state"] = "U" if entry.state == "N" else str(entry.state)
+    body["owner"] = next((node_id for node_id, state in copies.items() if state != "S"), None)
+    body["sharers"] = [node_id for node_id, state in copies.items() if state == "S"]
+    current = entry.current
+    if current is not None:
+        body["transaction"] = {
+            "by": node_id_of(current.source),
+            "request": type(current.message).__name__,
+            "epoch": epoch_of(entry.sequence),
+            "number": counter_of(entry.sequence),
+            "waits_for": [node_id_of(member) for member in entry.awaiting_ack],
+            "queued": len(entry.queue),
+        }
+    return body

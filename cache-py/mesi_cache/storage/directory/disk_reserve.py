@@ -1,0 +1,57 @@
+"""The two files that reserve disk space.
+
+When the disk fills up, the node releases one reserve so that the writes in progress can complete.
+It rejects new writes until that reserve is filled again. A second reserve lets the node restart on
+a full disk.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from mesi_cache.vendor.nodekit.lifecycle.disk.space import ReserveFile
+from mesi_cache.vendor.nodekit.system.files import try_unlink
+
+DISK_FULL = "the disk is full"
+WRITE_RESERVE_BYTES = 1 << 20
+STARTUP_RESERVE_BYTES = 1 << 18
+
+
+class DiskReserve:
+    """A reserve of `size` bytes, whose state each request can check without a system call."""
+
+    def __init__(self, path: Path, size: int) -> None:
+        self._file = ReserveFile(path)
+        self._size = size
+        if not os.access(path, os.W_OK):  # Root may have left the file behind.
+            try_unlink(path)
+        self.is_allocated = self._file.size_bytes() >= size
+
+    @classmethod
+    def for_writes(cls, directory: Path) -> DiskReserve:
+        """Return the reserve that lets writes in progress complete."""
+        return cls(directory / "reserve.bin", WRITE_RESERVE_BYTES)
+
+    @classmethod
+    def for_startup(cls, directory: Path) -> DiskReserve:
+        """Return the reserve that lets the node start."""
+        return cls(directory / "reserve-start.bin", STARTUP_RESERVE_BYTES)
+
+    def allocate(self, min_free: int = 0) -> None:
+        """Fill the reserve if that leaves `min_free` bytes free. This may wait for the disk."""
+        self.is_allocated = self._file.fill(self._size, min_free_bytes=min_free)
+
+    def lost_files(self) -> list[Path]:
+        """Return the file if another program has deleted it."""
+        return [self._file.path] if self.is_allocated and not self._file.path.exists() else []
+
+    def restore(self) -> None:
+        """Create the file again if another program has deleted it."""
+        if self.lost_files():
+            self.allocate()
+
+    def release(self) -> bool:
+        """Free the reserved space, and return whether there was any."""
+        self.is_allocated = False
+        return self._file.release()

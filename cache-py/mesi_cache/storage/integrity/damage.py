@@ -1,0 +1,50 @@
+"""Damaged files: how they are reported, and how they are set aside."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside as move_aside
+
+ACCEPT_LOSS_FILE = "accept-data-loss"  # An operator creates it in the data directory.
+
+
+class DamageError(Exception):
+    """A file is corrupt, unreadable, missing or outdated."""
+
+
+def describe_damage(path: Path, problem: object) -> str:
+    """Return the sentence with which the log, `/readyz` and a refusal report a damaged file."""
+    return f"{path} is damaged: {problem}"
+
+
+def describe_remedy(directory: Path) -> str:
+    """Return what an operator can do about data that no other member can replace."""
+    return (
+        "No other member is known to have all of this node's keys. Check --data_dir and --store, "
+        "put the original files back, and start the other members. If no copy is left, stop the "
+        f"node and run `mesi-cache doctor --data_dir {directory} --accept_data_loss`, or create "
+        f"the empty file {directory / ACCEPT_LOSS_FILE} and restart the node"
+    )
+
+
+def set_database_aside(directory: Path, database: Path, other_files: Sequence[Path] = ()) -> str:
+    """Move a database and some files of the data directory away. Return where they are now."""
+    if database.parent == directory:
+        return str(set_aside(directory, [*database_files(database), *other_files]))
+    target = move_aside(database.parent, database_files(database))
+    return f"{target} and {set_aside(directory, other_files)}" if other_files else str(target)
+
+
+def database_files(path: Path) -> list[Path]:
+    """Return the paths of a database, its WAL and the WAL's index."""
+    return [path, Path(f"{path}-wal"), Path(f"{path}-shm")]
+
+
+def set_aside(directory: Path, paths: Sequence[Path]) -> Path:
+    """Move `paths` into a new subdirectory `damaged-N` of `directory`, and return that."""
+    target = move_aside(directory, paths)
+    give_files_to_owner(directory)
+    return target
