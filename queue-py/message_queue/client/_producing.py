@@ -21,7 +21,7 @@ from typing import Any, Final
 from message_queue.client._batches import MAX_MESSAGES, Call, combine, split_reply
 from message_queue.client.connection import NO_ROOM_STATUSES, StreamConnection
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
-from message_queue.client.items import Reply
+from message_queue.client.items import Reply, StaleItem
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 
 FIRST_PAUSE_S: Final = 0.002
@@ -63,10 +63,8 @@ class Producer:
     ) -> Reply:
         """Send an item after the earlier ones for its target. See `StreamConnection.request`."""
         deadline_s = self._loop.time() + (timeout_s or SINGLE_ROUND_TIMEOUT_S)
-        call, key = (
-            Call(item, repeatable, timeout_s, deadline_s, self._loop.create_future()),
-            (item["op"], name),
-        )
+        call = Call(item, repeatable, timeout_s, deadline_s, self._loop.create_future())
+        key = item["op"], name
         if (line := self._lines.get(key)) is not None:
             line.calls.append(call)
             if timeout_s != line.timeout_s:  # The deadlines in the line are no longer in order.
@@ -143,7 +141,12 @@ class Producer:
                 timeout_s=first.timeout_s,
                 deadline_s=first.deadline_s if first.timeout_s else None,
                 waits_for_room=False,
+                is_stale=lambda: any(call.future.done() for call in batch),
             )
+        except StaleItem as stale:  # A call was canceled, so the next batch leaves it out.
+            for call in batch:
+                call.in_doubt |= stale.in_doubt
+            return
         except QueueError as error:
             is_unknown = isinstance(error, OutcomeUnknown)
             line.obstacle = Unavailable(f"an earlier message got {error}") if is_unknown else error

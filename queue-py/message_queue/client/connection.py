@@ -30,7 +30,7 @@ from websockets.frames import CloseCode
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.flushing import FlushScheduler
-from message_queue.client.items import PendingRequest, Reply
+from message_queue.client.items import PendingRequest, Reply, StaleItem
 from message_queue.client.link import MAX_FRAME_BYTES, Link
 from message_queue.vendor.nodekit.client import forking
 from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
@@ -196,6 +196,7 @@ class StreamConnection:
         timeout_s: float,
         deadline_s: float | None = None,
         waits_for_room: bool = True,
+        is_stale: Callable[[], bool] | None = None,
     ) -> Reply:
         """Send an item toward a partition's owner, and return its response, which may be an error.
 
@@ -208,6 +209,7 @@ class StreamConnection:
             Unavailable: No node received the item in time, or the client is misconfigured.
             OutcomeUnknown: No definite response arrived in time.
             Refused: Every node has rejected the token.
+            StaleItem: `is_stale` returned true before a delayed or repeated attempt.
         """
         route = self._routes.get(partition) or self._add_route(partition)
         now_s = self._loop.time()
@@ -223,7 +225,13 @@ class StreamConnection:
             self._cid = item["cid"] = self._cid + 1
             future = self._loop.create_future()
             request = PendingRequest(
-                self._cid, encode(item), partition, repeatable, response_deadline_s, future
+                self._cid,
+                encode(item),
+                partition,
+                repeatable,
+                response_deadline_s,
+                future,
+                is_stale,
             )
             self._submit(route, request)
             try:
@@ -251,9 +259,12 @@ class StreamConnection:
                 self._avoid(route, route.link)
             jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter
             await asyncio.sleep(min(pause_s * jitter, remaining_s))
-            if self._loop.time() >= deadline_s:
+            if self._loop.time() >= deadline_s or (is_stale and is_stale()):
                 break
             pause_s = min(2 * pause_s, MAX_RETRY_DELAY_S)
+        has_time = not self.closed and self._loop.time() < response_deadline_s
+        if is_stale and has_time and (repeatable or not in_doubt) and is_stale():
+            raise StaleItem(in_doubt)
         if last_reply is not None and not in_doubt:
             return last_reply
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
@@ -367,7 +378,11 @@ class StreamConnection:
         route.link = best
         while route.waiting and len(best.pending) < MAX_IN_FLIGHT:
             request = route.waiting.popleft()
-            if not request.future.done():
+            if request.future.done():
+                continue
+            if request.is_stale and request.is_stale():
+                request.future.set_result(None)
+            else:
                 best.send_request(request)
         if route.waiting:
             self._blocked[route] = None

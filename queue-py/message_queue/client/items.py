@@ -7,6 +7,7 @@ by a correlation ID, `cid`.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -44,6 +45,18 @@ class Reply(msgspec.Struct, gc=False):
 decode_frame = msgspec.json.Decoder(list[Reply]).decode
 
 
+class StaleItem(Exception):
+    """A request has ended early because of `is_stale`. Its caller may send a new item instead.
+
+    Attributes:
+        in_doubt: Whether an earlier attempt may have taken effect.
+    """
+
+    def __init__(self, in_doubt: bool) -> None:
+        super().__init__()
+        self.in_doubt = in_doubt
+
+
 class PendingRequest(msgspec.Struct, eq=False):
     """One attempt of a request. `future` receives None if the attempt ends without a response."""
 
@@ -53,5 +66,7 @@ class PendingRequest(msgspec.Struct, eq=False):
     repeatable: bool
     deadline_s: float
     future: asyncio.Future[Reply | None]
+    is_stale: Callable[[], bool] | None = None
+    """Returns whether the item must no longer be sent."""
     sends: int = 0
     """The number of links that the request was given to."""

@@ -116,3 +116,20 @@ def test_combined_publishes_keep_their_order_and_their_own_results(tmp_path: Pat
         assert list(await world.attempts("even")) == [0, 2, 4, 8, 10]
 
     simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+@pytest.mark.parametrize("once", [True, False])
+def test_calls_that_are_canceled_during_an_outage_are_not_sent(tmp_path: Path, once: bool) -> None:
+    async def program(world: World) -> None:
+        async with world.client() as client:
+            await client.produce("jobs", -1)
+            await world.stop(world.machines[0])
+            calls = [asyncio.create_task(client.produce("jobs", n, once=once)) for n in range(6)]
+            for call in calls[::2]:
+                await asyncio.sleep(0.5)
+                call.cancel()
+            world.machines[0].start()
+            await asyncio.gather(*calls[1::2])
+        assert list(await world.attempts("jobs")) == [-1, 1, 3, 5]
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
