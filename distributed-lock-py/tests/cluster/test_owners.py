@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dis
 import sys
+import textwrap
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -143,7 +144,8 @@ async def test_thread_of_a_task_sees_its_hold(async_client, name):
         assert await asyncio.to_thread(lambda: lock.held) is held
 
 
-def test_spelling_is_irrelevant_and_no_bytecode_is_read(client, name, lock, monkeypatch):
+@pytest.mark.parametrize("program", range(4))
+def test_spelling_is_irrelevant_and_no_bytecode_is_read(client, name, lock, monkeypatch, program):
     def begin():
         assert lock.acquire()
 
@@ -151,8 +153,15 @@ def test_spelling_is_irrelevant_and_no_bytecode_is_read(client, name, lock, monk
         assert can_enter(lock)
 
     def run_steps():
-        for step in (begin, work):
-            step()
+        begin()
+        work()
+
+    def take_one(suffix):
+        assert client.lock(name + suffix).acquire()
+
+    def take_several():
+        for suffix in ("", "2"):
+            take_one(suffix)
 
     def use_alias():
         take = lock.acquire
@@ -163,11 +172,63 @@ def test_spelling_is_irrelevant_and_no_bytecode_is_read(client, name, lock, monk
         work()
 
     monkeypatch.setattr(dis, "Bytecode", None)
-    for program in (run_steps, use_alias, use_expression):
-        with client:
-            program()
-            assert sys.gettrace() or sys._getframe().f_trace is None
-        assert not client.holders(name)
+    with client:
+        (run_steps, take_several, use_alias, use_expression)[program]()
+        assert sys.gettrace() or sys._getframe().f_trace is None
+    assert not client.holders(name)
+
+
+JOB_LOOPS = {
+    "for step in (job, other):\n  step()": True,
+    "for step in [job, other]: step()": True,
+    "for _ in range(2):\n  other()": True,
+    "[job() for _ in range(2)]": True,
+    "jobs = [other, job]\nwhile jobs:\n  jobs.pop()()": False,
+    "jobs = [job, other]\nfor each in jobs:\n  each()": False,
+    "jobs = [lambda: job()] * 2\nfor each in jobs:\n  each()": False,
+    "for each in [job] * 2:\n  each()": False,
+    "for _ in range(2):\n  run(job)": False,
+    "for _ in range(2):\n  take_all()": True,
+    "for _ in range(2):\n  run(take_all)": False,
+}
+JOBS = """
+def job(): results.append(lock.acquire() and can_enter(lock))
+def other(): job()
+def take_all(): results.append(all(each.acquire() for each in [lock]))
+def run(function): function()
+"""
+
+
+@pytest.mark.parametrize("is_top_level", [False, True])
+@pytest.mark.parametrize("loop", JOB_LOOPS, ids=range(len(JOB_LOOPS)))
+def test_loop_is_a_pool_unless_it_calls_its_steps_by_name(lock, loop, is_top_level):
+    source, results = JOBS + loop, []
+    if not is_top_level:
+        source = f"def main():{textwrap.indent(source, '  ')}\nmain()"
+    exec(source, {"lock": lock, "results": results, "can_enter": can_enter})  # noqa: S102
+    assert results == [True, JOB_LOOPS[loop]]
+
+
+async def test_jobs_that_a_task_defines_exclude_each_other(async_client, name):
+    lock, results = async_client.lock(name, reentrant=True, wait=0), []
+
+    async def job():
+        results.append(await lock.acquire() and await lock.acquire())
+
+    jobs = [job, job]
+    while jobs:
+        await jobs.pop()()
+    assert results == [True, False]
+
+
+async def test_steps_that_a_task_names_are_one_caller(async_client, name):
+    lock = async_client.lock(name, reentrant=True, wait=0)
+
+    async def begin():
+        assert await lock.acquire()
+
+    for step in (begin, begin):
+        await step()
 
 
 def test_hooks_of_one_flask_request_are_one_caller(lock):

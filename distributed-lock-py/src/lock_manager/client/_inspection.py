@@ -4,8 +4,9 @@ That release promises that the jobs of a pool and suspended generators do not sh
 one thread and in one context. Only the call stack shows these boundaries. This module contains all
 inspection of the application, and a lock with `owner=` does not use it.
 
-Jobs are recognized by the identity of frames and by the names in code objects. Bytecode is read,
-and garbage is collected, only while a suspended generator has a hold. No frame is ever modified.
+Jobs are recognized by the identity of frames and by the names in code objects. Garbage is collected
+only while a suspended generator has a hold. Bytecode is read then too, and if a loop uses a lock
+that a function has left held in an earlier iteration. No frame is ever modified.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ _POOL_NAMES = frozenset().union(
 
 log = logging.getLogger(__name__)
 
+_Path = tuple[tuple[CodeType, int], ...]
 Stack = dict[int, FrameType]
 """The running frames by their IDs. Top-level code is also listed by the ID of its globals."""
 
@@ -86,9 +88,12 @@ class _Call:
         is_pinned: Whether `frame` identifies the call. Otherwise only its address does, which a
             later call can reuse.
         frame: The frame of a pinned call. It is dropped some time after the call has returned.
-        is_acquirer: Whether the function acquires the lock for itself, instead of running a job.
+        is_acquirer: Whether the function acquires the lock, or names a function that does.
+        helpers: The calls through which it does so, outermost first, each with its instruction.
         is_stream: Whether it is a generator that does not implement a context manager.
     """
+
+    helpers: _Path = ()
 
     def __init__(self, frame: FrameType, *, is_pinned: bool, is_acquirer: bool) -> None:
         self.frame_id = id(frame)
@@ -116,16 +121,26 @@ class _Call:
         is_same = frame is self.frame if self.is_pinned else frame and frame.f_code is self.code
         return frame if is_same else None
 
-    def is_same_job(self, frame: FrameType) -> bool:
+    def is_same_job(self, frame: FrameType, *, is_exact: bool) -> bool:
         """Return whether the running call still does the work for which the lock was acquired.
 
         A function that calls what it was given, again from the same place, is the loop of a pool.
+        Without `is_exact`, no bytecode is read, and a pool that names its jobs counts as one job.
         """
         return (
-            self.is_acquirer
+            (self.is_acquirer and not (is_exact and self.helpers))
             or self.module in _REQUEST_MODULES
             or _site(self.code, self.offset) != _site(self.code, frame.f_lasti)
+            or (self.is_acquirer and self._calls_helpers_by_name())
         )
+
+    def _calls_helpers_by_name(self) -> bool:
+        names, is_named = _called_names(self.code, self.offset), True
+        for code, offset in self.helpers:  # One that is not named may be a decorator's wrapper.
+            name = _split_name(code.co_qualname)[0]
+            if is_named := name in names or (is_named and name in _COMPREHENSIONS):
+                names = _called_names(code, offset)
+        return is_named
 
 
 class Scope:
@@ -148,6 +163,7 @@ class Scope:
         self.keys: list[int] = []
         self._blocks: dict[int, CodeType] = {}  # The frames that outlive the hold, by their IDs.
         self._calls: list[_Call] = []  # The calls that the hold may outlive, innermost first.
+        self._helper_count = 0  # How many of the first calls are named by the next one.
         self._streams: list[_Call] = []  # Those that have `is_stream`.
         self._job: _Call | None = None  # The call with which a standard pool runs the job.
         self._exit_stacks: list[weakref.ref[object]] = []  # Those that have entered the block.
@@ -171,6 +187,7 @@ class Scope:
         """
         calls, may_pin = self._calls, True
         callee: CodeType | None = None  # A function that names this one is also an acquirer.
+        helpers: _Path = ()
         for frame in _job_frames(innermost):
             code = frame.f_code
             can_move = bool(code.co_flags & _GENERATOR_FLAGS)
@@ -180,18 +197,23 @@ class Scope:
                 return
             if frame.f_globals.get("__name__") in _TRANSPARENT_MODULES:
                 if code.co_name in _EXIT_STACK_METHODS:
-                    callee = code
+                    callee, helpers = code, ((code, frame.f_lasti),)
                     # A context manager keeps the hold in its own block, even after `pop_all`.
                     if not _is_called_by_enter(frame):
                         self._exit_stacks.append(weakref.ref(frame.f_locals["self"]))
                 continue
-            is_acquirer = _is_acquirer(frame, acquirer, callee) or (
+            is_direct = _is_acquirer(frame, acquirer, None) or (
                 frame is innermost and acquirer is not None and "acquire" in code.co_names
             )
-            if is_acquirer and len(calls) == 1 and calls[0].is_acquirer and not self.keys:
-                calls.clear()  # This function stands for the helper that it has called.
+            is_acquirer = is_direct or _is_acquirer(frame, None, callee)
+            follows_helper = len(calls) == self._helper_count + 1 and calls[-1].is_acquirer
+            if is_acquirer and follows_helper and not self.keys:
+                self._helper_count += 1
             call = _Call(frame, is_pinned=may_pin or can_move, is_acquirer=is_acquirer)
             calls.append(call)
+            call.helpers = () if is_direct else helpers
+            is_first = callee is None or code.co_name == "acquire"
+            helpers = ((code, call.offset), *(() if is_first else call.helpers))
             if is_acquirer or code.co_name == "acquire":
                 callee, acquirer = code, None
             if call.namespace_id is not None:
@@ -208,23 +230,25 @@ class Scope:
     @property
     def function(self) -> CodeType | None:
         """The function that has acquired the lock for itself, or None if it has returned."""
-        for call in self._calls:
+        calls = self._calls[self._helper_count :]
+        for call in calls:
             if call.is_acquirer and not call.has_returned:
                 return call.code
-        for call in self._calls:
+        for call in calls:
             if call.code.co_name not in _ENTER_METHODS and (
                 call.is_stream or not call.code.co_flags & _GENERATOR_FLAGS
             ):
                 return None if call.has_returned else call.code
         return next(iter(self._blocks.values()), None)
 
-    @property
-    def spans_task(self) -> bool:
-        """Whether all code that the acquiring task can run now shares the hold."""
+    def spans_task(self, *, is_exact: bool) -> bool:
+        """Return whether all code that the acquiring task can run now shares the hold."""
         if self.can_move or self._exit_stacks:
             return False
-        calls = self._calls
-        return calls[0].is_acquirer and not calls[0].has_returned if calls else bool(self._blocks)
+        for call in self._calls[: self._helper_count + 1]:
+            if (frame := call.frame) is not None and not call.has_returned:
+                return call.is_acquirer and call.is_same_job(frame, is_exact=is_exact)
+        return not self._calls and bool(self._blocks)
 
     @property
     def has_left_context(self) -> bool:
@@ -240,7 +264,9 @@ class Scope:
         """The frame of the unfinished generator to which the hold belongs, if there is one."""
         return next((call.frame for call in self._streams if not call.has_returned), None)
 
-    def includes(self, stack: Stack, *, is_same_worker: bool, is_in_context: bool) -> bool:
+    def includes(
+        self, stack: Stack, *, is_same_worker: bool, is_in_context: bool, is_exact: bool
+    ) -> bool:
         """Return whether the calls on `stack` share the hold."""
         if any(key in stack and stack[key].f_code is code for key, code in self._blocks.items()):
             return True
@@ -260,7 +286,9 @@ class Scope:
                     return False
                 if not call.is_pinned and self._job is not None and self._job.has_returned:
                     return False
-                return call.is_same_job(frame) if body is None else frame.f_lasti in body
+                if body is not None:
+                    return frame.f_lasti in body
+                return call.is_same_job(frame, is_exact=is_exact)
             if steps_stream and not call.is_stream:
                 return False
             if call.namespace_id in stack and is_same_worker:
@@ -324,7 +352,7 @@ def _is_stream(frame: FrameType) -> bool:
 
 
 def _is_acquirer(frame: FrameType, acquirer: CodeType | None, callee: CodeType | None) -> bool:
-    """Return whether a frame runs `acquirer` or names `callee`. A pool does not name its jobs."""
+    """Return whether a frame runs `acquirer`, or names `callee` anywhere in its code."""
     if frame.f_code is acquirer or (callee is not None and _names(frame, callee)):
         return True
     # A comprehension is part of its function, whether or not the compiler has inlined it.
@@ -368,6 +396,43 @@ def _site(code: CodeType, offset: int) -> object:
     """
     positions = islice(code.co_positions(), offset // 2 + 1)
     return [position for position, _ in groupby(positions)][-2:]
+
+
+@lru_cache(maxsize=1024)
+def _called_names(code: CodeType, offset: int) -> frozenset[str]:
+    """Return the functions that the call at `offset` names.
+
+    In `for step in (begin, work): step()`, the variable stands for the names in the literal.
+    """
+    steps = [step for step in dis.Bytecode(code) if step.opname != "EXTENDED_ARG"]
+    names = _names_within(steps, next(step for step in reversed(steps) if step.offset <= offset))
+    for literal, _, loop, target in zip(steps, steps[1:], steps[2:], steps[3:], strict=False):
+        if (
+            literal.opname in ("BUILD_TUPLE", "BUILD_LIST")
+            and loop.opname == "FOR_ITER"
+            and loop.offset < offset < loop.argval
+            and not names.isdisjoint(_operands(target))
+        ):
+            names |= _names_within(steps, literal)
+    functions = (each.co_name for each in code.co_consts if isinstance(each, CodeType))
+    return frozenset(names.intersection((*code.co_names, *code.co_freevars, *functions)))
+
+
+def _names_within(steps: list[dis.Instruction], expression: dis.Instruction) -> set[str]:
+    """Return the names on the source lines of an expression."""
+    first, last, _, _ = expression.positions or dis.Positions()
+    lines = range(first, last + 1) if first and last else ()
+    return {
+        name
+        for step in steps
+        if step.positions and step.positions.lineno in lines
+        for name in _operands(step)
+    }
+
+
+def _operands(step: dis.Instruction) -> list[str]:
+    values = step.argval if isinstance(step.argval, tuple) else (step.argval,)
+    return [value for value in values if isinstance(value, str)]
 
 
 # Loops over generators

@@ -127,7 +127,7 @@ def find_holding(
         if (
             (is_in_context and owner.occupies_worker and owner.worker is caller.requester)
             or (owner.requester is caller.requester and owner.delegation and owner.delegation.task)
-            or owner.matches(caller, is_in_context=is_in_context)
+            or owner.matches(caller, is_in_context=is_in_context, is_exact=False)
         ):
             tokens = holding.own
         elif is_in_context and caller.name is None and owner.task not in (None, caller.task):

@@ -173,16 +173,19 @@ class Owner:
         lookup = self.delegation
         return lookup.worker if lookup and lookup.call_count == 1 and self.name is None else None
 
-    def matches(self, caller: Caller, *, is_in_context: bool) -> bool:
-        """Return whether the caller is this owner."""
+    def matches(self, caller: Caller, *, is_in_context: bool, is_exact: bool = True) -> bool:
+        """Return whether the caller is this owner. See `_Call.is_same_job` for `is_exact`."""
         scope = self.scope
         if scope is None or caller.name is not None:
             return self.name == caller.name
         is_same_worker = caller.runner is self.runner
         if not is_same_worker and not scope.can_move:
             return False
-        if caller.is_async and scope.spans_task:
+        if caller.is_async and scope.spans_task(is_exact=is_exact):
             return True  # A task's stack can be incomplete while it is being canceled.
         return scope.includes(
-            caller.stack, is_same_worker=is_same_worker, is_in_context=is_in_context
+            caller.stack,
+            is_same_worker=is_same_worker,
+            is_in_context=is_in_context,
+            is_exact=is_exact,
         )
