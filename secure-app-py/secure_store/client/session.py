@@ -141,7 +141,7 @@ class Session:
         headers = self._headers + encode_headers({"Idempotency-Key": idempotency_key})
         request = Request(method, path, safety, body, headers)
         if path == "/tokens/self/renew":  # The queued calls need this token.
-            request.lane = Lane.URGENT
+            request.lane = Lane.RENEWAL
         response = await self._send(self._group, request)
         # Only a write that has added a record reports whether the replica has it.
         is_new_record = path == "/set" and not response.header("Idempotent-Replay")

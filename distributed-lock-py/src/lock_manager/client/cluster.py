@@ -34,6 +34,7 @@ DISCOVERY_TIMEOUT_S = 3.0
 MIN_ENFORCED_WAIT_S = 2.0
 # Every successful response that the client expects has one of these fields.
 _SUCCESS_FIELDS = ("status", "holders", "peers")
+_LANES = {"/acquire": Lane.CALL, "/keepalive": Lane.RENEWAL}
 _ERROR_CLASSES: dict[type[errors.NodeError], type[Misconfigured]] = {
     errors.UntrustedError: Untrusted,
     errors.WrongServiceError: WrongService,
@@ -105,8 +106,7 @@ class Cluster(NodeGroup):
             Unavailable: No node gave a final response in time.
             WaitElapsedError: `wait_s` has passed, and a failover has made the server restart it.
         """
-        # Every command but an acquire renews, releases or withdraws something.
-        lane = Lane.CALL if path == "/acquire" else Lane.URGENT
+        lane = _LANES.get(path, Lane.URGENT)  # The other commands release or withdraw something.
         request = Request(
             "POST",
             path,
