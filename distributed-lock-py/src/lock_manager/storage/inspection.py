@@ -38,7 +38,7 @@ def inspect_store(path: Path, *, reads_copy: bool = False) -> StoreInspection:
     result = _inspect(path, reads_copy=reads_copy)
     if result.inspection.condition is Condition.DAMAGED and (path / WAL_FILE).is_file():
         # SQLite applies any WAL, even one that an operator has put back beside a later database.
-        without_wal = _inspect(path, reads_copy=True, omits_wal=True)
+        without_wal = _inspect(path, reads_copy=False, omits_wal=True)
         condition, position = without_wal.inspection.condition, without_wal.inspection.position
         if condition.is_current and position == read_commit_count(path):
             return without_wal

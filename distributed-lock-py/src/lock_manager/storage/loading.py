@@ -24,7 +24,11 @@ from lock_manager.vendor.nodekit.lifecycle.disk.errors import (
     is_busy,
 )
 from lock_manager.vendor.nodekit.system import files
-from lock_manager.vendor.nodekit.system.sqlite import connect_read_only, temporary_copy
+from lock_manager.vendor.nodekit.system.sqlite import (
+    connect_read_only,
+    connect_without_wal,
+    temporary_copy,
+)
 
 HEADER_BYTES = 24
 # These occur when a stored value has the wrong type for its column.
@@ -100,7 +104,8 @@ def stage_store(
 def load_store(path: Path, *, reads_copy: bool = False, omits_wal: bool = False) -> StoreContents:
     """Load the store in the directory `path`, and verify every row.
 
-    With `reads_copy`, not even SQLite's `-shm` file changes. The copy can omit the WAL.
+    With `reads_copy`, not even SQLite's `-shm` file changes. With `omits_wal`, only the main
+    file is read.
 
     Raises:
         CorruptStoreError: A file is missing or damaged, or the database has lost commits.
@@ -108,10 +113,10 @@ def load_store(path: Path, *, reads_copy: bool = False, omits_wal: bool = False)
     _check_files(path)
     commit_count = require_commit_count(path)
     with (
-        temporary_copy(path / DATABASE_FILE, omits_wal=omits_wal)
+        temporary_copy(path / DATABASE_FILE)
         if reads_copy
         else nullcontext(path / DATABASE_FILE) as file,
-        closing(connect_read_only(file, timeout_s=0)) as connection,
+        closing(connect_without_wal(file) if omits_wal else connect_read_only(file, timeout_s=0)) as connection,
     ):
         tables.verify_structure(connection)
         contents = StoreContents(
