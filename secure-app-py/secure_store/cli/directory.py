@@ -17,7 +17,9 @@ from secure_store.storage import accepted_loss
 from secure_store.storage.connection import PAGE_BYTES
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER, stored_identity
 from secure_store.storage.inspection import inspect_data
+from secure_store.storage.keyring import Keyring
 from secure_store.storage.scan import scan_database
+from secure_store.storage.stray_wal import WAL_FILE, has_stray_wal
 from secure_store.vendor.nodekit.lifecycle import doctor
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection
@@ -28,8 +30,11 @@ from secure_store.witness.record_file import has_record
 
 
 @contextmanager
-def private_copy(data_dir: Path) -> Iterator[Path]:
-    """Yield a directory with a copy of the database, because even reading it changes `-shm`."""
+def private_copy(data_dir: Path, keyring: Keyring) -> Iterator[Path]:
+    """Yield a directory with a copy of the database, because even reading it changes `-shm`.
+
+    The copy omits a write-ahead log that the node would set aside at its next start.
+    """
     database = (data_dir / "store.db").resolve()
     sources = {
         "store.db": database,
@@ -40,6 +45,8 @@ def private_copy(data_dir: Path) -> Iterator[Path]:
         for target, source in sources.items():
             if source.is_file():
                 _copy_readable_pages(source, Path(name, target))
+        if has_stray_wal(Path(name), keyring):
+            Path(name, WAL_FILE).unlink()
         yield Path(name)
 
 
@@ -107,8 +114,8 @@ class DirectoryDoctor:
             next_step = "Put keyring.json back, replace the node, or restore a backup."
             return doctor.Findings(inspection, self._member(), next_step=next_step)
         _, keyring = self._node.open()
-        with private_copy(data_dir) as copy:
-            inspection, marker, _ = inspect_data(copy, keyring, ())
+        with private_copy(data_dir, keyring) as copy:
+            inspection, marker, *_ = inspect_data(copy, keyring, ())
             if inspection.condition.is_current and (
                 rows := scan_database(copy / "store.db", keyring)
             ):
@@ -124,7 +131,7 @@ class DirectoryDoctor:
     def _salvage(self) -> str:
         data_dir, keyring = self._node.open()
         record = read_record(data_dir)
-        with private_copy(data_dir) as copy:
+        with private_copy(data_dir, keyring) as copy:
             marker = inspect_data(copy, keyring, ()).marker
             salvaged = accepted_loss.salvage_copy(copy / "store.db", keyring, marker.state)
             if not salvaged.key_count:

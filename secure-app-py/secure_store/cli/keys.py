@@ -28,6 +28,8 @@ from secure_store.storage.database import Database
 from secure_store.storage.inspection import find_unusable_data
 from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
 from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.storage.repair import set_stray_wal_aside
+from secure_store.storage.stray_wal import has_stray_wal
 from secure_store.transport.tls import make_certificate
 
 POLL_INTERVAL_S = 0.2
@@ -174,6 +176,8 @@ def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
     progress = "nothing has changed"
     try:
         keyring = open_keyring(data_dir / "keyring.json", master_path, finish=True)
+        if has_stray_wal(data_dir, keyring):
+            set_stray_wal_aside(data_dir)
         if problem := find_unusable_data(data_dir, keyring, read_marker(data_dir)):
             raise CorruptDataError(problem)
         with closing(Database(data_dir / "store.db", keyring, writable=True)) as database:

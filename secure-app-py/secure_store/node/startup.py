@@ -128,6 +128,8 @@ class Startup:
                 self._start_repair()
             elif is_usable:
                 repair.set_damaged_marker_aside(config.data_dir)
+                if self._directory.stored.has_stray_wal:
+                    repair.set_stray_wal_aside(config.data_dir)
         return is_usable
 
     def _inspect(self) -> Inspection:

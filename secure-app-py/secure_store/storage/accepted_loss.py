@@ -44,13 +44,21 @@ def salvage_copy(copy: Path, keyring: Keyring, state: DurableState) -> Salvaged:
     """Salvage a private copy of a database, which may be missing, into a file next to it.
 
     If its write-ahead log is damaged, the result with or without the later frames may be better.
+    A log that belongs to an earlier database hides rows, so the main file is also tried alone.
     """
     sources, wal = [copy], Path(f"{copy}-wal")
     copy.touch()
+    alone = None
     if wal.exists():
+        main_file = shutil.copyfile(copy, copy.with_name("no-frames.db"))
+        alone = _salvage_file(main_file, keyring, state)
+        main_file.unlink()
         sources.append(shutil.copyfile(copy, copy.with_name("all-frames.db")))
         apply_frames(wal, sources[-1])
     results = [_salvage_file(source, keyring, state) for source in sources]
+    # An earlier state must not win by having keys that were destroyed since.
+    if alone is not None and all(alone.last_seq >= result.last_seq for result in results):
+        results.append(alone)
     return max(results, key=lambda result: (result.key_count, result.last_seq))
 
 

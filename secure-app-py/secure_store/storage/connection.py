@@ -29,7 +29,11 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import EMPTY_LOG, Position
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 from secure_store.storage.row_index import RowIndex
-from secure_store.vendor.nodekit.system.sqlite import connect_read_only, require_sqlite
+from secure_store.vendor.nodekit.system.sqlite import (
+    connect_read_only,
+    connect_without_wal,
+    require_sqlite,
+)
 
 SCHEMA_VERSION = 3
 PAGE_BYTES = 4096
@@ -121,6 +125,7 @@ class Connection:
 
     Unless it is `writable`, it leaves an existing write-ahead log unchanged. By default, SQLite
     would checkpoint and delete that log at the end, including the commits after a damaged frame.
+    With `omits_wal`, such a connection reads only the main file.
 
     Attributes:
         row_index: The index against which lookups are checked, and which the writable connection
@@ -134,6 +139,7 @@ class Connection:
         keyring: Keyring,
         *,
         writable: bool = False,
+        omits_wal: bool = False,
         row_index: RowIndex | None = None,
     ) -> None:
         self.path = path
@@ -171,7 +177,7 @@ class Connection:
                 self.db.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
                 self._preallocate_wal()
             else:
-                self.db = connect_read_only(path)
+                self.db = connect_without_wal(path) if omits_wal else connect_read_only(path)
         except sqlite3.Error as e:
             raise ConfigError(f"cannot open {path}: {e}") from e
 

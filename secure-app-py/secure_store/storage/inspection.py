@@ -19,6 +19,7 @@ from secure_store.storage.commit_marker import CommitMarker, Progress
 from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.stray_wal import has_stray_wal
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection
 
 DATABASE_FILES = ("store.db", "store.db-wal", "store.db-shm")
@@ -35,11 +36,13 @@ class StoredData(NamedTuple):
             is `UNJOINED` if that is unknown.
         acknowledged_seq: With a damaged database, the last record of the marker's epoch whose write
             the audit log shows as decided. Otherwise 0.
+        has_stray_wal: Whether the result applies only once the write-ahead log is set aside.
     """
 
     inspection: Inspection
     marker: CommitMarker = _BLANK_MARKER
     acknowledged_seq: int = 0
+    has_stray_wal: bool = False
 
 
 def describe_log(state: DurableState, last_seq: int) -> Inspection:
@@ -61,14 +64,17 @@ def inspect_data(
         OSError: Another file cannot be read.
     """
     path, marker = data_dir / "store.db", commit_marker.read_marker(data_dir)
-    if problem := known_damage or find_unusable_data(data_dir, keyring, marker):
+    omits_wal = not known_damage and has_stray_wal(data_dir, keyring)
+    problem = known_damage or find_unusable_data(data_dir, keyring, marker, omits_wal=omits_wal)
+    if problem:
         return _describe_damage(problem, marker or _BLANK_MARKER, keyring, audit_files)
     if path.exists() and path.stat().st_size:
-        with closing(Database(path, keyring)) as database:
+        with closing(Database(path, keyring, omits_wal=omits_wal)) as database:
             if database.has_schema():
                 state, progress = database.load_state(), commit_marker.read_progress(database)
                 marker = CommitMarker(progress, state, database.load_watermark())
-                return StoredData(describe_log(state, progress.last_seq), marker)
+                inspection = describe_log(state, progress.last_seq)
+                return StoredData(inspection, marker, has_stray_wal=omits_wal)
     return StoredData(Inspection(Condition.EMPTY))
 
 
@@ -90,7 +96,7 @@ def _describe_damage(
     return StoredData(inspection, marker, max(seqs, default=0))
 
 
-def find_unusable_data(data_dir: Path, keyring: Keyring, marker: CommitMarker | None) -> str:
+def find_unusable_data(data_dir: Path, keyring: Keyring, marker: CommitMarker | None, *, omits_wal: bool = False) -> str:
     """Return why a node cannot run on its database, with the file's name, or "" if it can.
 
     Raises:
@@ -106,7 +112,7 @@ def find_unusable_data(data_dir: Path, keyring: Keyring, marker: CommitMarker | 
         is_first_start = marker is None and not (wal_path.exists() and wal_path.stat().st_size)
         return "" if is_first_start else f"database missing: {path} does not exist or is empty"
     try:
-        with closing(Database(path, keyring)) as database:
+        with closing(Database(path, keyring, omits_wal=omits_wal)) as database:
             database.begin_read()
             if marker is None and not database.has_schema():
                 return ""  # The first start was interrupted.

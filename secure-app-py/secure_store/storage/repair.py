@@ -23,6 +23,7 @@ from secure_store.storage.commit_marker import CommitMarker, Progress
 from secure_store.storage.database import Database
 from secure_store.storage.inspection import DATABASE_FILES
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.stray_wal import WAL_FILE
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
 from secure_store.vendor.nodekit.system.files import write_private
 
@@ -36,6 +37,12 @@ def set_damaged_marker_aside(data_dir: Path) -> None:
     path = data_dir / commit_marker.FILE_NAME
     if commit_marker.read_marker(data_dir) is None and os.path.lexists(path):
         log.warning("%s is damaged, and was moved to %s", path, set_aside(data_dir, [path]))
+
+
+def set_stray_wal_aside(data_dir: Path) -> None:
+    """Move a write-ahead log that belongs to an earlier database out of the way."""
+    directory = set_aside(data_dir, [data_dir / WAL_FILE])
+    log.warning("%s does not belong to the database, and is now in %s", WAL_FILE, directory)
 
 
 def start_repair(data_dir: Path, keyring: Keyring, marker: CommitMarker, problem: str) -> None:

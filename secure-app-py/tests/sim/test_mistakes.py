@@ -186,6 +186,50 @@ async def test_deleted_file_is_restored_in_a_second(pair: SimulatedPair, name: s
     await pair.start()
 
 
+@pytest.mark.parametrize("has_later_write", [False, True])
+@simulated()
+async def test_old_wal_is_put_back_on_both_nodes(pair: SimulatedPair, has_later_write: bool) -> None:
+    pair.expected_errors.append("was deleted or replaced")
+    await pair.set(pair.a, "large", "x" * 20_000)
+    await pair.stop(pair.b, pair.a)
+    await pair.until_written(await pair.start(), "k", "old")
+    archives = {node: (node.directory / "store.db-wal").read_bytes() for node in pair.nodes}
+    for node in pair.nodes:
+        (node.directory / "store.db-wal").unlink()
+    await pair.until(lambda: all(node.has_logged("was saved") for node in pair.nodes), 5)
+    primary = await pair.until_ready()
+    if has_later_write:
+        await pair.until_written(primary, "k", "new")
+    await pair.stop(pair.other(primary), primary)
+    for node, content in archives.items():
+        (node.directory / "store.db-wal").write_bytes(content)
+    assert "intact" in pair.run_command(primary, "doctor").stderr.split()
+    await pair.start()
+    for node in pair.nodes:
+        assert await pair.read(node, "k") == ("new" if has_later_write else "old")
+        assert await pair.read(node, "large") == "x" * 20_000
+    for node, content in archives.items() if has_later_write else ():
+        assert (node.directory / "damaged-2/store.db-wal").read_bytes() == content
+
+
+@simulated()
+async def test_old_wal_does_not_revert_a_repaired_database(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("store.db")
+    await pair.set(a, "k", "old")
+    for node in (b, a):  # Each promotion saves the state, which raises the old log's progress.
+        await pair.promote(node)
+        await pair.until_ready()
+    b.kill()
+    archive = (b.directory / "store.db-wal").rename(b.directory / "archive")
+    await pair.until_written(await pair.start(), "k", "new")
+    await pair.stop(a, b)
+    archive.rename(b.directory / "store.db-wal")
+    b.start()
+    await pair.until_listening(b)
+    assert await pair.read(b, "k") == "new"
+
+
 @simulated()
 async def test_exceeded_quota_counts_as_a_full_disk(pair: SimulatedPair) -> None:
     pair.expected_errors.append("the disk is full")
