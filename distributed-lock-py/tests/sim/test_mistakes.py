@@ -68,6 +68,9 @@ SCENARIOS = {
     "old WAL is put back": Scenario(
         "three", (HarmFiles(ALL, Harm.COMPRESS, "*-wal"), Write(), Undo(ALL), Start(ALL), Write())
     ),
+    "identities are deleted": Scenario(
+        "three", (HarmFiles(ALL, Harm.DELETE, "*.json"), Kill(ALL), Start(ALL), Write())
+    ),
     "no volumes": Scenario("three", (Mount(ALL, Source.EMPTY), Start(ALL)), is_prepared=True),
     "new disks": Scenario("three", (ReplaceDisks(ALL), Kill((0,)), Write()), is_prepared=True),
 }

@@ -143,7 +143,10 @@ class NodeDirectory:
     def _find_missing_proof(self, peers: Sequence[Report]) -> str | None:
         me = self._config.node_id
         has_proof = any(_decode_report(peer.detail).proves_data_of(me) for peer in peers)
-        return None if has_proof or self.has_leader else self._remedy
+        if has_proof or self.has_leader:
+            return None
+        # The first node of a grown cluster has peers, although its flags list none.
+        return NEEDS_MAJORITY if self.lifecycle.record.sightings else self._remedy
 
     def _find_rollback(self, peer: Report) -> str | None:
         record = self.lifecycle.record

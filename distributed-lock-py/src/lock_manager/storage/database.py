@@ -14,7 +14,7 @@ from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, RestoredState, Snapshot
 from lock_manager.storage import directory, tables
 from lock_manager.storage.commit_counter import CommitCounter
-from lock_manager.storage.directory import COMMITS_FILE, DATABASE_FILE, WAL_FILE
+from lock_manager.storage.directory import COMMITS_FILE, DATABASE_FILE, IDENTITY_FILE, WAL_FILE
 from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import Identity
@@ -79,6 +79,7 @@ class Database:
             cleanup.callback(watch.close)
             watch.add_database(self.path / DATABASE_FILE)
             watch.add(self.path / COMMITS_FILE, self._commit_counter.fileno())
+            watch.add_unlocked(self.path / IDENTITY_FILE)
             self.watch = watch
             self._scanner = Scanner(self.path, self.identity, self.connection, lambda: self.state)
             cleanup.pop_all()

@@ -116,7 +116,9 @@ def load_store(path: Path, *, reads_copy: bool = False, omits_wal: bool = False)
         temporary_copy(path / DATABASE_FILE)
         if reads_copy
         else nullcontext(path / DATABASE_FILE) as file,
-        closing(connect_without_wal(file) if omits_wal else connect_read_only(file, timeout_s=0)) as connection,
+        closing(
+            connect_without_wal(file) if omits_wal else connect_read_only(file, timeout_s=0)
+        ) as connection,
     ):
         tables.verify_structure(connection)
         contents = StoreContents(
