@@ -237,6 +237,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach the primary, so its reads may be stale."
           runbook_url: deploy/runbook.md#the-replica-is-disconnected
+      - alert: SecureStorePeerDirectoryUnusable
+        # A node that has not opened its data cannot be scraped, so its peer reports for it.
+        expr: secure_store_peer_directory_unusable > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The peer of {{ $labels.instance }} is running, but cannot use its data directory. Read that peer's /readyz."
+          runbook_url: deploy/runbook.md#stored-data-is-damaged
       - alert: SecureStoreCannotFailOver
         # Only a node with a witness has this metric.
         expr: min by (job) (secure_store_failover_ready) == 0

@@ -334,6 +334,18 @@ tests:
           - {labels: '{alertname="SecureStoreReplicaDisconnected", instance="b"}', value: 1}
           - {labels: '{alertname="SecureStoreCannotFailOver"}', value: 1}
           - {labels: '{alertname="SecureStoreWritesUnknown", instance="a"}', value: 1}
+  - name: a node of the store cannot open its data
+    interval: 1m
+    input_series:
+      - {series: 'secure_store_peer_directory_unusable{job="secure-store", instance="a"}', values: 1x12}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="SecureStorePeerDirectoryUnusable", instance="a"}', value: 1}
   - name: the primary cannot serve without its replica
     interval: 1m
     input_series:

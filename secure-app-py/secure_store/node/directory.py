@@ -106,6 +106,18 @@ class Directory:
         is_waiting = self.lifecycle.condition is Condition.EMPTY or self.standing().suspension
         return self.peer_urls() if is_waiting or not is_settled else []
 
+    def is_peer_unusable(self) -> bool:
+        """Return whether the other node is running on a directory from which it cannot serve.
+
+        A node at the gate can neither verify a token nor audit a request, so it rejects `/metrics`.
+        This node's metrics report the problem instead.
+        """
+        peer = find_peer(self.lifecycle.running_peers())
+        return peer is not None and (
+            peer.condition is not Condition.INTACT
+            or peer.is_foreign_to(self.lifecycle.record.cluster_id)
+        )
+
     def _report_standing(self) -> None:
         if self._engine is not None:
             self._engine.feed(StandingChanged(self.standing()))

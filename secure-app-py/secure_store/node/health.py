@@ -171,6 +171,7 @@ class Health:
 
     def _update_gauges(self) -> None:
         gauges = status.gauges(self._engine.state, monotonic_ms()) | self._disk.gauges()
+        gauges["peer_directory_unusable"] = int(self._directory.is_peer_unusable())
         gauges["audit_seq"] = self._audit.seq
         gauges["tokens"] = len(self._engine.view.tokens.by_accessor)
         gauges["data_keys"] = len(self._keyring.key_ids)
