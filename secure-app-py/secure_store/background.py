@@ -17,6 +17,7 @@ MIN_RESTART_DELAY_S = 1.0
 MAX_RESTART_DELAY_S = 60.0
 
 Work = Callable[[], Awaitable[None]]
+ReportError = Callable[[Exception], bool]  # Returns whether it has reported the error.
 
 
 def start_critical(name: str, work: Work, on_fatal: Callable[[str], None]) -> asyncio.Task[None]:
@@ -32,8 +33,13 @@ def start_critical(name: str, work: Work, on_fatal: Callable[[str], None]) -> as
     return asyncio.create_task(run(), name=name)
 
 
-def start_restarting(name: str, work: Work) -> asyncio.Task[None]:
-    """Start a task that may be late. If it raises, log the error and restart it with backoff."""
+def start_restarting(
+    name: str, work: Work, report_error: ReportError = lambda _: False
+) -> asyncio.Task[None]:
+    """Start a task that may be late. If it raises, log the error and restart it with backoff.
+
+    A task that reads the database passes `report_error`, so that damage leads to a repair.
+    """
 
     async def run() -> None:
         delay_s = MIN_RESTART_DELAY_S
@@ -41,10 +47,13 @@ def start_restarting(name: str, work: Work) -> asyncio.Task[None]:
             started_s = time.monotonic()
             try:
                 return await work()
-            except Exception:
+            except Exception as e:
                 if time.monotonic() - started_s > MAX_RESTART_DELAY_S:
                     delay_s = MIN_RESTART_DELAY_S
-                log.exception("the background task %r failed, restarting in %g s", name, delay_s)
+                if not report_error(e):
+                    log.exception(
+                        "the background task %r failed, restarting in %g s", name, delay_s
+                    )
             await asyncio.sleep(delay_s)
             delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
 

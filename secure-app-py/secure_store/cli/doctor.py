@@ -112,7 +112,11 @@ class DoctorContext:
 def _check_database(context: DoctorContext) -> list[str]:
     """Check that every row decrypts and none is missing. Load the state that other checks use."""
     data_dir = context.data_dir
-    with nullcontext(data_dir) if is_in_use(data_dir) else private_copy(data_dir, context.keyring) as source:
+    with (
+        nullcontext(data_dir)
+        if is_in_use(data_dir)
+        else private_copy(data_dir, context.keyring) as source
+    ):
         return retry_on_key_rotation(data_dir, lambda: _inspect_database(context, source), bool)
 
 

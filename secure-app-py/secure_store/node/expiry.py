@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
-from secure_store.background import start_restarting
+from secure_store.background import ReportError, start_restarting
 from secure_store.core.admission import can_admit
 from secure_store.core.changes import AuditInfo
 from secure_store.core.kv import CorruptDataError
@@ -57,6 +57,7 @@ class ExpirySweeper:
         metrics: Metrics,
         *,
         report_event: Callable[[str, str], None],
+        report_error: ReportError,
         audit_key: Callable[[str], str],
         now_ms: Callable[[], int] = wall_ms,
     ) -> None:
@@ -68,9 +69,9 @@ class ExpirySweeper:
         self._audit_key = audit_key
         self._now_ms = now_ms
         self._tasks = [
-            start_restarting("value expiry", self._sweep_values),
-            start_restarting("token expiry", self._sweep_tokens),
-            start_restarting("chunk removal", self._sweep_chunks),
+            start_restarting("value expiry", self._sweep_values, report_error),
+            start_restarting("token expiry", self._sweep_tokens, report_error),
+            start_restarting("chunk removal", self._sweep_chunks, report_error),
         ]
 
     async def stop(self) -> None:

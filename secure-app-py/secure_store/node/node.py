@@ -203,8 +203,8 @@ class StoreNode:
         self.rotation.start_reencryption()
         replicate = partial(self.authorizer.static_roles.replicate, self.engine)
         self._tasks = [
-            start_restarting("static roles", replicate),
-            start_restarting("role check", self._role_monitor.run),
+            start_restarting("static roles", replicate, self.disk.report_error),
+            start_restarting("role check", self._role_monitor.run, self.disk.report_error),
             start_restarting("master key check", self._master_key_monitor.run),
         ]
         self._sweeper = ExpirySweeper(
@@ -213,6 +213,7 @@ class StoreNode:
             self.engine,
             self.metrics,
             report_event=self.report_event,
+            report_error=self.disk.report_error,
             audit_key=self.audit_access.audit_key,
             # Cluster time can be too late if the machine has booted with a wrong clock.
             now_ms=lambda: conservative_clock.update(

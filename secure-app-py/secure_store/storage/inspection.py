@@ -96,7 +96,9 @@ def _describe_damage(
     return StoredData(inspection, marker, max(seqs, default=0))
 
 
-def find_unusable_data(data_dir: Path, keyring: Keyring, marker: CommitMarker | None, *, omits_wal: bool = False) -> str:
+def find_unusable_data(
+    data_dir: Path, keyring: Keyring, marker: CommitMarker | None, *, omits_wal: bool = False
+) -> str:
     """Return why a node cannot run on its database, with the file's name, or "" if it can.
 
     Raises:

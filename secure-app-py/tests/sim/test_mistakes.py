@@ -188,7 +188,9 @@ async def test_deleted_file_is_restored_in_a_second(pair: SimulatedPair, name: s
 
 @pytest.mark.parametrize("has_later_write", [False, True])
 @simulated()
-async def test_old_wal_is_put_back_on_both_nodes(pair: SimulatedPair, has_later_write: bool) -> None:
+async def test_old_wal_is_put_back_on_both_nodes(
+    pair: SimulatedPair, has_later_write: bool
+) -> None:
     pair.expected_errors.append("was deleted or replaced")
     await pair.set(pair.a, "large", "x" * 20_000)
     await pair.stop(pair.b, pair.a)
@@ -249,7 +251,32 @@ async def test_changing_inode_numbers_raise_no_alarm(pair: SimulatedPair) -> Non
     assert not any(node.has_logged("is a copy") for node in pair.nodes)
 
 
+@simulated()
+async def test_damage_that_a_background_task_finds_is_repaired(pair: SimulatedPair) -> None:
+    pair.expected_errors.append("store.db is damaged")
+    error = sqlite_error(sqlite3.SQLITE_CORRUPT)
+    with mock.patch("secure_store.node.static_roles.read_removed_tokens", side_effect=error):
+        await pair.until(lambda: pair.a.has_logged("store.db is damaged"), 5)
+    await pair.until(lambda: pair.a.has_logged("repaired"), 5)
+
+
 # Tools
+
+
+@simulated()
+async def test_metrics_report_a_peer_that_cannot_open_its_data(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    assert (await pair.get(b, "/metrics")).json["peer_directory_unusable"] == 0
+    b.kill()
+    await pair.until_written(a, "k", 1)
+    a.kill()
+    zero_first_block(a)
+    a.start()
+    b.start()
+    for _ in range(3):
+        await asyncio.sleep(1.3)
+        assert (await pair.get(a, "/metrics")).status == 503
+        assert (await pair.get(b, "/metrics")).json["peer_directory_unusable"] == 1
 
 
 @pytest.mark.parametrize("has_wal", [False, True])

@@ -62,6 +62,7 @@ async def test_sweeper_retries_after_failed_write(
         cast(Any, engine),
         metrics,
         report_event=lambda action, detail: None,
+        report_error=lambda _: False,
         audit_key=str,
     )
     async with asyncio.timeout(5):
