@@ -140,6 +140,23 @@ class Directories:
             self._truth.mounted[node].harms.add(Harm.DELETE)
             self.has_deleted_files = True
 
+    def note_if_emptied(self, node: int) -> None:
+        """Treat a stopped node's directory as empty if harm has left it no usable file.
+
+        The node cannot distinguish that from a missing volume, and may create new files. Compressed
+        files therefore become the original, which `undo` puts back in place of the new ones.
+        """
+        path, facts = self._path(node), self._truth.mounted[node]
+        if facts.content is not Content.OWN or not facts.harms:
+            return
+        files = [file for pattern in self._adapter.file_patterns for file in path.glob(pattern)]
+        if any(file.is_file() and file.suffix != ".gz" and file.stat().st_size for file in files):
+            return
+        if any(path.rglob("*.gz")) and node not in self.originals:
+            self.mount(node, Source.EMPTY)
+        else:
+            self.delete_all(node)
+
     def can_undo(self, node: int) -> bool:
         """Return whether `undo` would change anything."""
         return node in self.originals or any(self._path(node).rglob("*.gz"))

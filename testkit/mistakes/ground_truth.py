@@ -59,6 +59,8 @@ class GroundTruth:
     Attributes:
         mounted: The facts about the directory that each node currently uses.
         may_have_lost_data: Whether every copy of some write may have been destroyed (limit 5).
+        sole_holders: The nodes that may have the only current copy of a key. See
+            `Adapter.has_sole_holders`.
     """
 
     def __init__(self, adapter: Adapter) -> None:
@@ -70,6 +72,7 @@ class GroundTruth:
         self._copies = adapter.layout.copies
         self.mounted = [Facts() for _ in self._nodes]
         self.may_have_lost_data = False
+        self.sole_holders: set[int] = set()
 
     def select(self, nodes: Set[int], *contents: Content) -> set[int]:
         """Return those of `nodes` whose directories have one of the given contents."""
@@ -133,6 +136,13 @@ class GroundTruth:
             if forgotten and (is_concealed or not self._knows(node, max(forgotten))):
                 self.mounted[node].forgotten_values |= forgotten
 
+    def note_sole_holders(self, running: Set[int]) -> None:
+        """Record the nodes that may take over keys while too many others are down or impaired."""
+        adapter, own = self._adapter, self.select(running, Content.OWN)
+        is_degraded = adapter.may_serve(own) and not adapter.must_serve(own & self.intact_nodes())
+        if adapter.has_sole_holders and is_degraded:
+            self.sole_holders |= own
+
     def on_acknowledged(self, values: Set[str], running: Set[int], ready: Set[int]) -> None:
         """Record writes. `ready` are the nodes that were ready before them."""
         for node in self.select(running, Content.OWN, Content.EMPTY):
@@ -151,6 +161,8 @@ class GroundTruth:
             facts.content, facts.is_superseded, facts.was_ready = Content.OWN, False, True
             facts.values, self._owed_values[node] = set(values), set(values)
             facts.harms -= {Harm.COMPRESS, Harm.DELETE}  # Corruption can stay unnoticed for long.
+        if ready == self._nodes:
+            self.sole_holders.clear()
         if ready == self.intact_nodes() == self._nodes:
             self._copies = self._adapter.layout.copies
 

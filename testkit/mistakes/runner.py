@@ -130,10 +130,12 @@ class Runner:
 
     def _note_running(self) -> None:
         self._truth.on_running(self._running())
+        self._truth.note_sole_holders(self._running())
         self._directories.on_running(self._running())
 
     def _start(self, nodes: Iterable[int]) -> None:
         starting = set(nodes) - self._running()
+        self._note_emptied(starting)
         self._truth.on_starting(self._running(), starting)
         for node in sorted(starting):
             self._machines[node].start()
@@ -165,6 +167,10 @@ class Runner:
         self._change_files(nodes, change)
         if self._running().intersection(nodes):
             await self._pause(NOTICE_S)
+
+    def _note_emptied(self, stopped: Iterable[int]) -> None:
+        if harmed := [node for node in stopped if self._truth.mounted[node].harms]:
+            self._change_files(harmed, self._directories.note_if_emptied)
 
     async def _install_new_disk(self, node: int) -> None:
         self._kill([node])
@@ -295,7 +301,8 @@ class Runner:
     async def _require_quorum_to_serve(self) -> None:
         intact = self._truth.intact_nodes() & self._running()
         is_undisturbed = not (self._specials or self._truth.forgotten_values(self._running()))
-        if is_undisturbed and self._adapter.must_serve(intact):
+        has_all_keys = self._truth.sole_holders <= intact
+        if is_undisturbed and has_all_keys and self._adapter.must_serve(intact):
             await self._require(partial(self._find_unready, intact), "intact quorum unavailable")
 
     async def _await_health(self) -> bool:
@@ -330,6 +337,7 @@ class Runner:
     async def recover(self) -> None:
         """Undo all mistakes, apply the remedies that the limits allow, and check the result."""
         await self._undo(self._nodes)
+        self._note_emptied(self._nodes - self._running())
         if not self._truth.select(self._nodes, Content.OWN) - {self._adapter.layout.witness}:
             await self._replace_cluster()  # The operator has deleted all data.
             return

@@ -40,10 +40,10 @@ class CacheAdapter(Adapter):
         "three": Layout(3, copies=2, weight=6),
         "five": Layout(5, copies=2, weight=2),
     }
-    # Without `directory.json` too, the directory would be empty, as after `DeleteAll`.
-    file_patterns = ("[!d]*", "*.json", "*.bin", "log-*.bin", "memory.db", "memory.db*")
+    file_patterns = ("*", "*.json", "*.bin", "log-*.bin", "memory.db", "memory.db*")
     special_steps = ("wrong store path", "wrong kind of store", "failed join")
     keys = tuple(f"key{number}" for number in range(10))
+    has_sole_holders = True
     min_salvaged_share = 0.0  # One page holds all these keys. test_node_lifecycle.py has more.
 
     def __init__(self, scenario: Scenario, cluster: Servers) -> None:
