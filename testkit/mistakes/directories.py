@@ -32,6 +32,8 @@ class Directories:
     Attributes:
         originals: The directories that `mount` has displaced, by node.
         substitutes: The repaired directories that `undo` has displaced, by node.
+        last_displaced: The latest directory that `undo` has displaced, whether or not its node was
+            seen ready on it.
         foreign: The directories of an earlier cluster, by node.
         has_deleted_files: Whether the operator has deleted any file.
     """
@@ -44,6 +46,7 @@ class Directories:
         self._copies: dict[int, Volume] = {}
         self.originals: dict[int, Volume] = {}
         self.substitutes: dict[int, Volume] = {}
+        self.last_displaced: dict[int, Volume] = {}
         self.foreign: dict[int, Path] = {}
         self.has_deleted_files = False
         self._databases: set[bytes] = set()  # The contents of those whose WAL was compressed.
@@ -166,6 +169,7 @@ class Directories:
         self._decompress(node)
         if node in self.originals:
             substitute = self.exchange(node, self.originals.pop(node))
+            self.last_displaced[node] = substitute
             if substitute.facts.was_ready:
                 self.substitutes[node] = substitute
             elif Harm.DELETE in substitute.facts.harms and self._truth.mounted[node].is_superseded:

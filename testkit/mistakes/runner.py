@@ -345,6 +345,8 @@ class Runner:
         for node in sorted(refused):
             await self._install_new_disk(node)
         problem = await self._poll(self._find_recovery_problem)
+        if problem and self._truth.may_need_operator():
+            problem = await self._try_later_directories(problem)
         if problem and self._truth.may_need_operator() and self._directories.substitutes:
             substitutes = dict(self._directories.substitutes)
             await self._stop(substitutes)
@@ -361,6 +363,33 @@ class Runner:
         self._check_salvage()
         await self._require(self._find_unwritable_keys, "no recovery of writes")
         await self._require(self._find_recovery_problem, "no lasting recovery")
+
+    async def _try_later_directories(self, problem: object) -> object:
+        """Return outdated nodes to substitutes whose repair may have ended between two checks.
+
+        Undo that unless the cluster recovers. Return the remaining problem.
+        """
+        directories = self._directories
+        reasons = await self._find_unready(directories.last_displaced)
+        volumes = {
+            node: directories.last_displaced[node]
+            for node, reason in reasons.items()
+            if "The data directory is outdated" in str(reason)
+        }
+        if volumes.keys() <= directories.substitutes.keys():
+            return problem
+
+        def exchange(node: int) -> None:
+            volumes[node] = directories.exchange(node, volumes[node])
+            if node in directories.substitutes:
+                directories.substitutes[node] = volumes[node]
+
+        for _ in range(2):
+            await self._stop(volumes)
+            self._change_files(volumes, exchange)
+            if not (problem := await self._poll(self._find_recovery_problem)):
+                break
+        return problem
 
     async def _find_recovery_problem(self) -> object:
         if self._running() != self._nodes:
