@@ -50,6 +50,40 @@ def test_start_with_a_wrong_store_path_changes_nothing(tmp_path: Path) -> None:
     simulate(tmp_path, script)
 
 
+@pytest.mark.parametrize("remedy", ["undo", "accept"])
+def test_databases_without_their_directories_form_no_new_cluster(
+    tmp_path: Path, remedy: str
+) -> None:
+    async def script(cluster: Servers) -> None:
+        cluster.create(3)
+        hosts, data = cluster.members, Dataset(cluster)
+        cluster.host_flags = {host: [f"--store=sqlite:{tmp_path / host.name}.db"] for host in hosts}
+        cluster.start_all()
+        await cluster.until_healthy()
+        await data.write()
+        await asyncio.sleep(3)
+        if remedy == "undo":
+            await data.write()  # Only the logs have these values.
+        for host in hosts:
+            host.kill()
+            host.directory.rename(tmp_path / f"volume-{host.name}")
+        cluster.start_all()
+        await asyncio.sleep(2)
+        assert await data.check_or_fail(hosts[0]) == len(KEYS)
+        await cluster.stop(*hosts)
+        for host in hosts:
+            if remedy == "undo":
+                host.restore(tmp_path / f"volume-{host.name}")
+            else:
+                result = run_doctor(host, "--accept_data_loss", *cluster.host_flags[host])
+                assert result.exit_code == 0, result.output
+        cluster.start_all()
+        await cluster.until_healthy()
+        await data.check()
+
+    simulate(tmp_path, script)
+
+
 def test_database_that_a_repair_has_replaced_is_not_used_again(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3), Dataset(cluster)

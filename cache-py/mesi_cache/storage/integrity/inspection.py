@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
@@ -25,6 +25,7 @@ from mesi_cache.storage.directory.members_file import (
     MEMBERS_FILE,
     StoredMembership,
     membership_file,
+    own_name,
 )
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
 from mesi_cache.storage.directory.replication_file import (
@@ -94,6 +95,11 @@ def inspect_for(config: Config) -> Contents:
         has_peers=bool(config.peers or config.join),
     )
     started, membership = contents.started, contents.membership
+    is_external = database is not None and database.parent != config.data_dir
+    if is_external and not (started or membership) and "owner" in contents.metadata:
+        owner, name = contents.metadata["owner"], own_name(config, None)
+        if owner != name:  # A repair would move another member's file.
+            raise ConfigError(f"--store: {database} belongs to {owner}, not to {name}")
     has_peers = membership is not None and membership.known_peers
     if (
         database is None
@@ -156,6 +162,8 @@ def inspect(
             except DamageError as e:
                 contents.has_damaged_data = True
                 problems.insert(0, str(e))
+        elif has_peers and not (started or loss):
+            problems += _find_orphaned_database(contents, database)
         if has_peers or (record and record.sightings):
             problems += _find_missing_files(contents)
     position = contents.log.end_offset + int(contents.metadata.get("commits", "0"))
@@ -197,6 +205,23 @@ def _find_missing_files(contents: Contents) -> list[str]:
     if replication is None and len(membership.joined_at) >= MIN_MEMBERS:
         return [describe_damage(contents.directory / REPLICATION_FILE, "both copies are missing")]
     return []
+
+
+def _find_orphaned_database(contents: Contents, database: Path) -> list[str]:
+    """Describe a database that has keys although the directory is new.
+
+    Its log and its view are in the missing directory. A new cluster would serve outdated rows, and
+    its checkpoints would make that log unusable.
+    """
+    source = contents.copy or database
+    if not source.exists() or not any(read_intact_rows(source)):
+        return []
+    with suppress(DamageError):  # The owner is then unknown.
+        contents.metadata = database_check.read_metadata(source)
+    return [
+        f"{database} has keys, but its log and the other files of {contents.directory} are "
+        "missing. To start a new cluster, delete the database too"
+    ]
 
 
 def _verify_data(contents: Contents, database: Path, *, syncs_writes: bool) -> None:
