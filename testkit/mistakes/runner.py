@@ -345,6 +345,11 @@ class Runner:
         for node in sorted(refused):
             await self._install_new_disk(node)
         problem = await self._poll(self._find_recovery_problem)
+        displaced = self._directories.last_displaced.values()
+        if problem and any(volume.facts.forgotten_values for volume in displaced):
+            # Until it restarts, a node remembers what the abandoned history has seen of it.
+            await self._stop(self._nodes)
+            problem = await self._poll(self._find_recovery_problem)
         if problem and self._truth.may_need_operator():
             problem = await self._try_later_directories(problem)
         if problem and self._truth.may_need_operator() and self._directories.substitutes:
