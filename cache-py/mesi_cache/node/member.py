@@ -24,9 +24,7 @@ from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
 from mesi_cache.node.lifecycle.gate import wait_at_gate
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.storage.directory.data_dir import (
-    DirectoryInUseError,
-)
+from mesi_cache.storage.directory.data_dir import DirectoryInUseError
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store_factory import store_kind
 from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers

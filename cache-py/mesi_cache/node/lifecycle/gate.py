@@ -77,9 +77,8 @@ async def _poll_legacy_peers(
             await asyncio.sleep(LEGACY_POLL_INTERVAL_S)
             spared.clear()
             for url in sorted(inquiries.without_reports):
-                with suppress(
-                    aiohttp.ClientError, OSError
-                ):  # The peer is down, and proves nothing.
+                # A peer that is down proves nothing.
+                with suppress(aiohttp.ClientError, OSError):
                     async with session.get(f"{url}/readyz") as response:
                         match = _LEGACY_PROOF.search(await response.text(errors="replace"))
                     spared.update(match[1].split(", ") if match and response.ok else ())
