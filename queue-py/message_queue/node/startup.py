@@ -91,8 +91,7 @@ class Startup:
         if self._lifecycle.state is State.WAITING and self._may_salvage():
             problem = self._lifecycle.inspection.problem
             log.error("%s: continuing with the intact records", problem)
-            if ring is not None and has_single_copies(ring):
-                record_loss(path, problem)
+            record_loss(path, problem)
             salvage(path, ring)
             return inspect_log(path, ()).recovered
         if self._lifecycle.condition is Condition.OUTDATED:

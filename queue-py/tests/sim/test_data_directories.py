@@ -37,6 +37,11 @@ def read_files(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+def corrupt_message(cluster: ServerCluster, machine: Server, body: bytes) -> None:
+    path = machine.directory / FIRST_SEGMENT
+    apply_damage(path, Damage.FLIPPED_BIT, cluster.rng, offset=path.read_bytes().index(body))
+
+
 async def require_refusal(cluster: ServerCluster, machine: Server, text: str) -> None:
     cluster.expected_refusal, directory = text, machine.directory
     files = read_files(directory)
@@ -165,9 +170,8 @@ def test_running_single_node_reports_a_lost_message(tmp_path: Path) -> None:
         await produce(cluster, "lost", "intact")
         machine.kill()
         await cluster.start()
-        path = machine.directory / FIRST_SEGMENT
         cluster.expected_errors.append("has damaged records")
-        apply_damage(path, Damage.FLIPPED_BIT, cluster.rng, offset=path.read_bytes().index(b"lost"))
+        corrupt_message(cluster, machine, b"lost")
         assert await consume(cluster) == ["intact"]
         await asyncio.sleep(0.1)
         assert "--accept_data_loss" in await cluster.warnings(machine)
@@ -259,3 +263,27 @@ def test_unprepared_directory_is_refused(tmp_path: Path) -> None:
         assert await is_ready(cluster, machine)
 
     simulate(1, tmp_path, script, size=1, is_started=False)
+
+
+@pytest.mark.parametrize("fsync", ["interval", "never"])
+def test_automatic_salvage_is_reported_until_it_is_accepted(tmp_path: Path, fsync: str) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        cluster.flags.append(f"--fsync={fsync}")
+        cluster.expected_errors += ["has damaged records"]
+        await cluster.start()
+        await produce(cluster, "lost", "intact")
+        await asyncio.sleep(1)
+        machines = list(cluster.running)
+        for machine in machines:
+            machine.kill()
+            corrupt_message(cluster, machine, b"lost")
+        await cluster.start()
+        for machine in machines:
+            assert "--accept_data_loss" in await cluster.warnings(machine)
+            machine.kill()
+            assert run_doctor(machine, "--accept_data_loss").exit_code == 0
+            await cluster.start(machine)
+            assert "--accept_data_loss" not in await cluster.warnings(machine)
+        assert await consume(cluster) == ["intact"]
+
+    simulate(1, tmp_path, script, is_started=False)
