@@ -51,6 +51,8 @@ class Adapter(ABC):
             new copies. Each of its nodes is then needed until the missing ones have caught up.
         min_salvaged_share: How many of the values that are still in corrupted files must be
             readable after the loss has been accepted.
+        merges_replicas: Whether the values in an intact directory survive an accepted or reported
+            loss on other nodes.
         machines: The members. A node that refuses to start must exit instead of raising.
     """
 
@@ -62,6 +64,7 @@ class Adapter(ABC):
     has_independent_files: ClassVar[bool] = False
     has_sole_holders: ClassVar[bool] = False
     min_salvaged_share: ClassVar[float] = 0.5
+    merges_replicas: ClassVar[bool] = False
 
     def __init__(self, scenario: Scenario, machines: Sequence[Machine]) -> None:
         self.scenario = scenario

@@ -47,7 +47,13 @@ class Checker:
     def excuse_loss(self) -> None:
         """Allow the loss of the writes so far, if the operator may have destroyed them."""
         if self._truth.may_have_lost_data:
-            self.excused_values = self.acknowledged_values()
+            self.excused_values |= self.acknowledged_values() - self._find_surviving_values()
+
+    def _find_surviving_values(self) -> set[str]:
+        adapter = self._adapter
+        nodes = self._truth.intact_nodes() if adapter.merges_replicas else set()
+        directories = [adapter.machines[node].directory for node in nodes]
+        return set().union(*map(adapter.find_values, directories))
 
     async def write(self, machine: Machine, key: str) -> bool:
         """Write a new value. Return False if the node is unavailable and reports that."""

@@ -33,6 +33,7 @@ class QueueAdapter(Adapter):
     special_steps = ("interrupted join",)
     overwrites = False
     has_independent_files = True
+    merges_replicas = True
 
     def __init__(self, scenario: Scenario, cluster: ServerCluster) -> None:
         super().__init__(scenario, cluster.servers[: cluster.size])
