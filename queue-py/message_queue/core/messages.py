@@ -330,6 +330,7 @@ class Vote(Struct, frozen=True, array_like=True, tag=6):
     epoch: Count
     status: ReplicaStatus
     summary: Summary
+    withdrawn: Chunks = ()  # `PartitionState.withdrawn`. Release 0.4.0 omits and ignores it.
 
 
 class Refusal(Struct, frozen=True, array_like=True, tag=7):
@@ -565,6 +566,7 @@ class CheckpointRecord(Struct, frozen=True, array_like=True, tag=7):
     summary: Summary
     copied: Chunks  # Puts fetched for a pending seal.
     is_complete: bool = False  # Earlier releases omit it. A voter is always complete.
+    withdrawn: Chunks = ()  # `PartitionState.withdrawn`. Earlier releases omit it.
 
 
 class ReleaseRecord(Struct, frozen=True, array_like=True, tag=8):
@@ -752,8 +754,8 @@ def is_valid_message(sender: int, message: PeerMessage) -> bool:
             return True
         case RequestVote(_, epoch):
             return epoch > 0 and leader_of(epoch) == sender
-        case Vote(_, epoch, _, summary):
-            return is_valid_summary(summary, epoch)
+        case Vote(_, epoch, _, summary, withdrawn):
+            return is_valid_summary(summary, epoch) and well_formed_chunks(withdrawn)
         case Pull(_, _, wanted):
             return well_formed(wanted)
         case Copies(_, _, copies, missing):

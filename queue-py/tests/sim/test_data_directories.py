@@ -287,3 +287,21 @@ def test_automatic_salvage_is_reported_until_it_is_accepted(tmp_path: Path, fsyn
         assert await consume(cluster) == ["intact"]
 
     simulate(1, tmp_path, script, is_started=False)
+
+
+def test_salvage_keeps_a_message_that_only_a_lagging_replica_has(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        cluster.expected_errors += ["has damaged records"]
+        owner, *others = cluster.roles("jobs")
+        await produce(cluster, "first")
+        owner.kill()
+        await asyncio.sleep(3)
+        await produce(cluster, "second")
+        for machine in others:
+            machine.kill()
+            corrupt_message(cluster, machine, b"first")
+            assert run_doctor(machine, "--accept_data_loss").exit_code == 0
+        await cluster.start()
+        assert await consume(cluster) == ["first", "second"]
+
+    simulate(1, tmp_path, script)

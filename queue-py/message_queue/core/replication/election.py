@@ -143,6 +143,8 @@ class Election:
         """When each peer's vote was first requested, which is the earliest start of its lease."""
         self._votes: dict[int, tuple[ReplicaStatus, Summary]] = {}
         """The status and state of each voter. This node is included once its vote is durable."""
+        self._withdrawn: dict[int, SequenceSet] = {}
+        """The `PartitionState.withdrawn` of each node in `_votes`."""
         self._refusals: set[int] = set()
         """The peers that have rejected a vote request for `epoch`."""
         self._unanimous = False
@@ -282,6 +284,7 @@ class Election:
         """Count this node's own vote, which has become durable."""
         if epoch == self.epoch and self.phase is Phase.VOTE:
             self._votes[self._step.me] = (self._state.status, self._state.summary())
+            self._withdrawn[self._step.me] = self._state.withdrawn.copy()
             self._count_votes()
 
     def on_vote(self, peer: int, vote: Vote) -> None:
@@ -290,6 +293,7 @@ class Election:
             return
         summary = vote.summary
         self._votes[peer] = (vote.status, summary)
+        self._withdrawn[peer] = SequenceSet.from_chunks(vote.withdrawn)
         if self.phase is Phase.VOTE:
             sealed_quorum = self._step.placement.sealed_quorum
             reported = sealed_quorum(self._state.partition, summary.replicas, summary.old_replicas)
@@ -357,6 +361,8 @@ class Election:
                 if summary.sealed == latest_seal_epoch
             ]
         )
+        if self._unanimous:
+            self.records.restore(self._find_restorable(latest_seal_epoch))
         self.records.drop_removed_settings()
         self.phase = Phase.FETCH
         self._last_progress_ms = step.now_ms
@@ -367,6 +373,16 @@ class Election:
                 self._fetch.add_source(peer, SequenceSet.from_chunks(summary.held))
         self._fetch.request_page()
         self._finish_fetch()
+
+    def _find_restorable(self, latest_seal_epoch: int) -> SequenceSet:
+        """Return the puts withdrawn from the latest seal that a replica with an older one holds."""
+        withdrawn, held = SequenceSet(), SequenceSet()
+        for node, (_, summary) in self._votes.items():
+            if summary.sealed == latest_seal_epoch:
+                withdrawn.update(self._withdrawn[node])
+            else:
+                held.update(SequenceSet.from_chunks(summary.held))
+        return withdrawn.intersection(held)
 
     def on_copies(self, sender: int, copies: Copies) -> None:
         """Store fetched bodies and check whether the election is complete."""

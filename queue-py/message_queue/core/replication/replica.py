@@ -262,7 +262,9 @@ class Replica:
             self.unanimous_vote_epoch = message.epoch
         self.grant_lease(message.epoch, message.beat)
         self.reset_election_timer()
-        vote = Vote(state.partition, message.epoch, state.status, state.summary())
+        vote = Vote(
+            state.partition, message.epoch, state.status, state.summary(), state.withdrawn.chunks()
+        )
         step.defer(DeferredReply(sender, vote))
         self.abandon_old_epochs()
 

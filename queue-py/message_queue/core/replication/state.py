@@ -130,6 +130,13 @@ class RecordSet:
             case _:
                 assert_never(entry)
 
+    def restore(self, puts: SequenceSet) -> None:
+        """Hold withdrawn puts again, except for those that were acked."""
+        for span in puts.runs():
+            for uncovered in self.context.without(span):
+                self.context.add(*uncovered)
+                self.held.add_range(*uncovered)
+
     def drop_removed_settings(self) -> None:
         """Drop removed settings. This is safe only when all replicas will start from this state."""
         self.settings = {key: setting for key, setting in self.settings.items() if setting.value}
@@ -184,6 +191,7 @@ class PartitionState:
         "ring",
         "sealed",
         "status",
+        "withdrawn",
     )
 
     def __init__(self, partition: int) -> None:
@@ -210,6 +218,11 @@ class PartitionState:
 
         A voter is always complete. So is a replica that has given up its vote as a precaution, or
         whose loss was accepted. Only complete replicas can prove that a repair loses nothing.
+        """
+        self.withdrawn = SequenceSet()
+        """The puts that were held under the current seal until this replica lost their bodies.
+
+        They are not void, although `records` omits them. A voter has none.
         """
         self.sealed = 0
         """The epoch of the last installed seal or release, or 0 if there was none.
@@ -279,6 +292,9 @@ class PartitionState:
                 return ()
             case WithdrawRecord(_, lost, is_complete):
                 self.is_complete = is_complete
+                for span in lost:
+                    for held in self.records.held.within(span):
+                        self.withdrawn.add_range(*held)
                 self.records.withdraw(lost)
                 for span in lost:
                     self.copied.remove_range(*span)
@@ -312,6 +328,7 @@ class PartitionState:
                 )
                 self._raise_epoch(epoch, ring)
                 self.copied = SequenceSet()
+                self.withdrawn = SequenceSet()
                 self.status, self.is_complete = ReplicaStatus.VOTER, True
             case CheckpointRecord(_, epoch, ring, status, summary, copied):
                 self.records = RecordSet.from_summary(summary)
@@ -319,6 +336,7 @@ class PartitionState:
                 self.replicas, self.old_replicas = summary.replicas, summary.old_replicas
                 self.current_epoch, self.ring = epoch, ring
                 self.copied = SequenceSet.from_chunks(copied)
+                self.withdrawn = SequenceSet.from_chunks(record.withdrawn)
                 self.status = status
                 self.is_complete = record.is_complete or status is ReplicaStatus.VOTER
             case ReleaseRecord(_, epoch, ring, replicas):
@@ -327,6 +345,7 @@ class PartitionState:
                 self.replicas, self.old_replicas = replicas, ()
                 self._raise_epoch(epoch, ring)
                 self.copied = SequenceSet()
+                self.withdrawn = SequenceSet()
                 self.status, self.is_complete = ReplicaStatus.RECOVERING, False
 
     def assume_seal(self, epoch: int) -> None:
@@ -348,4 +367,5 @@ class PartitionState:
             summary=self.summary(),
             copied=self.copied.chunks(),
             is_complete=self.is_complete,
+            withdrawn=self.withdrawn.chunks(),
         )
