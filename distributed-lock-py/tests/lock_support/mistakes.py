@@ -54,6 +54,7 @@ class LockAdapter(Adapter):
     special_steps = ("interrupted join", "removed member", "new leader")
     keys = ("key0", "key1", "key2", "key3")
     overwrites = False
+    has_independent_files = True
     # A replicated log is usable only up to its first damaged entry.
     min_salvaged_share = 0
 

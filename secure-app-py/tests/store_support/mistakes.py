@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from random import Random
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import ClassVar
 
 from secure_store.config import ConfigError
@@ -38,6 +38,7 @@ class StoreAdapter(Adapter):
         "witnessed": Layout(3, 2, witness=WITNESS, weight=4),
     }
     file_patterns = ("store.db*", "store.db", "store.db-wal", "commits", "*.json", "witness*", "*")
+    has_independent_files = True
     special_steps = ("promote",)
     keys = tuple(f"key{number}" for number in range(4))
 
@@ -116,7 +117,12 @@ class StoreAdapter(Adapter):
         assert result.returncode == 0, result
 
     async def _replace(self, host: Host) -> None:
-        host.erase()
+        """Empty a directory. Its files are kept, because `damaged-N/` may have a last copy."""
+        host.kill()
+        if paths := list(host.directory.glob("*")):
+            moved = Path(mkdtemp(prefix="moved-", dir=host.directory))
+            for path in paths:
+                path.rename(moved / path.name)
         if self.scenario.is_prepared:
             await self.prepare(host)
 
@@ -130,7 +136,9 @@ class StoreAdapter(Adapter):
             self._reason_counts[node, reason] += 1
             if self._reason_counts[node, reason] <= IGNORED_REPORTS:
                 continue
-            is_unused = "with an empty one" in reason and not self.find_values(node.directory)
+            is_unused = "with an empty one" in reason and not self._find_values(
+                node.directory.glob("*.db")
+            )
             if (is_unused or "keyring.json" in reason) and self._stores_everything(other):
                 await self._replace(node)
             elif "promote --force" in reason and await self._has_everything(other):
