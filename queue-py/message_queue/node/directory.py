@@ -29,12 +29,15 @@ class Holdings(msgspec.Struct, frozen=True):
         complete: The partitions of which the node has lost nothing.
         lineage: The lineage of the ring's partition, or 0. It identifies the cluster of a directory
             that has no cluster ID.
+        is_corrupt: Whether the node has not opened its log, which has corrupt records but lacks no
+            file. Undoing a mistake cannot bring such records back.
     """
 
     position: int = -1
     ring: Membership | None = None
     complete: frozenset[int] = frozenset()
     lineage: int = 0
+    is_corrupt: bool = False
 
     @classmethod
     def from_states(

@@ -5,22 +5,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Final
 
 import aiohttp
+from msgspec.structs import replace
 
 from message_queue.config import Config
 from message_queue.core.placement.membership import nodes
-from message_queue.core.placement.proof import has_single_copies, required_partitions
+from message_queue.core.placement.proof import find_unproven, has_single_copies, required_partitions
 from message_queue.node import bootstrap
-from message_queue.node.directory import SERVICE, Holdings, NodeDirectory
+from message_queue.node.directory import SERVICE, Holdings, NodeDirectory, read_holdings
 from message_queue.storage.data_dir import check_identity
 from message_queue.storage.inspection import inspect_log
 from message_queue.storage.log import Fsync
 from message_queue.storage.metadata_repair import read_intact_metadata
-from message_queue.storage.recovery import RecoveryResult
+from message_queue.storage.recovery import ALL_PARTITIONS, RecoveryResult
 from message_queue.storage.salvage import record_loss, salvage
 from message_queue.storage.segments import read_readable_parts
 from message_queue.vendor.nodekit.config.settings import ConfigError
@@ -51,6 +52,7 @@ class Startup:
         self._recovered = RecoveryResult()
         self._incarnation = b""  # The content of that file at the latest inspection.
         self._has_earlier_release_source = False
+        self._is_salvage_due = False  # Decided at the gate, while the peers' reports are current.
         self.inquiries = gate.Inquiries(
             self._lifecycle, SERVICE, (), secret=config.cluster_secret, client_ssl=client_ssl
         )
@@ -88,7 +90,7 @@ class Startup:
         path, ring = self._config.data_dir, self._holdings.ring
         if read_readable_parts(path / "incarnation") != self._incarnation:
             raise ConfigError(f"{path} was used by another process during this start")
-        if self._lifecycle.state is State.WAITING and self._may_salvage():
+        if self._is_salvage_due:
             problem = self._lifecycle.inspection.problem
             log.error("%s: continuing with the intact records", problem)
             record_loss(path, problem)
@@ -120,7 +122,10 @@ class Startup:
         partitions = required_partitions(ring, position) if ring else ()
         self._recovered = RecoveryResult()  # Two indexes of a large log may not fit in memory.
         inspection, self._recovered = inspect_log(path, partitions)
-        self._holdings = Holdings.from_states(position, ring, self._recovered.states)
+        self._holdings = replace(
+            Holdings.from_states(position, ring, self._recovered.states),
+            is_corrupt=bool(self._recovered.damaged) and not self._recovered.missing,
+        )
         members = nodes(ring) if ring else {}
         addresses = {member.addr for node, member in members.items() if node != position}
         addresses.update(map(str, (*config.peers, *config.join)))
@@ -133,22 +138,33 @@ class Startup:
         return inspection
 
     def _is_usable(self, lifecycle: Lifecycle) -> bool:
-        return gate.can_open(lifecycle) or (
-            lifecycle.state is State.WAITING and self._may_salvage()
-        )
+        self._is_salvage_due = lifecycle.state is State.WAITING and self._may_salvage()
+        return gate.can_open(lifecycle) or self._is_salvage_due
 
     def _may_salvage(self) -> bool:
         """Return whether the node continues after damage without proof and without an operator.
 
         Waiting is useless for corrupt records that have no other copy. Without `--fsync=always`, a
         power failure can damage all logs, and the operator has accepted that. A missing file can
-        always return.
+        always return. So can the data of a peer that is down, empty or outdated, which a salvage
+        would supersede.
         """
-        ring, recovered = self._holdings.ring, self._recovered
-        if self._lifecycle.condition is not Condition.DAMAGED or ring is None:
+        own, lifecycle = self._holdings, self._lifecycle
+        if lifecycle.condition is not Condition.DAMAGED or own.ring is None or not own.is_corrupt:
             return False
-        is_corrupt = bool(recovered.damaged) and not recovered.missing
-        return is_corrupt and (has_single_copies(ring) or self._config.fsync != Fsync.ALWAYS)
+        if has_single_copies(own.ring):
+            return True
+        if self._config.fsync == Fsync.ALWAYS:
+            return False
+        sources: dict[int, Collection[int]] = {}
+        for report, peer in read_holdings(lifecycle.running_peers()):
+            if report.is_foreign_to(lifecycle.record.cluster_id):
+                continue
+            if report.condition.is_current:
+                sources[peer.position] = peer.complete
+            elif report.condition is Condition.DAMAGED and peer.is_corrupt:
+                sources[peer.position] = ALL_PARTITIONS
+        return not find_unproven(own.ring, own.position, sources)
 
     async def _probe_earlier_releases(self) -> None:
         """Keep checking `/readyz` of the peers that send no reports."""

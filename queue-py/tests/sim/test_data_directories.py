@@ -278,8 +278,9 @@ def test_automatic_salvage_is_reported_until_it_is_accepted(tmp_path: Path, fsyn
             machine.kill()
             corrupt_message(cluster, machine, b"lost")
         await cluster.start()
-        for machine in machines:
-            assert "--accept_data_loss" in await cluster.warnings(machine)
+        salvaged = [m for m in machines if "--accept_data_loss" in await cluster.warnings(m)]
+        assert len(salvaged) >= 2  # Two salvaged nodes can repair the third.
+        for machine in salvaged:
             machine.kill()
             assert run_doctor(machine, "--accept_data_loss").exit_code == 0
             await cluster.start(machine)
@@ -305,3 +306,28 @@ def test_salvage_keeps_a_message_that_only_a_lagging_replica_has(tmp_path: Path)
         assert await consume(cluster) == ["first", "second"]
 
     simulate(1, tmp_path, script)
+
+
+def test_automatic_salvage_waits_for_a_missing_volume(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        cluster.flags.append("--fsync=interval")
+        cluster.expected_errors += ["has damaged records"]
+        await cluster.start()
+        corrupt, unmounted, lagging = machines = cluster.roles("jobs")
+        lagging.kill()
+        await produce(cluster, "first", "second")
+        await asyncio.sleep(1)
+        corrupt.kill()
+        unmounted.kill()
+        corrupt_message(cluster, corrupt, b"first")
+        volume = unmounted.directory.rename(tmp_path / "volume")
+        for machine in machines:
+            machine.start()
+        await asyncio.sleep(4)
+        unmounted.kill()
+        shutil.rmtree(unmounted.directory)
+        volume.rename(unmounted.directory)
+        await cluster.start(unmounted)
+        assert await consume(cluster) == ["first", "second"]
+
+    simulate(1, tmp_path, script, is_started=False)
