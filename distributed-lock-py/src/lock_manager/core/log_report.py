@@ -8,7 +8,7 @@ import msgspec
 
 
 class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node reports about its log. Only a leader sets the fields from `stores` on.
+    """A node's description of its log. Only a leader sets the fields from `stores` on.
 
     Attributes:
         term: The node's current term.
