@@ -49,7 +49,6 @@ class Directories:
         self.last_displaced: dict[int, Volume] = {}
         self.foreign: dict[int, Path] = {}
         self.has_deleted_files = False
-        self._databases: set[bytes] = set()  # The contents of those whose WAL was compressed.
 
     def exchange(self, node: int, volume: Volume | None = None) -> Volume:
         """Give a stopped node another directory, by default none, and return its previous one."""
@@ -130,7 +129,6 @@ class Directories:
         self.has_deleted_files |= harm is Harm.DELETE
         for path in paths:
             if harm is Harm.COMPRESS:
-                self._databases.add(_read_database_of(path))
                 Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes(), 1, mtime=0))
             path.unlink()
 
@@ -183,8 +181,6 @@ class Directories:
         """
         archives = {path.with_suffix(""): path for path in self._path(node).rglob("*.gz")}
         replaced = {path for path in archives if path.exists() and path.stat().st_size}
-        # A clean stop removes the new WAL, so only the database shows that it was replaced.
-        replaced |= {p for p in archives if _read_database_of(p) not in (b"", *self._databases)}
         if not replaced or self._adapter.has_independent_files:
             for path in archives.keys() - replaced:
                 path.write_bytes(gzip.decompress(archives[path].read_bytes()))
@@ -207,9 +203,3 @@ class Directories:
 
     def _new_path(self) -> Path:
         return Path(tempfile.mkdtemp(prefix="volume-", dir=self._root)) / "data"
-
-
-def _read_database_of(path: Path) -> bytes:
-    """Return the contents of the database to which a WAL belongs, or b"" if there is none."""
-    database = path.with_name(path.name.removesuffix("-wal"))
-    return database.read_bytes() if database != path and database.is_file() else b""
