@@ -52,6 +52,7 @@ from mesi_cache.storage.store import RestoredState, StoreUnavailableError
 from mesi_cache.storage.store_factory import database_path, open_store
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
+from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.system import files
@@ -168,6 +169,9 @@ class MainMemory:
             if contents.inspection.condition is Condition.DAMAGED:
                 problem = contents.inspection.problem
                 raise ConfigError(f"{problem}. {describe_remedy(config.data_dir)}")
+            if (wal := contents.stray_wal) is not None:
+                target = set_aside(wal.parent, [wal])
+                log.warning("%s does not belong to the database, and is now in %s", wal, target)
             return cls(config, contents)
         except OSError as e:
             raise ConfigError(f"{e.filename or config.data_dir}: {e.strerror or e}") from e

@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -40,7 +41,7 @@ from mesi_cache.storage.store import LogStart
 from mesi_cache.storage.store_factory import database_path
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from mesi_cache.vendor.nodekit.lifecycle.record import read_record
-from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite
+from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite, temporary_copy
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -60,6 +61,7 @@ class Contents:
         metadata: The database's table `about`, if that is intact.
         log: The usable part of the write log.
         log_loss: The loss of the log's end, if a power failure can explain it.
+        stray_wal: A WAL that must be set aside, because the data is intact only without it.
     """
 
     directory: Path
@@ -76,6 +78,7 @@ class Contents:
     metadata: dict[str, str] = field(default_factory=dict)
     log: LogContents = field(default_factory=LogContents)
     log_loss: DataLoss | None = None
+    stray_wal: Path | None = None
 
     @property
     def has_had_data(self) -> bool:
@@ -147,6 +150,29 @@ def inspect(
         ConfigError: The database belongs to another member or program.
         OSError: A file cannot be read at the moment.
     """
+    read = partial(_inspect, directory, database, syncs_writes=syncs_writes, has_peers=has_peers)
+    contents, wal = read(copy), Path(f"{database}-wal")
+    if database is None or not (contents.has_damaged_data and contents.progress and wal.is_file()):
+        return contents
+    # SQLite applies any WAL, even one that an operator has put back beside a later database. If
+    # that cannot be checked, the damage stands.
+    with suppress(OSError, ConfigError), temporary_copy(database, omits_wal=True) as bare_copy:
+        without_wal = read(bare_copy)
+        has_all = without_wal.metadata.get("commits") == str(contents.progress.commit_count)
+        if has_all and without_wal.inspection.condition.is_current:
+            without_wal.copy, without_wal.stray_wal = copy, wal
+            return without_wal
+    return contents
+
+
+def _inspect(
+    directory: Path,
+    database: Path | None,
+    copy: Path | None,
+    *,
+    syncs_writes: bool,
+    has_peers: bool,
+) -> Contents:
     contents = Contents(directory, database, copy, progress=read_progress(directory))
     record = read_record(directory)
     has_served = record is not None and bool(record.history.runs)
