@@ -32,6 +32,8 @@ class Directories:
     Attributes:
         originals: The directories that `mount` has displaced, by node.
         substitutes: The repaired directories that `undo` has displaced, by node.
+        last_displaced: The latest directory that `undo` has displaced, whether or not its node was
+            seen ready on it.
         foreign: The directories of an earlier cluster, by node.
         has_deleted_files: Whether the operator has deleted any file.
     """
@@ -44,9 +46,9 @@ class Directories:
         self._copies: dict[int, Volume] = {}
         self.originals: dict[int, Volume] = {}
         self.substitutes: dict[int, Volume] = {}
+        self.last_displaced: dict[int, Volume] = {}
         self.foreign: dict[int, Path] = {}
         self.has_deleted_files = False
-        self._databases: set[bytes] = set()  # The contents of those whose WAL was compressed.
 
     def exchange(self, node: int, volume: Volume | None = None) -> Volume:
         """Give a stopped node another directory, by default none, and return its previous one."""
@@ -127,7 +129,6 @@ class Directories:
         self.has_deleted_files |= harm is Harm.DELETE
         for path in paths:
             if harm is Harm.COMPRESS:
-                self._databases.add(_read_database_of(path))
                 Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes(), 1, mtime=0))
             path.unlink()
 
@@ -140,6 +141,23 @@ class Directories:
             self._truth.mounted[node].harms.add(Harm.DELETE)
             self.has_deleted_files = True
 
+    def note_if_emptied(self, node: int) -> None:
+        """Treat a stopped node's directory as empty if harm has left it no usable file.
+
+        The node cannot distinguish that from a missing volume, and may create new files. Compressed
+        files therefore become the original, which `undo` puts back in place of the new ones.
+        """
+        path, facts = self._path(node), self._truth.mounted[node]
+        if facts.content is not Content.OWN or not facts.harms:
+            return
+        files = [file for pattern in self._adapter.file_patterns for file in path.glob(pattern)]
+        if any(file.is_file() and file.suffix != ".gz" and file.stat().st_size for file in files):
+            return
+        if any(path.rglob("*.gz")) and node not in self.originals:
+            self.mount(node, Source.EMPTY)
+        else:
+            self.delete_all(node)
+
     def can_undo(self, node: int) -> bool:
         """Return whether `undo` would change anything."""
         return node in self.originals or any(self._path(node).rglob("*.gz"))
@@ -149,6 +167,7 @@ class Directories:
         self._decompress(node)
         if node in self.originals:
             substitute = self.exchange(node, self.originals.pop(node))
+            self.last_displaced[node] = substitute
             if substitute.facts.was_ready:
                 self.substitutes[node] = substitute
             elif Harm.DELETE in substitute.facts.harms and self._truth.mounted[node].is_superseded:
@@ -162,8 +181,6 @@ class Directories:
         """
         archives = {path.with_suffix(""): path for path in self._path(node).rglob("*.gz")}
         replaced = {path for path in archives if path.exists() and path.stat().st_size}
-        # A clean stop removes the new WAL, so only the database shows that it was replaced.
-        replaced |= {p for p in archives if _read_database_of(p) not in (b"", *self._databases)}
         if not replaced or self._adapter.has_independent_files:
             for path in archives.keys() - replaced:
                 path.write_bytes(gzip.decompress(archives[path].read_bytes()))
@@ -186,9 +203,3 @@ class Directories:
 
     def _new_path(self) -> Path:
         return Path(tempfile.mkdtemp(prefix="volume-", dir=self._root)) / "data"
-
-
-def _read_database_of(path: Path) -> bytes:
-    """Return the contents of the database to which a WAL belongs, or b"" if there is none."""
-    database = path.with_name(path.name.removesuffix("-wal"))
-    return database.read_bytes() if database != path and database.is_file() else b""

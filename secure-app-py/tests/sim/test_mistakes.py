@@ -186,6 +186,52 @@ async def test_deleted_file_is_restored_in_a_second(pair: SimulatedPair, name: s
     await pair.start()
 
 
+@pytest.mark.parametrize("has_later_write", [False, True])
+@simulated()
+async def test_old_wal_is_put_back_on_both_nodes(
+    pair: SimulatedPair, has_later_write: bool
+) -> None:
+    pair.expected_errors.append("was deleted or replaced")
+    await pair.set(pair.a, "large", "x" * 20_000)
+    await pair.stop(pair.b, pair.a)
+    await pair.until_written(await pair.start(), "k", "old")
+    archives = {node: (node.directory / "store.db-wal").read_bytes() for node in pair.nodes}
+    for node in pair.nodes:
+        (node.directory / "store.db-wal").unlink()
+    await pair.until(lambda: all(node.has_logged("was saved") for node in pair.nodes), 5)
+    primary = await pair.until_ready()
+    if has_later_write:
+        await pair.until_written(primary, "k", "new")
+    await pair.stop(pair.other(primary), primary)
+    for node, content in archives.items():
+        (node.directory / "store.db-wal").write_bytes(content)
+    assert "intact" in pair.run_command(primary, "doctor").stderr.split()
+    await pair.start()
+    for node in pair.nodes:
+        assert await pair.read(node, "k") == ("new" if has_later_write else "old")
+        assert await pair.read(node, "large") == "x" * 20_000
+    for node, content in archives.items() if has_later_write else ():
+        assert (node.directory / "damaged-2/store.db-wal").read_bytes() == content
+
+
+@simulated()
+async def test_old_wal_does_not_revert_a_repaired_database(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("store.db")
+    await pair.set(a, "k", "old")
+    for node in (b, a):  # Each promotion saves the state, which raises the old log's progress.
+        await pair.promote(node)
+        await pair.until_ready()
+    b.kill()
+    archive = (b.directory / "store.db-wal").rename(b.directory / "archive")
+    await pair.until_written(await pair.start(), "k", "new")
+    await pair.stop(a, b)
+    archive.rename(b.directory / "store.db-wal")
+    b.start()
+    await pair.until_listening(b)
+    assert await pair.read(b, "k") == "new"
+
+
 @simulated()
 async def test_exceeded_quota_counts_as_a_full_disk(pair: SimulatedPair) -> None:
     pair.expected_errors.append("the disk is full")
@@ -205,7 +251,32 @@ async def test_changing_inode_numbers_raise_no_alarm(pair: SimulatedPair) -> Non
     assert not any(node.has_logged("is a copy") for node in pair.nodes)
 
 
+@simulated()
+async def test_damage_that_a_background_task_finds_is_repaired(pair: SimulatedPair) -> None:
+    pair.expected_errors.append("store.db is damaged")
+    error = sqlite_error(sqlite3.SQLITE_CORRUPT)
+    with mock.patch("secure_store.node.static_roles.read_removed_tokens", side_effect=error):
+        await pair.until(lambda: pair.a.has_logged("store.db is damaged"), 5)
+    await pair.until(lambda: pair.a.has_logged("repaired"), 5)
+
+
 # Tools
+
+
+@simulated()
+async def test_metrics_report_a_peer_that_cannot_open_its_data(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    assert (await pair.get(b, "/metrics")).json["peer_directory_unusable"] == 0
+    b.kill()
+    await pair.until_written(a, "k", 1)
+    a.kill()
+    zero_first_block(a)
+    a.start()
+    b.start()
+    for _ in range(3):
+        await asyncio.sleep(1.3)
+        assert (await pair.get(a, "/metrics")).status == 503
+        assert (await pair.get(b, "/metrics")).json["peer_directory_unusable"] == 1
 
 
 @pytest.mark.parametrize("has_wal", [False, True])

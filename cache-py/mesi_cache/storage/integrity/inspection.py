@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -25,6 +26,7 @@ from mesi_cache.storage.directory.members_file import (
     MEMBERS_FILE,
     StoredMembership,
     membership_file,
+    own_name,
 )
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
 from mesi_cache.storage.directory.replication_file import (
@@ -39,7 +41,7 @@ from mesi_cache.storage.store import LogStart
 from mesi_cache.storage.store_factory import database_path
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from mesi_cache.vendor.nodekit.lifecycle.record import read_record
-from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite
+from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite, temporary_copy
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -59,6 +61,7 @@ class Contents:
         metadata: The database's table `about`, if that is intact.
         log: The usable part of the write log.
         log_loss: The loss of the log's end, if a power failure can explain it.
+        stray_wal: A WAL that must be set aside, because the data is intact only without it.
     """
 
     directory: Path
@@ -75,6 +78,7 @@ class Contents:
     metadata: dict[str, str] = field(default_factory=dict)
     log: LogContents = field(default_factory=LogContents)
     log_loss: DataLoss | None = None
+    stray_wal: Path | None = None
 
     @property
     def has_had_data(self) -> bool:
@@ -94,6 +98,11 @@ def inspect_for(config: Config) -> Contents:
         has_peers=bool(config.peers or config.join),
     )
     started, membership = contents.started, contents.membership
+    is_external = database is not None and database.parent != config.data_dir
+    if is_external and not (started or membership) and "owner" in contents.metadata:
+        owner, name = contents.metadata["owner"], own_name(config, None)
+        if owner != name:  # A repair would move another member's file.
+            raise ConfigError(f"--store: {database} belongs to {owner}, not to {name}")
     has_peers = membership is not None and membership.known_peers
     if (
         database is None
@@ -141,6 +150,29 @@ def inspect(
         ConfigError: The database belongs to another member or program.
         OSError: A file cannot be read at the moment.
     """
+    read = partial(_inspect, directory, database, syncs_writes=syncs_writes, has_peers=has_peers)
+    contents, wal = read(copy), Path(f"{database}-wal")
+    if database is None or not (contents.has_damaged_data and contents.progress and wal.is_file()):
+        return contents
+    # SQLite applies any WAL, even one that an operator has put back beside a later database. If
+    # that cannot be checked, the damage stands.
+    with suppress(OSError, ConfigError), temporary_copy(database, omits_wal=True) as bare_copy:
+        without_wal = read(bare_copy)
+        has_all = without_wal.metadata.get("commits") == str(contents.progress.commit_count)
+        if has_all and without_wal.inspection.condition.is_current:
+            without_wal.copy, without_wal.stray_wal = copy, wal
+            return without_wal
+    return contents
+
+
+def _inspect(
+    directory: Path,
+    database: Path | None,
+    copy: Path | None,
+    *,
+    syncs_writes: bool,
+    has_peers: bool,
+) -> Contents:
     contents = Contents(directory, database, copy, progress=read_progress(directory))
     record = read_record(directory)
     has_served = record is not None and bool(record.history.runs)
@@ -156,6 +188,8 @@ def inspect(
             except DamageError as e:
                 contents.has_damaged_data = True
                 problems.insert(0, str(e))
+        elif has_peers and not (started or loss):
+            problems += _find_orphaned_database(contents, database)
         if has_peers or (record and record.sightings):
             problems += _find_missing_files(contents)
     position = contents.log.end_offset + int(contents.metadata.get("commits", "0"))
@@ -197,6 +231,23 @@ def _find_missing_files(contents: Contents) -> list[str]:
     if replication is None and len(membership.joined_at) >= MIN_MEMBERS:
         return [describe_damage(contents.directory / REPLICATION_FILE, "both copies are missing")]
     return []
+
+
+def _find_orphaned_database(contents: Contents, database: Path) -> list[str]:
+    """Describe a database that has keys although the directory is new.
+
+    Its log and its view are in the missing directory. A new cluster would serve outdated rows, and
+    its checkpoints would make that log unusable.
+    """
+    source = contents.copy or database
+    if not source.exists() or not any(read_intact_rows(source)):
+        return []
+    with suppress(DamageError):  # The owner is then unknown.
+        contents.metadata = database_check.read_metadata(source)
+    return [
+        f"{database} has keys, but its log and the other files of {contents.directory} are "
+        "missing. To start a new cluster, delete the database too"
+    ]
 
 
 def _verify_data(contents: Contents, database: Path, *, syncs_writes: bool) -> None:
