@@ -13,8 +13,10 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -74,6 +76,9 @@ class Producer:
             return await call.future
         line = self._lines[key] = _Line(partition, key, timeout_s)
         line.calls.append(call)
+        if len(self._lines) > 1:
+            self._continue(line)
+            return await call.future
         try:  # A lone call needs no task.
             await self._attempt(line, [call], item)
         except (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit):
@@ -98,13 +103,33 @@ class Producer:
 
     async def _work(self, line: _Line) -> None:
         while self._drop_finished(line):
-            # Only a current node reports the copies of each message in a batch.
-            can_combine = line.key[0] == "produce" or self._connection.has_only_current_nodes
-            open_calls = (call for call in line.calls if not call.future.done())
-            calls = islice(open_calls, line.max_calls if can_combine else 1)
-            await self._attempt(line, *combine(calls, self._connection.max_item_bytes))
+            batch, item = self._next_batch(line)
+            await self._attempt(
+                line, batch, item, partial(self._top_up, line, batch, item, len(line.calls))
+            )
             await asyncio.sleep(0)  # The callers that were just served can join the next batch.
         del self._lines[line.key]
+
+    def _next_batch(self, line: _Line) -> tuple[list[Call], dict[str, Any]]:
+        """Return the calls for the next item, and that item. The first call must be unfinished."""
+        # Only a current node reports the copies of each message in a batch.
+        can_combine = line.key[0] == "produce" or self._connection.has_only_current_nodes
+        if len(line.calls) == 1 or not can_combine:
+            return [line.calls[0]], line.calls[0].item.copy()
+        calls = islice((call for call in line.calls if not call.future.done()), line.max_calls)
+        batch, item = combine(calls, self._connection.max_item_bytes)
+        return batch, item.copy()
+
+    def _top_up(
+        self, line: _Line, batch: list[Call], item: dict[str, Any], call_count: int
+    ) -> dict[str, Any] | None:
+        """Add the calls that have arrived while a batch was waiting for its frame, if any."""
+        if len(line.calls) == call_count or batch[0].future.done():
+            return None
+        batch[:], fields = self._next_batch(line)
+        item.clear()
+        item.update(fields)
+        return item
 
     def _on_worker_done(self, worker: asyncio.Task[None], line: _Line) -> None:
         del self._workers[worker]
@@ -130,7 +155,13 @@ class Producer:
             calls.popleft()
         return False
 
-    async def _attempt(self, line: _Line, batch: list[Call], item: dict[str, Any]) -> None:
+    async def _attempt(
+        self,
+        line: _Line,
+        batch: list[Call],
+        item: dict[str, Any],
+        top_up: Callable[[], dict[str, Any] | None] | None = None,
+    ) -> None:
         """Send a batch, until it has a result or the time of its first call is up."""
         first = batch[0]
         try:
@@ -142,6 +173,7 @@ class Producer:
                 deadline_s=first.deadline_s if first.timeout_s else None,
                 waits_for_room=False,
                 is_stale=lambda: any(call.future.done() for call in batch),
+                top_up=top_up,
             )
         except StaleItem as stale:  # A call was canceled, so the next batch leaves it out.
             for call in batch:

@@ -197,13 +197,14 @@ class StreamConnection:
         deadline_s: float | None = None,
         waits_for_room: bool = True,
         is_stale: Callable[[], bool] | None = None,
+        top_up: Callable[[], dict[str, Any] | None] | None = None,
     ) -> Reply:
         """Send an item toward a partition's owner, and return its response, which may be an error.
 
         Temporary errors (429, 503 and 507) are retried until the timeout expires. If an attempt may
         have taken effect, the item is sent again only if it is `repeatable`. `deadline_s` is the
         end of a timeout that has begun earlier. Without `waits_for_room`, a definite 429 or 507 is
-        returned immediately.
+        returned immediately. `top_up` may extend `item` in place (see `PendingRequest`).
 
         Raises:
             Unavailable: No node received the item in time, or the client is misconfigured.
@@ -232,6 +233,7 @@ class StreamConnection:
                 response_deadline_s,
                 future,
                 is_stale,
+                None if last_reply else top_up,
             )
             self._submit(route, request)
             try:

@@ -17,6 +17,9 @@ from typing import Final, Protocol
 
 LINGER_S: Final = 0.02
 """How long after a frame its response is awaited. It exceeds the usual duration of a commit."""
+RESUME_ITERATIONS: Final = 2
+"""The further loop iterations in which a response reaches concurrent producers, and their next
+calls reach the links. Each passes through the task of its line (see `_producing.py`)."""
 
 
 class Flushable(Protocol):
@@ -40,6 +43,7 @@ class FlushScheduler:
         self._slow: set[Flushable] = set()
         """The links whose node has missed a deadline and has not met one since."""
         self._handle: asyncio.Handle | None = None
+        self._iterations_to_wait = 0
         self._due_s = 0.0
         """When `_handle` runs, or 0 if it runs in the next event loop iteration."""
 
@@ -77,7 +81,8 @@ class FlushScheduler:
         deadline_s = self._deadlines.pop(link, None)
         if deadline_s is None:
             return
-        self._shared_deadlines.pop(link, None)
+        if self._shared_deadlines.pop(link, None) is not None:
+            self._iterations_to_wait = RESUME_ITERATIONS
         if self._loop.time() < deadline_s:
             self._slow.discard(link)
         else:
@@ -104,6 +109,10 @@ class FlushScheduler:
             self._handle = self._loop.call_soon(self._run)
 
     def _run(self) -> None:
+        if self._iterations_to_wait:
+            self._iterations_to_wait -= 1
+            self._handle = self._loop.call_soon(self._run)
+            return
         self._handle = None
         now_s = max(self._due_s, self._loop.time())  # A timer can run slightly early.
         for link in [link for link in self._waiting if self._linger_until_s(link) <= now_s]:

@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from message_queue.vendor.nodekit.formats.json_codec import encode
+
 
 class Reply(msgspec.Struct, gc=False):
     """An item from the node: a response, a delivery, a subscription's error, or the owners.
@@ -68,5 +70,14 @@ class PendingRequest(msgspec.Struct, eq=False):
     future: asyncio.Future[Reply | None]
     is_stale: Callable[[], bool] | None = None
     """Returns whether the item must no longer be sent."""
+    top_up: Callable[[], dict[str, Any] | None] | None = None
+    """Called once, just before the item is first written. It may return a larger item instead."""
     sends: int = 0
     """The number of links that the request was given to."""
+
+    def final_item(self) -> bytes:
+        """Return the item to write now."""
+        top_up, self.top_up = self.top_up, None
+        if top_up and self.sends == 1 and not self.future.done() and (fields := top_up()):
+            self.item = encode(fields | {"cid": self.cid})
+        return self.item

@@ -204,7 +204,7 @@ class Link(asyncio.BufferedProtocol):
         request.sends += 1
         self.pending[request.cid] = request
         if self._is_sequential and len(self.pending) == 1 and self._can_send_now():
-            self._send_frame([request.item])
+            self._send_frame([request.final_item()])
             self._write()
         else:
             self._batched.append(request)
@@ -246,7 +246,9 @@ class Link(asyncio.BufferedProtocol):
             return
         if requests := list(map(type, self._batched)).count(PendingRequest):
             self._flush_scheduler.on_requests_sent(self, requests)
-        items = [entry if isinstance(entry, bytes) else entry.item for entry in self._batched]
+        items = [
+            entry if isinstance(entry, bytes) else entry.final_item() for entry in self._batched
+        ]
         self._batched = []
         for cid in self._credited:
             subscription = self.subscriptions.get(cid)

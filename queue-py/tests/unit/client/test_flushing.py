@@ -31,7 +31,8 @@ async def flushes_after_adding(scheduler: FlushScheduler, *links: FakeLink) -> l
     for link in links:
         link.flushes = 0
         scheduler.add(link)
-    await asyncio.sleep(0)
+    for _ in range(1 + flushing.RESUME_ITERATIONS):
+        await asyncio.sleep(0)
     return [link.flushes for link in links]
 
 
@@ -59,7 +60,8 @@ async def test_closed_link_delays_no_other(scheduler: FlushScheduler) -> None:
     scheduler.on_requests_sent(closed, 5)
     assert await flushes_after_adding(scheduler, closed, other) == [0, 0]
     scheduler.remove(closed)
-    await asyncio.sleep(0)
+    for _ in range(1 + flushing.RESUME_ITERATIONS):
+        await asyncio.sleep(0)
     assert (closed.flushes, other.flushes) == (0, 1)
 
 
