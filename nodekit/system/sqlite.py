@@ -53,7 +53,7 @@ def connect_read_only(path: Path, *, timeout_s: float = 5.0) -> sqlite3.Connecti
 
 def connect_without_wal(path: Path) -> sqlite3.Connection:
     """Open a database for reading as if it had no WAL. This takes no lock and changes no file."""
-    uri = f"file:{quote(os.fsencode(os.path.realpath(path)), safe='')}?mode=ro&immutable=1"
+    uri = f"file:{quote(os.fsencode(os.path.realpath(path)), safe='')}?mode=rw&immutable=1"
     return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
 
 
