@@ -338,7 +338,7 @@ class Runner:
         """Undo all mistakes, apply the remedies that the limits allow, and check the result."""
         await self._undo(self._nodes)
         self._note_emptied(self._nodes - self._running())
-        if not self._truth.select(self._nodes, Content.OWN) - {self._adapter.layout.witness}:
+        if not self._has_own_data():
             await self._replace_cluster()  # The operator has deleted all data.
             return
         refused = self._truth.select(self._nodes, Content.UNPREPARED, Content.OTHER_CLUSTER)
@@ -366,8 +366,14 @@ class Runner:
         assert not problem, f"no recovery: {problem}"
         self._check_files()
         self._check_salvage()
+        if self._truth.may_have_lost_data and not self._has_own_data():
+            await self._replace_cluster()  # Nothing was readable, so the operator started again.
+            return
         await self._require(self._find_unwritable_keys, "no recovery of writes")
         await self._require(self._find_recovery_problem, "no lasting recovery")
+
+    def _has_own_data(self) -> bool:
+        return bool(self._truth.select(self._nodes, Content.OWN) - {self._adapter.layout.witness})
 
     async def _try_later_directories(self, problem: object) -> object:
         """Return outdated nodes to substitutes whose repair may have ended between two checks.
