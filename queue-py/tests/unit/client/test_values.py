@@ -30,11 +30,9 @@ class FakeClient(QueueClient):
         self.last_request = b""
         self.reply = Reply(201, {"id": "a", "ids": ["a"]})
         self._session = Session(self._settings, 1.0)
-        self._session.request = self._record  # type: ignore[method-assign]
+        self._session.connection.request = self._record  # type: ignore[method-assign]
 
-    async def _record(
-        self, partition: int, item: dict[str, Any], *, repeatable: bool = True
-    ) -> Reply:
+    async def _record(self, partition: int, item: dict[str, Any], **options: Any) -> Reply:
         self.last_request = encode(item)
         return self.reply
 
