@@ -37,7 +37,7 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	security wheels shell docs test callers sim mutations teeth exercise story bench bench-environment figures \
+	security pins wheels shell workflows docs test coverage callers sim mutations teeth exercise story bench bench-environment figures \
 	windows start stop demo pictures check
 
 help: ## Show this list.
@@ -76,6 +76,10 @@ security: $(LINT_READY) ## Run bandit and pip-audit.
 	$(LINT) .ci/bandit_findings.py
 	$(LINT) .ci/vulnerabilities.py
 
+pins: ## Regenerate the pinned requirements: [ARGS="--upgrade"] [ARGS="--upgrade-package aiohttp"]
+	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
+	.run/uv/bin/python .ci/pins.py .run/uv/bin/uv $(ARGS)
+
 wheels: ## Check that all requirements have wheels for each supported platform and Python version.
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
 	.run/uv/bin/python .ci/wheels.py .run/uv/bin/uv
@@ -92,7 +96,7 @@ test: ## Run the quick tests: [ARGS="--full"] [ARGS="queue-py -k recovery"]
 
 callers: ## Run the lock client's caller tests of all releases, also under coverage: [PYTHONS="3.11 /path/to/python3.14"]
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
-	.run/uv/bin/python scripts/tests/caller_matrix.py .run/uv/bin/uv $(or $(PYTHONS),3.11 3.12 3.13 3.14)
+	.run/uv/bin/python -m scripts.tests.caller_matrix .run/uv/bin/uv $(or $(PYTHONS),3.11 3.12 3.13 3.14)
 
 sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [ARGS="--seeds 500"]
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
