@@ -165,6 +165,7 @@ nav:
       - Testing the cache: cache-py/docs/testing.md
       - Shared code: nodekit/README.md
       - Contributing: CONTRIBUTING.md
+      - Security policy: SECURITY.md
 
 # Notes for contributors, which other pages link to.
 not_in_nav: |
