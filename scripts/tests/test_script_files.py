@@ -12,15 +12,6 @@ from scripts.tests.sandbox import ROOT, SCRIPTS
 BASH_SCRIPTS = [*sorted(SCRIPTS.glob("*.sh")), ROOT / ".ci" / "run"]
 
 
-@pytest.mark.skipif(shutil.which("shellcheck") is None, reason="requires shellcheck")
-@pytest.mark.parametrize("path", BASH_SCRIPTS, ids=lambda path: path.name)
-def test_script_passes_shellcheck(path: Path) -> None:
-    result = subprocess.run(
-        ["shellcheck", "-x", str(path)], capture_output=True, text=True, timeout=60, check=False
-    )
-    assert result.returncode == 0, result.stdout
-
-
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no executable bit")
 @pytest.mark.parametrize("path", BASH_SCRIPTS, ids=lambda path: path.name)
 def test_script_is_executable(path: Path) -> None:

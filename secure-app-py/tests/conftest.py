@@ -1,4 +1,4 @@
-"""Fail early if `testkit` is missing, as it is when this directory is copied alone."""
+"""Check that `testkit` is available, and mark the tests of the ASVS checklist."""
 
 from importlib.util import find_spec
 
@@ -9,3 +9,12 @@ if find_spec("testkit") is None:
         "these tests need testkit/ and pyproject.toml of the whole repository:"
         " run them in a clone of it, with ./scripts/test.sh"
     )
+
+from store_support.asvs import read_evidence
+
+ASVS_TESTS = {name for _, names in read_evidence() for name in names}
+
+
+def pytest_itemcollected(item):
+    if item.originalname in ASVS_TESTS:
+        item.add_marker(pytest.mark.asvs)

@@ -89,6 +89,7 @@ async def fuzzed_requests_cause_no_server_error(target: Target) -> None:
     The only acceptable 5xx statuses are 503 (Service Unavailable) and 507 (Insufficient Storage).
     """
     reply = await target.request("GET", "/openapi.json")
+    assert reply.status == 200, f"GET /openapi.json: {reply}"
     document = reply.json
     rng = Random(os.environ.get("FUZZ_SEED", "0"))
     endpoints = [

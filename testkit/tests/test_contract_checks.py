@@ -51,7 +51,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[contract.Target
 
 @pytest.mark.parametrize("check", _expected_to_fail(contract.CHECKS), ids=contract.name)
 async def test_check_fails_on_echo_node(check: Any, target: contract.Target) -> None:
-    with pytest.raises((AssertionError, KeyError, ValueError)):
+    with pytest.raises(AssertionError):
         await check(target)
 
 

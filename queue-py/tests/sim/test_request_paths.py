@@ -32,7 +32,8 @@ def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
         async def traced(title: str, method: str, path: str, body: object = None) -> Any:
             def record_call(frame: FrameType, event: str, _: object) -> None:
                 if event == "call" and (file := package_files.get(frame.f_code.co_filename)):
-                    traces[title][-1].append((file, frame.f_code.co_qualname))
+                    # A private method counts as its class, so that it can be renamed.
+                    traces[title][-1].append((file, frame.f_code.co_qualname.partition("._")[0]))
 
             traces.setdefault(title, []).append([])
             previous_profiler = sys.getprofile()

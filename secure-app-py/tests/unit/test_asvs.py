@@ -1,26 +1,23 @@
-"""A check that the tests named in `docs/asvs.md`, the OWASP ASVS security checklist, exist."""
+"""The evidence for `docs/asvs.md`, the OWASP ASVS security checklist, is part of the test suite."""
 
-from __future__ import annotations
+import subprocess
+import sys
 
-import re
-from pathlib import Path
+import pytest
 
-SERVICE_DIR = Path(__file__).resolve().parents[2]
+from store_support.asvs import SERVICE_DIR, read_evidence
+
+pytestmark = pytest.mark.full
 
 
-def test_asvs_table_refers_to_existing_tests() -> None:
-    table = [
-        line
-        for line in (SERVICE_DIR / "docs" / "asvs.md").read_text().splitlines()
-        if re.match(r"\| \d", line)
-    ]
-    assert len(table) > 30
-    defined_tests = set()
-    for path in (SERVICE_DIR / "tests").rglob("test_*.py"):
-        defined_tests |= set(
-            re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
-        )
-    for row in table:
-        test_names = re.findall(r"`(test_\w+)`", row)
-        assert test_names, f"no test for {row[:40]}"
-        assert set(test_names) <= defined_tests, set(test_names) - defined_tests
+def test_each_requirement_has_tests_that_run_and_must_pass():
+    selection = ["--collect-only", "-q", "-m", "asvs and not skip and not xfail"]
+    output = subprocess.check_output(
+        [sys.executable, "-m", "pytest", *selection, SERVICE_DIR / "tests"], text=True
+    )
+    selected = {line.partition("[")[0].rpartition("::")[2] for line in output.splitlines()}
+    evidence = read_evidence()
+    assert len(evidence) > 30
+    for requirement, names in evidence:
+        assert names, requirement
+        assert names <= selected, requirement

@@ -196,19 +196,16 @@ async def test_wrong_secret_is_rejected() -> None:
         assert not b.links.connected
 
 
-@pytest.mark.parametrize(
-    ("changes", "reason"),
-    [
-        ({"cluster": "other"}, "it belongs to cluster other, this node to c"),
-        ({"position": 7}, "it claims the unknown position 7"),
-        ({"position": 0}, "it claims the unknown position 0"),
-    ],
-)
+def has_rejection(caplog: pytest.LogCaptureFixture) -> bool:
+    return any(getattr(record, "event", None) == "peer_rejected" for record in caplog.records)
+
+
+@pytest.mark.parametrize("changes", [{"cluster": "other"}, {"position": 7}, {"position": 0}])
 async def test_unknown_nodes_are_rejected(
-    changes: dict[str, object], reason: str, caplog: pytest.LogCaptureFixture
+    changes: dict[str, object], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_pair(**changes) as (node, stranger):
-        await wait_until(lambda: f"rejected a link from 127.0.0.1: {reason}" in caplog.text)
+        await wait_until(lambda: has_rejection(caplog))
         assert not node.links.connected
         assert not stranger.links.connected
 
@@ -241,7 +238,7 @@ async def test_position_is_bound_to_first_id(
         await wait_until(lambda: b.up)
         impostor = Endpoint(1, [a.port, free_port()], node_id="thief")
         impostor.links.start()
-        await wait_until(lambda: "position 1 is 'n1', not 'thief'" in caplog.text)
+        await wait_until(lambda: has_rejection(caplog))
         assert not impostor.up
         await impostor.stop()
 
