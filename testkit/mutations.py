@@ -28,6 +28,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
@@ -103,6 +104,12 @@ def load(service: Path) -> list[Mutation]:
     if duplicates:
         raise MutationError(f"{tests}: duplicate mutation IDs: {', '.join(sorted(duplicates))}")
     return mutations
+
+
+def sample_ids(service: Path, count: int, seed: str) -> list[str]:
+    """Return the IDs of up to `count` mutations. The same seed selects the same ones."""
+    ids = [mutation.id for mutation in load(service)]
+    return Random(f"{service.name} {seed}").sample(ids, min(count, len(ids)))
 
 
 def mutated_source(mutation: Mutation, directory: Path) -> str:

@@ -18,3 +18,10 @@ def test_mutations_apply_and_name_existing_tests(service: str) -> None:
             assert all(name in (service_dir / file).read_text("utf-8") for name in names), (
                 mutation.id
             )
+
+
+def test_samples_are_repeatable_and_reach_every_mutation():
+    service = mutations.ROOT / "distributed-lock-py"
+    assert mutations.sample_ids(service, 3, "a") == mutations.sample_ids(service, 3, "a")
+    samples = [mutations.sample_ids(service, 20, str(seed)) for seed in range(40)]
+    assert set().union(*samples) == {mutation.id for mutation in mutations.load(service)}
