@@ -9,22 +9,25 @@ import subprocess
 import sys
 from pathlib import Path
 
+from testkit.releases import RELEASES
+
 ROOT = Path(__file__).parents[2]
 WORK_DIR = ROOT / ".run/callers"
 TESTS = "distributed-lock-py/tests/cluster"
 # `test_callers.py` and `test_lock_objects.py` run in every version that differs.
 RELEASED_FILES = {
-    "2dff7b7d": ["test_lock_objects.py"],
-    "dd8e70ca": ["test_lock_objects.py", "test_callers.py"],
+    "0.3.0": ["test_lock_objects.py"],
+    "0.4.0": ["test_lock_objects.py", "test_callers.py"],
 }
 CURRENT_FILES = ["test_lock_objects.py", "test_callers.py", "test_owners.py"]
 # In 0.3.0, two generators that were started with `next` shared a hold. 0.4.0 forbids that.
-CONFLICT = "2dff7b7d and test_interleaved_blocks_in_one_thread_end_their_own_holds and options1"
+CONFLICT = f"{RELEASES['0.3.0']} and test_interleaved_blocks_in_one_thread_end_their_own_holds and options1"
 
 
 def collect_files():
     files = [ROOT / TESTS / name for name in CURRENT_FILES]
-    for commit, names in RELEASED_FILES.items():
+    for version, names in RELEASED_FILES.items():
+        commit = RELEASES[version]
         for name in names:
             source = subprocess.check_output(["git", "show", f"{commit}:{TESTS}/{name}"], cwd=ROOT)
             if source != (ROOT / TESTS / name).read_bytes():

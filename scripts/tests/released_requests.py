@@ -19,8 +19,9 @@ from typing import Any
 
 from scripts.tests.releases import MAIN_FILES, extract_release, service_cluster
 from testkit.cluster import Cluster, Reply
+from testkit.releases import RELEASES
 
-FIRST_RELEASE = "fe99f0f"
+FIRST_RELEASE = RELEASES["0.1.0"]
 REQUESTS_FILE = Path(__file__).with_name("fixtures") / "requests.txt"
 RESPONSES_FILE = REQUESTS_FILE.with_name("first-release-responses.json")
 # The response headers that clients depend on.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,6 @@ from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
-LAST_RELEASE = "0cb3cf2"
 MAIN_FILES = {
     "lock": "distributed-lock-py/src/main.py",
     "queue": "queue-py/main.py",
@@ -26,8 +26,10 @@ MAIN_FILES = {
 
 def extract_release(commit: str, main_file: str, root: Path) -> Path:
     """Extract a service as of `commit` below `root`, and return the path of its main.py."""
+    # A downloaded archive has no history. In CI, a shallow clone must not hide the upgrade tests.
+    give_up = pytest.fail if os.environ.get("CI") else pytest.skip
     if shutil.which("git") is None:
-        pytest.skip("git is not installed")
+        give_up("git is not installed")
     directory = main_file.partition("/")[0]
     command = [
         "git",
@@ -42,7 +44,7 @@ def extract_release(commit: str, main_file: str, root: Path) -> Path:
     ]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode != 0:
-        pytest.skip(f"the git history is not available: {result.stderr.strip()}")
+        give_up(f"the git history is not available: {result.stderr.strip()}")
     shutil.unpack_archive(root / "old.zip", root / "released")
     return root / "released" / main_file
 

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from lock_manager import LockClient
-from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, extract_release, send, service_cluster
+from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, Reply, until
+from testkit.releases import RELEASES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -40,7 +41,7 @@ async def campaign_is_rejected(cluster: Cluster) -> bool:
 
 
 async def test_new_commands_wait_for_upgrade_and_then_exclude_old_node(tmp_path: Path) -> None:
-    old_main_file = extract_release(LAST_RELEASE, MAIN_FILES["lock"], tmp_path)
+    old_main_file = extract_release(RELEASES["0.2.0"], MAIN_FILES["lock"], tmp_path)
     new_main_file = ROOT / MAIN_FILES["lock"]
     cluster = service_cluster("lock", old_main_file, tmp_path)
     async with cluster:
@@ -82,7 +83,7 @@ async def test_client_waits_and_withdraws_at_each_stage_of_an_upgrade(tmp_path: 
     async def read_waiters() -> list[object]:
         return (await send(cluster, 0, "/locks/a"))["waiters"]
 
-    old_main_file = extract_release("dd8e70ca", MAIN_FILES["lock"], tmp_path)
+    old_main_file = extract_release(RELEASES["0.4.0"], MAIN_FILES["lock"], tmp_path)
     async with service_cluster("lock", old_main_file, tmp_path) as cluster:
         await send(cluster, 0, "/acquire", {"lock_name": "a", "client_id": "ann"})
         for upgraded in ((), (0,), (1, 2)):

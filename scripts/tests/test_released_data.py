@@ -1,19 +1,23 @@
-"""The current code reads the data that clusters of the last release left behind after kill -9."""
+"""The current code reads the data that clusters of earlier releases left behind after kill -9."""
 
 import tarfile
 
 import pytest
 
 from scripts.tests.released_data import CHECKS, fixture_path
-from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, service_cluster
+from scripts.tests.releases import MAIN_FILES, service_cluster
 from scripts.tests.sandbox import ROOT
+from testkit.releases import RELEASES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 @pytest.mark.parametrize("service", MAIN_FILES)
-async def test_data_from_last_release_is_readable(service, tmp_path):
-    with tarfile.open(fixture_path(service, LAST_RELEASE)) as archive:
+@pytest.mark.parametrize(
+    "version", list(RELEASES)[1:]
+)  # Each service tests its first format itself.
+async def test_released_data_is_readable(service, version, tmp_path):
+    with tarfile.open(fixture_path(service, RELEASES[version])) as archive:
         archive.extractall(tmp_path, filter="data")
     async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
         await CHECKS[service](cluster)

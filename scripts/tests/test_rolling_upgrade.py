@@ -16,20 +16,21 @@ from pathlib import Path
 import pytest
 
 from mesi_cache.web_cache import WebCache
-from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, extract_release, send, service_cluster
+from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, Reply, until
+from testkit.releases import RELEASES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 # For each service, the oldest commit whose nodes can be mixed with current ones, and the last
 # three releases.
-RELEASES = [
+STARTING_COMMITS = [
     ("lock", "8ff807f"),
     ("queue", "3fbfeb0"),
     ("cache", "8ff807f"),
     ("secure", "5eb4ce0"),
-    *product(MAIN_FILES, (LAST_RELEASE, "2dff7b7d", "dd8e70ca")),
+    *product(MAIN_FILES, list(RELEASES.values())[-3:]),
 ]
 
 
@@ -91,7 +92,7 @@ async def has_preferred_owners(cluster: Cluster, node_index: int) -> bool:
     return all(partition["owner"] == partition["replicas"][0] for partition in partitions)
 
 
-@pytest.mark.parametrize(("service", "commit"), RELEASES)
+@pytest.mark.parametrize(("service", "commit"), STARTING_COMMITS)
 async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> None:
     old_main_file = extract_release(commit, MAIN_FILES[service], tmp_path)
     async with service_cluster(service, old_main_file, tmp_path) as cluster:
@@ -116,7 +117,7 @@ async def test_lock_is_revoked_only_once_all_nodes_support_it(tmp_path: Path) ->
         assert await process.wait() == 0
 
     new_main_file = ROOT / MAIN_FILES["lock"]
-    old_main_file = extract_release("2dff7b7d", MAIN_FILES["lock"], tmp_path)
+    old_main_file = extract_release(RELEASES["0.3.0"], MAIN_FILES["lock"], tmp_path)
     async with service_cluster("lock", old_main_file, tmp_path) as cluster:
         for index, node in enumerate(cluster.nodes):
             await release_as_operator(index)
@@ -147,7 +148,7 @@ async def test_new_topic_filters_are_stored_only_once_all_nodes_support_them(
     async def subscribe_all(document: object) -> bool:
         return {await subscribe(0, topic, document) for topic in topics} == {200}
 
-    old_main_file = extract_release("2dff7b7d", MAIN_FILES["queue"], tmp_path)
+    old_main_file = extract_release(RELEASES["0.3.0"], MAIN_FILES["queue"], tmp_path)
     async with service_cluster("queue", old_main_file, tmp_path) as cluster:
         for index, node in enumerate(cluster.nodes):
             await until(partial(subscribe_all, {"kind": "a"}), "ordinary subscriptions")
@@ -176,7 +177,7 @@ async def test_web_counters_stay_exact_during_an_upgrade(tmp_path: Path) -> None
                 cache.increment_existing(f"absent {key}", 1)
         cache.cache.close()
 
-    old_main_file = extract_release("2dff7b7d", MAIN_FILES["cache"], tmp_path)
+    old_main_file = extract_release(RELEASES["0.3.0"], MAIN_FILES["cache"], tmp_path)
     counts = count(1)
     async with service_cluster("cache", old_main_file, tmp_path) as cluster:
         for index, node in enumerate(cluster.nodes):

@@ -16,7 +16,7 @@ import certifi
 from testkit.cluster import NodeProcess, until
 from testkit.cluster.process import DEFAULT_TIMEOUT_S
 from testkit.fault_table.workloads import ROOT
-from testkit.rehearsal.deployment.proxy import UNPREFIXED_QUEUE_URL, Proxy, proxy_url
+from testkit.rehearsal.deployment.proxy import Proxy, proxy_url
 from testkit.rehearsal.deployment.service import POLL_S, Service
 from testkit.rehearsal.deployment.workspace import OWN_SESSION, Workspace, import_path
 from testkit.rehearsal.shop import database
@@ -51,7 +51,6 @@ class Application:
     Attributes:
         processes: All processes, by name.
         database: The SQLite file with the results of the background work.
-        sqs_url: The queue's address for the processes that start from now on.
         worker_exits: How often the supervisor has found that a Celery worker had exited.
     """
 
@@ -63,7 +62,6 @@ class Application:
         self.sites = (Site("direct", 8001), Site("proxied", 8002))
         self.processes: dict[str, NodeProcess] = {}
         self.database = workspace.shop / database.FILE
-        self.sqs_url = UNPREFIXED_QUEUE_URL
         self.worker_exits = 0
 
     async def start(self) -> None:
@@ -151,10 +149,11 @@ class Application:
     def _environment(self, name: str, route: str) -> dict[str, str]:
         home = self._workspace.shop / name  # gunicorn creates its control socket there.
         home.mkdir(exist_ok=True)
+        (queue,) = (service for service in self._services if service.name == "queue")
         env = {
             "HOME": str(home),
             "PYTHONPATH": os.pathsep.join([str(ROOT), import_path(ROOT)]),
-            "AWS_ENDPOINT_URL_SQS": self.sqs_url,
+            "AWS_ENDPOINT_URL_SQS": proxy_url(queue),
             "AWS_DEFAULT_REGION": "us-east-1",
             "AWS_EC2_METADATA_DISABLED": "true",
         }

@@ -14,14 +14,6 @@ from testkit.rehearsal.deployment.authority import Authority
 from testkit.rehearsal.deployment.service import Service
 from testkit.rehearsal.deployment.workspace import OWN_SESSION, Workspace, replace_file
 
-# The previous release ignores X-Forwarded-Prefix, so it rejects SQS signatures behind a prefix.
-UNPREFIXED_QUEUE_URL: Final = "https://127.0.0.1:8443"
-_UNPREFIXED_FRONTEND: Final = """
-frontend sqs
-    bind 127.0.0.1:8443 ssl crt /etc/proxy/proxy.pem
-    http-request set-header X-Forwarded-Proto https
-    default_backend queue
-"""
 _LOADED: Final = "Loading success"
 
 
@@ -71,7 +63,7 @@ class Proxy:
         await until(lambda: self._process.output().count(_LOADED) > count, "the proxy to reload")
 
     def _configure(self) -> None:
-        text = (ROOT / "deploy/haproxy.cfg").read_text() + _UNPREFIXED_FRONTEND
+        text = (ROOT / "deploy/haproxy.cfg").read_text()
         text = f"global\n    nbthread 1\n{text}"  # Its threads spin if the machine preempts one.
         for service in self._services:
             # The shop reaches the cache directly, and health checks over TLS cost CPU time.

@@ -61,8 +61,7 @@ class QueueService(QuorumService):
         }
         for node in self.nodes:
             metrics = await self.get(node, "/metrics")
-            # The previous release has no metrics for its disk.
-            actual = {name: metrics.get(name, 0) for name in expected}
+            actual = {name: metrics.get(name) for name in expected}
             if actual != expected:
                 return f"{node.id} reports {actual}"
         return None

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from testkit.cluster import HttpClient, Outcome, Reply, until
-from testkit.fault_table.workloads import ROOT, WORKLOADS
+from testkit.fault_table.workloads import WORKLOADS
 from testkit.fixtures.services import LAYOUTS
 from testkit.rehearsal.deployment.machines import Machines
 from testkit.rehearsal.deployment.node import Node
@@ -93,9 +93,7 @@ class Service(ABC):
     def configure(self, node: Node) -> None:
         """Update the command line and the log file for a node's next start."""
         program = [sys.executable, str(node.release / WORKLOADS[self.name].main_file)]
-        # The previous release logs session IDs, so only the current one's logs are checked.
-        prefix = "node" if node.release == ROOT else "previous-node"
-        node.process.log = self.directory / f"{prefix}{node.machine}.log"
+        node.process.log = self.directory / f"node{node.machine}.log"
         directory = str(self.working_directory(node))
         node.process.argv = [OWN_SESSION, "env", "-C", directory, *program, *self.flags(node)]
 

@@ -16,8 +16,8 @@ from testkit.cluster.disks import small_file_system
 from testkit.fault_table.workloads import ROOT, WORKLOADS
 from testkit.fixtures.services import LAYOUTS
 from testkit.rehearsal.timeline import Timeline
+from testkit.releases import LAST_RELEASE
 
-PREVIOUS_RELEASE: Final = "2dff7b7d"
 COMMAND_TIMEOUT_S: Final = 90.0
 # Linux divides CPU time among sessions first. With a session for each server, a process that is
 # starting or a busy neighbor does not starve the servers, as if they had separate machines.
@@ -81,9 +81,7 @@ class Workspace:
     def extract_previous_release(self) -> None:
         """Extract the previous release from the repository's history."""
         directories = [layout.install for layout in LAYOUTS.values()]
-        archive = subprocess.check_output(
-            ["git", "archive", PREVIOUS_RELEASE, *directories], cwd=ROOT
-        )
+        archive = subprocess.check_output(["git", "archive", LAST_RELEASE, *directories], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=self.previous_release, check=True)
 
     def add_secret(self, description: str, secret: str) -> str:

@@ -7,10 +7,10 @@ from typing import Final
 
 from testkit.fault_table.workloads import ROOT
 from testkit.rehearsal.deployment.prometheus import shortened
-from testkit.rehearsal.deployment.proxy import proxy_url
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.step import steps_for_each
 from testkit.rehearsal.steps.store_nodes import promote_replica
+from testkit.releases import LAST_VERSION
 
 
 async def upgrade(name: str, production: Production, rng: Random) -> None:
@@ -23,15 +23,16 @@ async def upgrade(name: str, production: Production, rng: Random) -> None:
             await service.wait_healthy()
             if node is main:
                 await promote_replica(production, rng)
-                await production.prometheus.wait_for(
-                    {(shortened("VersionsDiffer"), service.command)}
-                )
+                # The version changes only after the rehearsal of a release has passed.
+                version = await production.workspace.run(f"{service.command} --version")
+                if version.split()[-1] != LAST_VERSION:
+                    await production.prometheus.wait_for(
+                        {(shortened("VersionsDiffer"), service.command)}
+                    )
         await service.wait_safe_to_stop(node)
         node.release = ROOT
         await service.restart(node)
         await production.traffic.wait_for_success()
-    if service is production.queue:
-        production.application.sqs_url = proxy_url(service)
 
 
 UPGRADES: Final = steps_for_each(("lock", "queue", "cache", "secure"), upgrade)
