@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import sys
 from collections.abc import Sequence
 from itertools import permutations, product
 from pathlib import Path
@@ -206,3 +208,14 @@ def test_first_format_of_the_record_is_readable(tmp_path: Path) -> None:
     history = History("d1", 5, (Run(5, 0), Run(8, 40)))
     expected = record.Record("toy", "a", "c1", history, {"b": Sighting("d2", 7, 41)})
     assert record.read_record(tmp_path) == expected
+
+
+@pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="requires root")
+def test_files_that_root_updates_keep_their_owner(tmp_path: Path) -> None:
+    os.chown(tmp_path, 54321, 54321)
+    record.prepare_directory(tmp_path, "toy", "a")
+    (tmp_path / f"{record.SIGHTINGS_FILE}.new").touch()
+    updated = record.Record("toy", "a", "cluster")
+    record.write_record(tmp_path, updated)
+    assert record.read_record(tmp_path) == updated
+    assert {path.stat().st_uid for path in tmp_path.iterdir()} == {54321}
