@@ -27,7 +27,7 @@ from store_support.cluster import (
     run_command,
     set_value,
 )
-from testkit.cluster import CAN_LIMIT_FILE_SIZE, Cluster, NodeView, Reply, limit_file_size
+from testkit.cluster import CAN_LIMIT_FILE_SIZE, Cluster, NodeView, Reply, limit_file_size, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -198,7 +198,7 @@ def rewrite_log(lines: list[bytes], key: bytes) -> list[bytes]:
 
 
 @pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs RLIMIT_FSIZE of another process (Linux)")
-async def test_disk_failure_stops_node_without_losing_writes(tmp_path) -> None:
+async def test_node_outlasts_a_file_size_limit_without_losing_writes(tmp_path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:
             for i in range(30):
@@ -210,9 +210,12 @@ async def test_disk_failure_stops_node_without_losing_writes(tmp_path) -> None:
             assert not (isinstance(failed_write, Reply) and failed_write.status == 200)
             if isinstance(failed_write, Reply):
                 assert failed_write.json["definite"] is False
-        assert await cluster.nodes[0].wait() == 1
-        assert "halted: cannot write to the database" in cluster.nodes[0].output()
-        cluster.start(0)
+
+        async def has_handed_over() -> bool:
+            return (await get_status(cluster, 1))["role"] == "primary"
+
+        await until(has_handed_over, "the replica to become the primary")
+        limit_file_size(cluster.nodes[0].pid, None)
         await cluster.ready(0)
         async with cluster.client(0) as admin:
             for i in range(1, 30):

@@ -26,6 +26,7 @@ from store_support.cluster import run_command
 from store_support.simulated_host import Host
 from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulate, simulated
 from testkit.damage import Damage, apply_damage, sample_matrix
+from testkit.sim.virtual_loop import current_process
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -564,3 +565,25 @@ async def test_single_node_with_unreadable_database_is_not_ready(
     response = await pair.get(a, "/readyz")
     assert response.status == 503
     assert "store.db is damaged" in response.json["reason"]
+
+
+@simulated()
+async def test_failed_sync_stops_the_node_without_losing_writes(pair: SimulatedPair) -> None:
+    assert (await pair.set(pair.a, "k", 1)).status == 200
+    pair.expected_errors.append("cannot write to the database")
+    error, commit = sqlite3.OperationalError("disk I/O error"), Database.commit
+    error.sqlite_errorcode = sqlite3.SQLITE_IOERR_FSYNC
+
+    def fail_on_primary(database: Database) -> None:
+        if current_process() is pair.a.process:
+            raise error
+        commit(database)
+
+    with mock.patch.object(Database, "commit", fail_on_primary):
+        reply = await pair.set(pair.a, "other", 2)
+        await pair.until(lambda: pair.a.process is None, 1)
+    assert (reply.status, reply.json["definite"]) == (503, False)
+    assert pair.a.exit_codes.pop() == 1
+    assert pair.a.has_logged(str(error))
+    await pair.start()
+    assert (await pair.get(pair.a, "/get?key=k")).json["value"] == 1
