@@ -88,11 +88,23 @@ shell: ## Check the shell scripts with shellcheck, which is installed from PyPI 
 	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt
 	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/run
 
+workflows: ## Check the GitHub Actions workflow. This needs actionlint.
+	actionlint
+
 docs: $(LINT_READY) ## Build the documentation site into .run/site. Any warning is an error.
 	NO_MKDOCS_2_WARNING=1 $(LINT) -m mkdocs build --strict
 
 test: ## Run the quick tests: [ARGS="--full"] [ARGS="queue-py -k recovery"]
 	./scripts/test.sh $(ARGS)
+
+# Tracing slows all processes down, so the tests get longer timeouts.
+coverage: export COVERAGE_FILE := $(CURDIR)/.run/coverage/data
+coverage: full-environment ## Measure branch coverage, also in nodes and commands: [ARGS="--full queue-py"]
+	rm -rf .run/coverage
+	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" TEST_TIMEOUT_SCALE=3 ./scripts/test.sh --timeout=600 $(ARGS)
+	.venv/bin/python -m coverage combine --quiet
+	.venv/bin/python -m coverage report
+	.venv/bin/python -m coverage html
 
 callers: ## Run the lock client's caller tests of all releases, also under coverage: [PYTHONS="3.11 /path/to/python3.14"]
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt

@@ -178,6 +178,9 @@ class Cluster:
 
     def close(self) -> None:
         """Kill all nodes, delete the network and release the ports."""
+        if "COVERAGE_PROCESS_START" in os.environ:  # A killed process cannot save its coverage.
+            for node in self.nodes:
+                node.stop_or_kill()
         self.power_cut()
         self._network.close()
         for reservation in self._reservations.values():

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -161,6 +161,14 @@ class NodeProcess:
         """
         if self._child is not None:
             _kill(self._child)
+
+    def stop_or_kill(self, grace_s: float = 10.0) -> None:
+        """Send SIGTERM, and kill the process if it is still running after `grace_s`."""
+        if self._child is not None and self.running:
+            self._child.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                self._child.wait(grace_s)
+        self.kill()
 
     def _reap(self) -> None:
         if self._child is not None:
