@@ -21,7 +21,8 @@ RELEASED_FILES = {
 }
 CURRENT_FILES = ["test_lock_objects.py", "test_callers.py", "test_owners.py"]
 # In 0.3.0, two generators that were started with `next` shared a hold. 0.4.0 forbids that.
-CONFLICT = f"{RELEASES['0.3.0']} and test_interleaved_blocks_in_one_thread_end_their_own_holds and options1"
+CONFLICTING_TEST = "test_interleaved_blocks_in_one_thread_end_their_own_holds"
+CONFLICT = f"{RELEASES['0.3.0']} and {CONFLICTING_TEST} and options1"
 
 
 def collect_files():

@@ -24,7 +24,7 @@ async def upgrade(name: str, production: Production, rng: Random) -> None:
             if node is main:
                 await promote_replica(production, rng)
                 # The version changes only after the rehearsal of a release has passed.
-                version = await production.workspace.run(f"{service.command} --version")
+                version = await production.workspace.run(f"{service.command} --version", ROOT)
                 if version.split()[-1] != LAST_VERSION:
                     await production.prometheus.wait_for(
                         {(shortened("VersionsDiffer"), service.command)}

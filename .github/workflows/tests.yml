@@ -1,0 +1,71 @@
+# Runs the repository's own scripts on hosted machines.
+# This workflow passes `make workflows`, but it has never run on GitHub.
+name: Tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  quick:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest, windows-latest]
+        python: ["3.11", "3.14"]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # Some tests run earlier releases.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        id: python
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Run the walkthrough and the quick tests in bash
+        if: runner.os != 'Windows'
+        env:
+          PYTHON: ${{ steps.python.outputs.python-path }}
+        run: |
+          ./scripts/start.sh all
+          ./scripts/demo.sh all
+          ./scripts/stop.sh all
+          ./scripts/test.sh
+      - name: Run the walkthrough and the quick tests in Windows PowerShell 5.1
+        if: runner.os == 'Windows'
+        shell: powershell
+        env:
+          PYTHON: ${{ steps.python.outputs.python-path }}
+        run: |
+          foreach ($name in 'start', 'demo', 'stop') {
+              & ".\scripts\$name.ps1" all
+              if ($LASTEXITCODE) { exit $LASTEXITCODE }
+          }
+          .\scripts\test.ps1
+
+  pipeline:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: python:3.11-bookworm
+      # The fault tests create network namespaces and mount small file systems.
+      options: --init --privileged
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Trust the checkout, which belongs to the runner's account
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run
