@@ -43,7 +43,7 @@ class Directory:
             require_prepared=config.require_prepared_dir,
             chooses_cluster_id=False,
         )
-        self.lifecycle.detail = self._encode_facts
+        self.lifecycle.detail = lambda: msgspec.msgpack.encode(self._log_facts())
         self.lifecycle.members = self._list_members
         self.lifecycle.on_change = self._report_standing
         self.stored = StoredData(Inspection(Condition.UNREADABLE))
@@ -142,15 +142,18 @@ class Directory:
         witness = [WITNESS_MEMBER] if self._config.witness else []
         return [self._config.node_id, self._state.peer_id, *witness]
 
-    def _encode_facts(self) -> bytes:
-        state, last_seq, is_damaged = self._state, self.stored.inspection.position, False
+    def _log_facts(self) -> LogFacts:
+        state, position = self._state, self.stored.inspection.position
+        facts = LogFacts(state.role, state.epoch, position, state.confirmed_in_step)
         if self._engine is not None:
-            last_seq, is_damaged = (
-                self._engine.state.durable_seq,
-                self._engine.state.disk.is_damaged,
+            running = self._engine.state
+            facts = msgspec.structs.replace(
+                facts,
+                last_seq=running.durable_seq,
+                has_damaged_rows=running.disk.is_damaged,
+                last_record_epoch=running.last.epoch,
             )
-        facts = LogFacts(state.role, state.epoch, last_seq, state.confirmed_in_step, is_damaged)
-        return msgspec.msgpack.encode(facts)
+        return facts
 
     def _find_missing_proof(self, reports: Sequence[Report]) -> str | None:
         state, condition, peer = self._state, self.lifecycle.condition, find_peer(reports)
@@ -165,6 +168,7 @@ class Directory:
                 condition,
                 state,
                 peer,
+                own_seq=self._log_facts().last_seq,
                 required_seq=max(sighted_seq, self.stored.acknowledged_seq),
                 is_replicated=is_damaged and marker.is_replicated,
             )

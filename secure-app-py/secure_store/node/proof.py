@@ -25,6 +25,7 @@ class LogFacts(msgspec.Struct, frozen=True):
     last_seq: int = 0  # The last durable record.
     is_in_step: bool = False  # On a replica: `DurableState.confirmed_in_step`.
     has_damaged_rows: bool = False
+    last_record_epoch: int = 0  # It is 0 until the node has opened its database.
 
 
 def read_facts(report: Report) -> LogFacts:
@@ -45,6 +46,7 @@ def find_gap(
     state: DurableState,
     peer: Report,
     *,
+    own_seq: int,
     required_seq: int,
     is_replicated: bool,
 ) -> str | None:
@@ -54,6 +56,7 @@ def find_gap(
         condition: The condition of this node's directory.
         state: This node's last known state.
         peer: The running peer's report.
+        own_seq: The last record of this node.
         required_seq: The last record that is known to have been decided in this node's epoch.
         is_replicated: `CommitMarker.is_replicated` of a damaged database.
     """
@@ -70,6 +73,9 @@ def find_gap(
         return None
     # An outdated primary keeps its log and fetches the rest. A damaged one resigns.
     can_fetch = state.role is Role.PRIMARY and condition is Condition.OUTDATED
+    if can_fetch and facts.last_seq > own_seq and facts.last_record_epoch != state.epoch:
+        # This epoch may have begun on an old copy, and a session would replace the real history.
+        return f"{name} has later records that do not continue this node's log"
     can_resign = (is_replicated or state.is_resigning) and facts.is_in_step
     if facts.epoch == state.epoch and (can_fetch or can_resign):
         return None

@@ -64,6 +64,28 @@ async def check_unavailable(pair: SimulatedPair, node: Host) -> None:
 
 
 @simulated(has_witness=True)
+async def test_primary_elected_on_a_snapshot_leaves_the_real_log_alone(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.expected_errors.append("audit checkpoint")
+    await pair.set(a, "k", "old")
+    await asyncio.sleep(3)
+    snapshots = {host: take_snapshot(host) for host in pair.hosts}
+    await pair.set(a, "k", "new")
+    await asyncio.sleep(3)
+    volumes = {host: mount(host, snapshots[host]) for host in pair.hosts}
+    await pair.start()
+    mount(a, volumes[a])
+    await asyncio.sleep(5)
+    assert (await pair.status(b))["role"] == "primary"
+    a.start()
+    await asyncio.sleep(5)
+    await check_unavailable(pair, b)
+    assert (await pair.promote(a, force=True)).status == 200
+    await pair.until_ready()
+    assert await pair.read(a, "k") == await pair.read(b, "k") == "new"
+
+
+@simulated(has_witness=True)
 async def test_restarted_witness_does_not_elect_a_superseded_directory(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     pair.expected_errors.append("audit checkpoint")

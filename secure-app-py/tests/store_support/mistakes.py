@@ -45,7 +45,7 @@ class StoreAdapter(Adapter):
     def __init__(self, scenario: Scenario, pair: SimulatedPair) -> None:
         self.pair = pair
         self._reason_counts = Counter[tuple[Host, str]]()
-        self._latest: dict[str, str] = {}  # The last acknowledged value of each key.
+        self._latest: dict[str, str] = {}  # Each key's last acknowledged value, unless given up.
         self.hosts = pair.hosts[: self.layouts[scenario.layout].size]
         self.nodes = self.hosts[:WITNESS]
         super().__init__(scenario, self.hosts)
@@ -166,6 +166,8 @@ class StoreAdapter(Adapter):
         result = self.pair.run_command(best, "doctor", "--accept_data_loss")
         self.pair.note(result.stdout + result.stderr)
         assert result.returncode == 0 or re.search("no readable|keyring|nothing to", result.stderr)
+        kept = self._find_values(best.directory.glob("store.db"))
+        self._latest = {key: value for key, value in self._latest.items() if value in kept}
         for host in self.hosts:
             if result.returncode or "keyring.json" in host.refusal:
                 await self._replace(host)
