@@ -49,6 +49,8 @@ class Facts:
     """The harm that may not be repaired yet."""
     is_superseded: bool = False
     """Whether the peers may have accepted another directory for this member."""
+    is_filled: bool = False
+    """Whether an `EMPTY` directory was repaired from peers that may have been rolled back."""
     was_ready: bool = False
     """Whether its node has been ready in the real cluster since the directory was mounted."""
 
@@ -118,10 +120,11 @@ class GroundTruth:
     def on_running(self, running: Set[int]) -> None:
         """Apply limits 1 to 3 to nodes that run at the same time."""
         empty = self.select(running, Content.EMPTY)
-        founders = empty | self.select(running, Content.OTHER_CLUSTER)
+        blank = {node for node in empty if not self.mounted[node].is_filled}
+        founders = blank | self.select(running, Content.OTHER_CLUSTER)
         can_bootstrap = self._adapter.can_bootstrap(founders) and not self._informed(running)
         if can_bootstrap or self.misled_nodes(running, running):
-            for node in empty:
+            for node in blank:
                 self.mounted[node].content = Content.OTHER_CLUSTER
         members = self.select(running, Content.OWN, Content.EMPTY)
         forgotten = self.forgotten_values(members)
@@ -154,6 +157,8 @@ class GroundTruth:
     def on_ready(self, ready: Set[int]) -> None:
         """Record that nodes are ready, by which they claim that their repairs are complete."""
         if self.forgotten_values(ready):
+            for node in self.select(ready, Content.EMPTY):
+                self.mounted[node].is_filled = True
             return
         values = set().union(*self._owed_values)
         for node in self.select(ready, Content.OWN, Content.EMPTY, Content.UNPREPARED):
