@@ -249,6 +249,22 @@ def test_doctor_prepares_and_inspects_without_changing_a_file(tmp_path: Path, st
     simulate(tmp_path, script)
 
 
+def test_directory_with_data_needs_no_new_preparation(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        host, *_ = await cluster.start(3)
+        dataset = Dataset(cluster)
+        await dataset.write()
+        host.kill()
+        for path in host.directory.glob("*.json"):
+            path.unlink()
+        cluster.host_flags[host] = ["--require_prepared_dir"]
+        host.start()
+        await cluster.until_healthy()
+        await dataset.check()
+
+    simulate(tmp_path, script)
+
+
 def test_node_is_safe_to_stop_only_while_the_others_have_its_keys(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
         hosts = await cluster.start(3)

@@ -13,7 +13,7 @@ from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
 from mesi_cache.node.lifecycle.proof import Holders, Proof
 from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory, open_directory
 from mesi_cache.storage.directory.members_file import fingerprint, membership_file, own_name
-from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.storage.directory.ownership import give_files_to_owner, has_node_files
 from mesi_cache.storage.integrity.damage import ACCEPT_LOSS_FILE, DamageError, describe_remedy
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.integrity.salvage import discard_data, salvage
@@ -56,7 +56,7 @@ class MemberResources:
             require_prepared=config.require_prepared_dir,
         )
         self.lifecycle.detail = lambda: msgspec.msgpack.encode(proof.own())
-        if config.require_prepared_dir and not any(config.data_dir.glob("*.json")):
+        if config.require_prepared_dir and not has_node_files(config.data_dir):
             self.lifecycle.load(Inspection(Condition.EMPTY))  # Refuse before a file is created.
         self.data_dir = _lock_directory(config)
 

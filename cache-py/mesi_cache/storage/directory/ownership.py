@@ -48,6 +48,11 @@ def give_files_to_owner(directory: Path) -> None:
     _give_to_owner(directory, None)
 
 
+def has_node_files(directory: Path) -> bool:
+    """Return whether `directory` exists and has any file that a node creates."""
+    return any(_is_node_file(path.name) for path in directory.glob("*"))
+
+
 def remove_unfinished_files(directory: Path) -> None:
     """Delete the temporary files of interrupted writes. The caller must have locked `directory`.
 
