@@ -49,6 +49,8 @@ class Facts:
     """The harm that may not be repaired yet."""
     is_superseded: bool = False
     """Whether the peers may have accepted another directory for this member."""
+    may_be_own: bool = False
+    """Whether `OTHER_CLUSTER` is only assumed. The real cluster may have reached the node first."""
     is_filled: bool = False
     """Whether an `EMPTY` directory was repaired from peers that may have been rolled back."""
     was_ready: bool = False
@@ -126,6 +128,7 @@ class GroundTruth:
         if can_bootstrap or self.misled_nodes(running, running):
             for node in blank:
                 self.mounted[node].content = Content.OTHER_CLUSTER
+                self.mounted[node].may_be_own = True
         members = self.select(running, Content.OWN, Content.EMPTY)
         forgotten = self.forgotten_values(members)
         if self._adapter.may_serve(members):
@@ -153,6 +156,12 @@ class GroundTruth:
             self.mounted[node].values |= values
         if values:
             self._copies = min(self._copies, max(1, len(ready - {self._adapter.layout.witness})))
+
+    def on_correct_responses(self, ready: Set[int]) -> None:
+        """Record that ready nodes have served the real cluster's data, so they formed no other."""
+        for node in self.select(ready, Content.OTHER_CLUSTER):
+            if self.mounted[node].may_be_own:
+                self.mounted[node].content = Content.EMPTY
 
     def on_ready(self, ready: Set[int]) -> None:
         """Record that nodes are ready, by which they claim that their repairs are complete."""

@@ -288,8 +288,12 @@ class Runner:
         """Wait, and then check the responses. A pause of 0 skips the check."""
         if pause_s:
             await asyncio.sleep(pause_s)
-            await self._read_all()
-            self._truth.on_ready(await self._select_ready(self._settled()))
+            checked = self._client_nodes()
+            has_read_all = await self._read_all()
+            ready = await self._select_ready(self._settled())
+            if has_read_all:
+                self._truth.on_correct_responses(ready.intersection(checked))
+            self._truth.on_ready(ready)
 
     async def _read_all(self) -> bool:
         """Check every key on every node, and return whether all requests succeeded."""
