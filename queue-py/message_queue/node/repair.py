@@ -21,7 +21,7 @@ from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import CoreEvent
 from message_queue.node.directory import ACCEPT_COMMAND, Holdings, NodeDirectory, read_holdings
 from message_queue.node.node import QueueNode
-from message_queue.storage import ring_file
+from message_queue.storage import anchors, ring_file
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.inspection import describe_repair, describe_segments
 from message_queue.storage.salvage import read_loss, record_loss
@@ -189,13 +189,14 @@ class RepairSupervisor:
         self._node.store.log.halt(MOVED_MESSAGE.format(path))
 
     async def _restore_metadata(self) -> None:
-        """Rewrite a deleted identity or ring, without which a restart would depend on the peers."""
+        """Rewrite the deleted small files, without which a restart would depend on the peers."""
         data_dir, membership = self._data_dir, self._node.membership
         names = await asyncio.to_thread(os.listdir, data_dir.path)
         if "identity.json" not in names and data_dir.identity is not None:
             await asyncio.to_thread(data_dir.claim, data_dir.identity)
         if ring_file.FILE_NAME not in names and membership.ring.version > 1:
             await membership.restore_ring_file()
+        await asyncio.to_thread(anchors.restore_deleted, data_dir.path)
 
     async def _check_segments(self) -> None:
         """Wait for missing segments to return, unless the peers prove that they have the data."""

@@ -37,9 +37,27 @@ def mark_original(directory: Path) -> None:
     Raises:
         OSError: The files cannot be written.
     """
+    for anchor, content in _current_contents(directory).items():
+        CopyHint(anchor).mark_original(content)
+
+
+def restore_deleted(directory: Path) -> None:
+    """Create each anchor again that has lost a file while the node was running, or raise `OSError`.
+
+    An anchor that was replaced stays as it is, because the rest may have been replaced too.
+    """
+    for parent in filter(Path.is_dir, (directory, directory / LOG_DIRECTORY)):
+        anchor = parent / ANCHOR_FILE
+        if not (anchor.exists() and (parent / IDENTITY_FILE).exists()):
+            CopyHint(anchor).mark_original(_current_contents(directory)[anchor])
+
+
+def _current_contents(directory: Path) -> dict[Path, bytes]:
     last_segment = max(list_segments(directory / LOG_DIRECTORY), default=0)
-    CopyHint(directory / ANCHOR_FILE).mark_original(b"%d" % last_segment)
-    CopyHint(directory / LOG_DIRECTORY / ANCHOR_FILE).mark_original()
+    return {
+        directory / ANCHOR_FILE: b"%d" % last_segment,
+        directory / LOG_DIRECTORY / ANCHOR_FILE: b"",
+    }
 
 
 def mark_unverified(directory: Path) -> None:

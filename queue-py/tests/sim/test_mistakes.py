@@ -20,6 +20,7 @@ from testkit.mistakes.steps import (
     Special,
     Start,
     TakeCopy,
+    Undo,
     Write,
 )
 from testkit.sim import seeds
@@ -30,6 +31,10 @@ ALL = (0, 1, 2)
 COMPRESS_OLD_SEGMENT = HarmFiles(ALL, Harm.COMPRESS, "log/segment-00000001.log")
 SCRIPTS = {
     "compressed segments": (Kill(ALL), Start(ALL), COMPRESS_OLD_SEGMENT, Kill(ALL), Start(ALL)),
+    "compressed anchor": (
+        *(HarmFiles((2,), Harm.COMPRESS, "log/*"), Kill((1,))),
+        *(Undo((2,)), Start((2,)), Write(0)),
+    ),
     "another cluster": (NewCluster(), Mount((0,), Source.OTHER_CLUSTER), Start(ALL), Write(0)),
     "two missing volumes": (Kill((2,)), Write(0), Mount((0, 1), Source.EMPTY), Start(ALL)),
     "snapshot": (
