@@ -118,6 +118,21 @@ async def test_restored_snapshot_is_repaired(service, pause_s):
 
 
 @simulated()
+async def test_snapshot_stays_outdated_after_the_leader_has_stepped_down(service):
+    ledger, (restored, other) = Ledger(service), followers(service)
+    service.cluster.expected_error = "from its peers"
+    other.kill()
+    copy = shutil.copytree(restored.directory, service.cluster.root / "copy")
+    await ledger.acquire(5)
+    restart_on(restored, copy)  # No peer has recorded its new position yet.
+    await asyncio.sleep(5)
+    assert (await service.cluster.request(restored, "/readyz"))[0] == 503
+    other.start()
+    await until_all_vote(service)
+    await ledger.check()
+
+
+@simulated()
 async def test_forgotten_volumes_rejoin(service):
     ledger, volumes = Ledger(service), {}
     service.cluster.expected_error = "from its peers"

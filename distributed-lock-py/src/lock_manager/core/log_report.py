@@ -6,6 +6,8 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
+LACKS_ENTRIES = "it lacks entries that it acknowledged"
+
 
 class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A node's description of its log. Only a leader sets the fields from `stores` on.
@@ -50,7 +52,7 @@ class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return None
         if expected != store_id:
             return f"the leader expects the directory {expected}"
-        return "it lacks entries that it acknowledged" if member in self.rolled_back else None
+        return LACKS_ENTRIES if member in self.rolled_back else None
 
 
 def may_link_after_salvage(

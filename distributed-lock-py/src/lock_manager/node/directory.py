@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from lock_manager.config import Config
-from lock_manager.core.log_report import LogReport
+from lock_manager.core.log_report import LACKS_ENTRIES, LogReport
 from lock_manager.core.raft import Configuration
 from lock_manager.storage import Owner, Store, startup
 from lock_manager.storage.directory import SALVAGED_FILE, WAL_FILE, store_paths
@@ -68,6 +68,8 @@ class NodeDirectory:
         )
         self._configuration = Configuration()  # From the last inspection.
         self._has_stray_wal = False
+        # The store that a leader has found to lack entries. The finding outlasts that leader.
+        self._rolled_back_store_id: str | None = None
         self._remedy = NEEDS_MAJORITY
 
     def inspect(self) -> Inspection:
@@ -150,9 +152,13 @@ class NodeDirectory:
 
     def _find_rollback(self, peer: Report) -> str | None:
         record = self.lifecycle.record
-        return _decode_report(peer.detail).find_rollback(
+        store_id = record.history.directory_id
+        problem = _decode_report(peer.detail).find_rollback(
             record.member,
-            record.history.directory_id,
+            store_id,
             self.log_report().term,
             is_of_this_cluster=peer.cluster_id == record.cluster_id,
         )
+        if problem == LACKS_ENTRIES:
+            self._rolled_back_store_id = store_id
+        return LACKS_ENTRIES if store_id == self._rolled_back_store_id else problem
