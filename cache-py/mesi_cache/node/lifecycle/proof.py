@@ -2,6 +2,9 @@
 
 The proof is a view in which the member holds no key and all homes are running, reported by a member
 that has a lease in it. The member cannot become a holder again without copying the keys first.
+
+Each of those homes must also have sent a report, because this member may be the only one to know
+that a home runs on an old copy.
 """
 
 from __future__ import annotations
@@ -77,7 +80,11 @@ class Proof:
         """Return whether this member or one of `peers` knows that other members have all keys."""
         own = self.own()
         witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
-        return any(witness.can_spare(own.name) for witness in (own, *witnesses))
+        proofs = [each for each in (own, *witnesses) if each.can_spare(own.name)]
+        if not any(peer.cluster_id for peer in peers):  # A home of 0.4.0 sends no report.
+            return bool(proofs)
+        current_homes = {witness.name for witness in witnesses}
+        return any(current_homes.issuperset(proof.homes) for proof in proofs)
 
     def find_missing(self, peers: Sequence[Report]) -> str | None:
         """Implement nodekit's `FindMissingProof`."""
