@@ -26,6 +26,11 @@ def test_generated_mistakes_can_be_undone(tmp_path: Path, seed: int) -> None:
     run_seed(CacheAdapter, seed, tmp_path)
 
 
+def test_rollback_of_five_nodes_can_be_undone_one_at_a_time(tmp_path: Path) -> None:
+    """One snapshot lacks no write, and its node reports a view whose other homes are outdated."""
+    run_seed(CacheAdapter, 9092, tmp_path)
+
+
 def read_files(host: Host) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in host.directory.iterdir()}
 
