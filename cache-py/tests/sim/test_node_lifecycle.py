@@ -15,7 +15,8 @@ from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.storage.database import database_check
 from mesi_cache.vendor.nodekit.system.sqlite import IOERR_CORRUPTFS
 from testkit.file_systems import placeholder_inodes, sqlite_error
-from testkit.mistakes.runner import run_seed
+from testkit.mistakes.runner import run_scenario, run_seed
+from testkit.mistakes.steps import Harm, HarmFiles, Scenario, Special, Start, Stop
 from testkit.sim import seeds
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -29,6 +30,13 @@ def test_generated_mistakes_can_be_undone(tmp_path: Path, seed: int) -> None:
 def test_rollback_of_five_nodes_can_be_undone_one_at_a_time(tmp_path: Path) -> None:
     """One snapshot lacks no write, and its node reports a view whose other homes are outdated."""
     run_seed(CacheAdapter, 9092, tmp_path)
+
+
+def test_wrong_kind_of_store_is_refused_without_the_small_files(tmp_path: Path) -> None:
+    nodes = (0, 1, 2)
+    deletion = HarmFiles((1, 2), Harm.DELETE, "*.json")
+    steps = (Stop(nodes), deletion, Special(nodes, "wrong kind of store"), Start(nodes))
+    run_scenario(CacheAdapter, Scenario("three", steps), tmp_path)
 
 
 def read_files(host: Host) -> dict[str, bytes]:

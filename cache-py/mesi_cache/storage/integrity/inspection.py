@@ -103,23 +103,22 @@ def inspect_for(config: Config) -> Contents:
         owner, name = contents.metadata["owner"], own_name(config, None)
         if owner != name:  # A repair would move another member's file.
             raise ConfigError(f"--store: {database} belongs to {owner}, not to {name}")
-    has_peers = membership is not None and membership.known_peers
-    if (
-        database is None
-        and has_peers
-        and started
-        and started.database
-        and _may_have_keys(contents, started)
-    ):
+    has_peers = membership.known_peers if membership else config.peers or config.join
+    if database is None and has_peers and _may_have_keys(contents):
         raise ConfigError(
-            f"--store: this member keeps its keys in {started.database}, not in memory. Start it "
-            "with its previous --store, or start all members with new data directories"
+            f"--store: this member keeps its keys in {started.database if started else 'SQLite'}, "
+            "not in memory. Start it with its previous --store, or start all members with new data "
+            "directories"
         )
     return contents
 
 
-def _may_have_keys(contents: Contents, started: EpochRecord) -> bool:
-    """Return False if the previous start's database is empty, as it is after a wrong `--store`."""
+def _may_have_keys(contents: Contents) -> bool:
+    """Return whether the previous start has left keys in SQLite. A wrong `--store` leaves none."""
+    if (started := contents.started) is None:
+        return contents.has_had_data
+    if not started.database:
+        return False
     database, progress = (
         contents.directory / (started.external_path or "memory.db"),
         contents.progress,
