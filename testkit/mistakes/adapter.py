@@ -68,6 +68,7 @@ class Adapter(ABC):
 
     def __init__(self, scenario: Scenario, machines: Sequence[Machine]) -> None:
         self.scenario = scenario
+        self.removed_nodes: set[int] = set()  # Those that a special step has taken out.
         self.layout = self.layouts[scenario.layout]
         self.machines = machines
 

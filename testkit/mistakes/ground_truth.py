@@ -94,7 +94,8 @@ class GroundTruth:
 
     def may_need_operator(self) -> bool:
         """Return whether the intact nodes may be unable to prove that they have every write."""
-        return len(self._nodes - self.intact_nodes()) >= self._copies
+        intact_members = self.intact_nodes() - self._adapter.removed_nodes
+        return len(self._nodes - intact_members) >= self._copies
 
     def forgotten_values(self, running: Set[int]) -> set[str]:
         """Return the writes that responses may lack because of limit 3."""

@@ -77,6 +77,7 @@ class LockAdapter(Adapter):
 
     async def form_cluster(self) -> None:
         first, *others = self.machines
+        self.removed_nodes.clear()
         if self._is_grown:
             self.cluster.peer_counts[first.name] = 1
             self.cluster.joiners = {machine.name for machine in others}
@@ -161,7 +162,9 @@ class LockAdapter(Adapter):
             addresses = {"raft_addr": "10.0.2.1:7000", "http_addr": "10.0.2.1:8000"}
             await self._call(machine, "/admin/members", {"action": "add", "id": "new", **addresses})
         elif len(self.machines) > 1:
-            await self._call(machine, "/admin/members", {"action": "remove", "id": machine.name})
+            removal = {"action": "remove", "id": machine.name}
+            if (await self._call(machine, "/admin/members", removal))[0] in (200, *UNAVAILABLE):
+                self.removed_nodes.add(nodes[0])
         await asyncio.sleep(0.2)
 
     async def undo_special(self, name: str, nodes: Nodes) -> bool:
@@ -172,5 +175,7 @@ class LockAdapter(Adapter):
         for member in self.machines:
             status, body = await self._call(member, "/admin/members", change)
             if status == 200 or body.get("error") in ("Not a member", "Already a member"):
+                if not is_join:
+                    self.removed_nodes.discard(nodes[0])
                 return True
         return False
