@@ -77,6 +77,7 @@ class GroundTruth:
         self.mounted = [Facts() for _ in self._nodes]
         self.may_have_lost_data = False
         self.sole_holders: set[int] = set()
+        self._previously_running: set[int] = set()
 
     def select(self, nodes: Set[int], *contents: Content) -> set[int]:
         """Return those of `nodes` whose directories have one of the given contents."""
@@ -149,6 +150,9 @@ class GroundTruth:
         is_degraded = adapter.may_serve(own) and not adapter.must_serve(own & self.intact_nodes())
         if adapter.has_sole_holders and is_degraded:
             self.sole_holders |= own
+        failed, self._previously_running = self._previously_running - own, own
+        if adapter.has_sole_holders and own and len(failed) > 1:
+            self.sole_holders |= failed  # The one that is noticed last gets the others' keys.
 
     def on_acknowledged(self, values: Set[str], running: Set[int], ready: Set[int]) -> None:
         """Record writes. `ready` are the nodes that were ready before them."""
