@@ -122,6 +122,7 @@ class Directories:
         facts.harms.add(harm)
         if any(path.name == PEER_RECORD_FILE for path in paths):
             facts.known_values.clear()
+            facts.has_lost_record = True
         if harm in (Harm.FLIP_BIT, Harm.ZERO_BLOCK):
             damage = Damage.FLIPPED_BIT if harm is Harm.FLIP_BIT else Damage.ZEROED_BLOCK
             apply_damage(max(paths, key=lambda path: path.stat().st_size), damage, self._rng)
@@ -186,6 +187,7 @@ class Directories:
                 path.write_bytes(gzip.decompress(archives[path].read_bytes()))
         if not replaced:
             self._truth.mounted[node].harms.discard(Harm.COMPRESS)
+            self._truth.mounted[node].has_lost_record &= bool(self._truth.mounted[node].harms)
         for archive in archives.values():
             archive.unlink()
 

@@ -5,7 +5,7 @@ The checker makes no exceptions other than these limits:
 1. Empty nodes that meet the bootstrap rule form a new cluster if no running node knows the real
    one, unless they require prepared directories.
 2. Nodes of another cluster serve its data if they are a majority, or if no running node knows the
-   real cluster.
+   real cluster. They also fill directories that are empty or have lost their cluster ID.
 3. A rollback goes unnoticed if enough nodes run to serve, and none of them knows better. A node
    knows about a write once it has been ready for `NOTICE_S` after that write.
 4. A substitute directory that was repaired is the member's real data, so the original is outdated.
@@ -51,6 +51,8 @@ class Facts:
     """Whether the peers may have accepted another directory for this member."""
     may_be_own: bool = False
     """Whether `OTHER_CLUSTER` is only assumed. The real cluster may have reached the node first."""
+    has_lost_record: bool = False
+    """Whether the file with the cluster ID was harmed, and may not be rewritten yet."""
     is_filled: bool = False
     """Whether an `EMPTY` directory was repaired from peers that may have been rolled back."""
     was_ready: bool = False
@@ -127,7 +129,10 @@ class GroundTruth:
         blank = {node for node in empty if not self.mounted[node].is_filled}
         founders = blank | self.select(running, Content.OTHER_CLUSTER)
         can_bootstrap = self._adapter.can_bootstrap(founders) and not self._informed(running)
-        if can_bootstrap or self.misled_nodes(running, running):
+        if misled := self.misled_nodes(running, running):
+            own = self.select(running, Content.OWN)
+            blank |= {node for node in own if self.mounted[node].has_lost_record}
+        if can_bootstrap or misled:
             for node in blank:
                 self.mounted[node].content = Content.OTHER_CLUSTER
                 self.mounted[node].may_be_own = True
@@ -152,7 +157,8 @@ class GroundTruth:
             self.sole_holders |= own
         failed, self._previously_running = self._previously_running - own, own
         if adapter.has_sole_holders and own and len(failed) > 1:
-            self.sole_holders |= failed  # The one that is noticed last gets the others' keys.
+            # The one that is noticed last gets the others' keys, and no copies are made without it.
+            self.sole_holders |= failed | own
 
     def on_acknowledged(self, values: Set[str], running: Set[int], ready: Set[int]) -> None:
         """Record writes. `ready` are the nodes that were ready before them."""
@@ -178,6 +184,7 @@ class GroundTruth:
         for node in self.select(ready, Content.OWN, Content.EMPTY, Content.UNPREPARED):
             facts = self.mounted[node]
             facts.content, facts.is_superseded, facts.was_ready = Content.OWN, False, True
+            facts.has_lost_record = False
             facts.values, self._owed_values[node] = set(values), set(values)
             facts.harms -= {Harm.COMPRESS, Harm.DELETE}  # Corruption can stay unnoticed for long.
         if ready == self._nodes:
