@@ -16,7 +16,7 @@ from mesi_cache.storage.database import database_check
 from mesi_cache.vendor.nodekit.system.sqlite import IOERR_CORRUPTFS
 from testkit.file_systems import placeholder_inodes, sqlite_error
 from testkit.mistakes.runner import run_scenario, run_seed
-from testkit.mistakes.steps import Harm, HarmFiles, Scenario, Special, Start, Stop
+from testkit.mistakes.steps import Harm, HarmFiles, Mount, Scenario, Source, Special, Start, Stop
 from testkit.sim import seeds
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -37,6 +37,12 @@ def test_wrong_kind_of_store_is_refused_without_the_small_files(tmp_path: Path) 
     deletion = HarmFiles((1, 2), Harm.DELETE, "*.json")
     steps = (Stop(nodes), deletion, Special(nodes, "wrong kind of store"), Start(nodes))
     run_scenario(CacheAdapter, Scenario("three", steps), tmp_path)
+
+
+def test_empty_majority_with_the_wrong_kind_of_store_waits(tmp_path: Path) -> None:
+    nodes = (0, 1)
+    mistakes = (Special(nodes, "wrong kind of store"), Mount(nodes, Source.EMPTY))
+    run_scenario(CacheAdapter, Scenario("three", (*mistakes, Start(nodes, 6))), tmp_path)
 
 
 def read_files(host: Host) -> dict[str, bytes]:

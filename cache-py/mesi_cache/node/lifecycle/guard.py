@@ -118,7 +118,9 @@ class DirectoryGuard:
             return False
         if condition is Condition.INCOMPLETE and not self.is_held:
             return True  # It has had the proof.
-        if self._peers.store_mismatches and not self._peers.connected:
+        # A link shows that the peer has the same kind of store, but an empty peer proves nothing.
+        empty = {Holders.from_report(p).name for p in peers if p.condition is Condition.EMPTY}
+        if self._peers.store_mismatches and empty.issuperset(self._peers.connected):
             return False  # This node's `--store` does not show where the cluster's values are.
         if self._peers.legacy and not peers:
             return True  # Release 0.4.0 ranks such a member last, and sends no proof.
