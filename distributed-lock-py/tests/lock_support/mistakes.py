@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Set
 from pathlib import Path
 from random import Random
@@ -119,6 +120,14 @@ class LockAdapter(Adapter):
         if not HAS_TOOLS:
             return await super().is_safe_to_stop(machine)
         return await is_safe_to_stop(self.cluster, machine)
+
+    async def apply_remedies(self) -> None:
+        """Write the `identity.json` that a node without known peers has printed."""
+        for machine in self.machines:
+            instruction = rf"{machine.name}-\d+.identity.json with a file that contains (.*)"
+            refusal = "".join(self.cluster.refusals[-1:])
+            if machine.process is None and (match := re.search(instruction, refusal)):
+                (machine.directory / "identity.json").write_text(match[1], "utf-8")
 
     async def accept_data_loss(self) -> None:
         """Recover on the intact node with the longest log. Without one, salvage or start anew."""
