@@ -47,6 +47,7 @@ class Adapter(ABC):
         overwrites: Whether a write replaces the key's value. Otherwise it adds a value.
         has_independent_files: Whether a compressed file can be put back although the node has
             replaced others.
+        superseding_steps: The special steps during which a node can be repaired onto other files.
         has_sole_holders: Whether a majority that lacks some keys serves the others without making
             new copies. Each of its nodes is then needed until the missing ones have caught up.
         min_salvaged_share: How many of the values that are still in corrupted files must be
@@ -62,6 +63,7 @@ class Adapter(ABC):
     keys: ClassVar[Sequence[str]] = tuple(f"key{number}" for number in range(8))
     overwrites: ClassVar[bool] = True
     has_independent_files: ClassVar[bool] = False
+    superseding_steps: ClassVar[tuple[str, ...]] = ()
     has_sole_holders: ClassVar[bool] = False
     min_salvaged_share: ClassVar[float] = 0.5
     merges_replicas: ClassVar[bool] = False

@@ -192,6 +192,12 @@ class GroundTruth:
         if ready == self.intact_nodes() == self._nodes:
             self._copies = self._adapter.layout.copies
 
+    def note_possible_repair(self, nodes: Set[int]) -> None:
+        """Apply limit 4 to nodes that return from other files, if the rest could repair them."""
+        if self._adapter.layout.copies > 1 and self._adapter.may_serve(self._nodes - nodes):
+            for node in nodes:
+                self.mounted[node].is_superseded = True
+
     def note_possible_loss(self) -> None:
         """Apply limit 5 to the directories that are mounted now."""
         if self.may_need_operator() and any(each.harms - {Harm.COMPRESS} for each in self.mounted):

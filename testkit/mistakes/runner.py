@@ -230,6 +230,8 @@ class Runner:
         for step in [step for step in self._specials if set(step.nodes).intersection(nodes)]:
             if await self._adapter.undo_special(step.name, step.nodes):
                 self._specials.remove(step)
+                if step.name in self._adapter.superseding_steps:
+                    self._truth.note_possible_repair(set(step.nodes))
 
     async def _replace_cluster(self) -> None:
         await self._stop(self._nodes)

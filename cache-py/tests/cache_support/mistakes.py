@@ -42,6 +42,7 @@ class CacheAdapter(Adapter):
     }
     file_patterns = ("*", "*.json", "*.bin", "log-*.bin", "memory.db", "memory.db*")
     special_steps = ("wrong store path", "wrong kind of store", "failed join")
+    superseding_steps = ("wrong store path",)
     keys = tuple(f"key{number}" for number in range(10))
     has_sole_holders = True
     min_salvaged_share = 0.0  # One page holds all these keys. test_node_lifecycle.py has more.
