@@ -54,12 +54,14 @@ class Inspection(msgspec.Struct, frozen=True):
     cluster_id: str = ""
 
 
-class Sighting(msgspec.Struct, frozen=True, array_like=True):
+class Sighting(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The latest data with which a node has seen one of its peers."""
 
     directory_id: str
     run: int
     position: int
+    # Whether the peer had stored this run in its history, and had written data during it.
+    has_written: bool = False
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
@@ -91,6 +93,9 @@ class History(msgspec.Struct, frozen=True):
             return False
         if sighting.run == self.runs[-1].number:
             return True
+        is_unknown_run = all(run.number != sighting.run for run in self.runs)
+        if sighting.has_written and is_unknown_run and sighting.run > self.runs[0].number:
+            return False  # That run wrote to another copy, so the positions are not comparable.
         # The current position proves nothing, because an old copy grows too once a node runs on it.
         next_run = next((run for run in self.runs if run.number > sighting.run), self.runs[-1])
         return next_run.start_position >= sighting.position
@@ -107,6 +112,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         position: The current position.
         history: The past of the directory.
         is_stored: Whether the directory ID is durable, so that peers may record it.
+        is_run_stored: Whether the last run of `history` is durable.
         has_met_peers: Whether the node has a sighting of any other member.
         members: The names of the cluster's members, as far as the node knows them.
         sightings: The node's sightings, by member.
@@ -121,6 +127,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     position: int = 0
     history: History = History()
     is_stored: bool = False
+    is_run_stored: bool = False
     has_met_peers: bool = False
     members: tuple[str, ...] = ()
     sightings: Mapping[str, Sighting] = {}

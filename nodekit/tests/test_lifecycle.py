@@ -210,6 +210,15 @@ def test_first_format_of_the_record_is_readable(tmp_path: Path) -> None:
     assert record.read_record(tmp_path) == expected
 
 
+def test_sighting_with_a_written_mark_is_readable(tmp_path: Path) -> None:
+    """Do not change these bytes either."""
+    (tmp_path / record.RECORD_FILE).write_bytes(
+        b'{"service":"toy","member":"a","cluster_id":"c","history":{"directory_id":"",'
+        b'"first_run":0,"runs":[]},"sightings":{"b":["e",20,7,true]},"crc32":"c46b066c"}'
+    )
+    assert record.read_record(tmp_path).sightings == {"b": Sighting("e", 20, 7, has_written=True)}
+
+
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="requires root")
 def test_files_that_root_updates_keep_their_owner(tmp_path: Path) -> None:
     os.chown(tmp_path, 54321, 54321)
@@ -219,3 +228,16 @@ def test_files_that_root_updates_keep_their_owner(tmp_path: Path) -> None:
     record.write_record(tmp_path, updated)
     assert record.read_record(tmp_path) == updated
     assert {path.stat().st_uid for path in tmp_path.iterdir()} == {54321}
+
+
+@pytest.mark.parametrize(
+    ("sighting", "is_covered"),
+    [
+        (Sighting("d", 20, 7, has_written=True), False),  # A copy has continued on its own.
+        (Sighting("d", 20, 7), True),  # The run changed nothing, or a crash has hidden it.
+        (Sighting("d", 10, 7, has_written=True), True),
+        (Sighting("d", 5, 2, has_written=True), True),  # The history no longer lists that run.
+    ],
+)
+def test_higher_position_does_not_cover_the_writes_of_a_copy(sighting, is_covered) -> None:
+    assert History("d", 1, (Run(10, 3), Run(30, 9))).covers(sighting) is is_covered

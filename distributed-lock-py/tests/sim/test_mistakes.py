@@ -81,7 +81,8 @@ def test_scenario(tmp_path, name):
     run_scenario(LockAdapter, SCENARIOS[name], tmp_path)
 
 
-@pytest.mark.parametrize("seed", range(4))
+# Seed 13061 undoes a rollback one node at a time, after an election on the snapshots.
+@pytest.mark.parametrize("seed", [*range(4), 13061])
 def test_generated_scenario(tmp_path, seed):
     run_seed(LockAdapter, seed, tmp_path)
 

@@ -166,8 +166,8 @@ class StoreAdapter(Adapter):
         result = self.pair.run_command(best, "doctor", "--accept_data_loss")
         self.pair.note(result.stdout + result.stderr)
         assert result.returncode == 0 or re.search("no readable|keyring|nothing to", result.stderr)
-        kept = self._find_values(best.directory.glob("store.db"))
-        self._latest = {key: value for key, value in self._latest.items() if value in kept}
+        salvaged = self._find_values(best.directory.glob("store.db"))
+        self._latest = {key: value for key, value in self._latest.items() if value in salvaged}
         for host in self.hosts:
             if result.returncode or "keyring.json" in host.refusal:
                 await self._replace(host)
