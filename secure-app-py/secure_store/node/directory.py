@@ -168,7 +168,7 @@ class Directory:
                 condition,
                 state,
                 peer,
-                own_seq=self._log_facts().last_seq,
+                own=self._log_facts(),
                 required_seq=max(sighted_seq, self.stored.acknowledged_seq),
                 is_replicated=is_damaged and marker.is_replicated,
             )

@@ -46,7 +46,7 @@ def find_gap(
     state: DurableState,
     peer: Report,
     *,
-    own_seq: int,
+    own: LogFacts,
     required_seq: int,
     is_replicated: bool,
 ) -> str | None:
@@ -56,7 +56,7 @@ def find_gap(
         condition: The condition of this node's directory.
         state: This node's last known state.
         peer: The running peer's report.
-        own_seq: The last record of this node.
+        own: The facts about this node's log.
         required_seq: The last record that is known to have been decided in this node's epoch.
         is_replicated: `CommitMarker.is_replicated` of a damaged database.
     """
@@ -73,9 +73,10 @@ def find_gap(
         return None
     # An outdated primary keeps its log and fetches the rest. A damaged one resigns.
     can_fetch = state.role is Role.PRIMARY and condition is Condition.OUTDATED
-    if can_fetch and facts.last_seq > own_seq and facts.last_record_epoch != state.epoch:
-        # This epoch may have begun on an old copy, and a session would replace the real history.
-        return f"{name} has later records that do not continue this node's log"
+    is_prefix = facts.last_record_epoch == own.last_record_epoch and facts.last_seq <= own.last_seq
+    if can_fetch and facts.last_record_epoch != state.epoch and not is_prefix:
+        # If this epoch began on an old copy, replication would overwrite the peer's real log.
+        return f"The log of {name} does not continue this node's log"
     can_resign = (is_replicated or state.is_resigning) and facts.is_in_step
     if facts.epoch == state.epoch and (can_fetch or can_resign):
         return None

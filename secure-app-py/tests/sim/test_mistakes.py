@@ -63,8 +63,11 @@ async def check_unavailable(pair: SimulatedPair, node: Host) -> None:
 # Missing volumes and outdated directories
 
 
+@pytest.mark.parametrize("later_writes", [0, 1])
 @simulated(has_witness=True)
-async def test_primary_elected_on_a_snapshot_leaves_the_real_log_alone(pair: SimulatedPair) -> None:
+async def test_primary_elected_on_a_snapshot_leaves_the_real_log_alone(
+    pair: SimulatedPair, later_writes: int
+) -> None:
     a, b = pair.nodes
     pair.expected_errors.append("audit checkpoint")
     await pair.set(a, "k", "old")
@@ -77,6 +80,8 @@ async def test_primary_elected_on_a_snapshot_leaves_the_real_log_alone(pair: Sim
     mount(a, volumes[a])
     await asyncio.sleep(5)
     assert (await pair.status(b))["role"] == "primary"
+    for number in range(later_writes):
+        await pair.until_written(b, "other", number)
     a.start()
     await asyncio.sleep(5)
     await check_unavailable(pair, b)
