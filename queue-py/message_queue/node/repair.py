@@ -196,7 +196,8 @@ class RepairSupervisor:
             await asyncio.to_thread(data_dir.claim, data_dir.identity)
         if ring_file.FILE_NAME not in names and membership.ring.version > 1:
             await membership.restore_ring_file()
-        await asyncio.to_thread(anchors.restore_deleted, data_dir.path)
+        if not self._missing_since_s:  # A new anchor must not vouch for an incomplete log.
+            await asyncio.to_thread(anchors.restore_deleted, data_dir.path)
 
     async def _check_segments(self) -> None:
         """Wait for missing segments to return, unless the peers prove that they have the data."""

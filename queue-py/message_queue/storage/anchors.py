@@ -42,13 +42,13 @@ def mark_original(directory: Path) -> None:
 
 
 def restore_deleted(directory: Path) -> None:
-    """Create each anchor again that has lost a file while the node was running, or raise `OSError`.
+    """Recreate each anchor that was deleted together with its record, or raise `OSError`.
 
-    An anchor that was replaced stays as it is, because the rest may have been replaced too.
+    If one of the two files is left, it stays valid for the return of the other.
     """
     for parent in filter(Path.is_dir, (directory, directory / LOG_DIRECTORY)):
         anchor = parent / ANCHOR_FILE
-        if not (anchor.exists() and (parent / IDENTITY_FILE).exists()):
+        if not (anchor.exists() or (parent / IDENTITY_FILE).exists()):
             CopyHint(anchor).mark_original(_current_contents(directory)[anchor])
 
 
