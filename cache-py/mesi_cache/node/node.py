@@ -275,8 +275,8 @@ class NodeDriver(ClientCalls):
             return STOPPING
         if reason := self.membership.rejection_reason():
             return reason
-        if (peers := self._require_peers()).store_mismatches and not peers.connected:
-            return min(peers.store_mismatches.values())
+        if reason := self._guard.find_store_mismatch():
+            return reason
         self._guard.update_condition()
         if reason := self.conflicts.describe() or self._lifecycle.not_ready_reason:
             return reason

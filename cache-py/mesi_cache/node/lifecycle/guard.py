@@ -112,15 +112,23 @@ class DirectoryGuard:
         ids = [self._machine.names.get(name, "") for name in names]
         return ids if all(ids) else sorted({*ids, *self._lifecycle.record.sightings})
 
+    def find_store_mismatch(self) -> str | None:
+        """Describe a peer with another kind of store, unless a peer with data has this kind."""
+        if not self._peers.store_mismatches:
+            return None
+        peers = self._lifecycle.running_peers()
+        empty = {Holders.from_report(p).name for p in peers if p.condition is Condition.EMPTY}
+        # Only nodes with the same kind of store are connected.
+        is_confirmed = not empty.issuperset(self._peers.connected)
+        return None if is_confirmed else min(self._peers.store_mismatches.values())
+
     def _is_proof_waived(self, peers: Sequence[Report]) -> bool:
         condition = self._lifecycle.condition
         if condition is Condition.DAMAGED:
             return False
         if condition is Condition.INCOMPLETE and not self.is_held:
             return True  # It has had the proof.
-        # A link shows that the peer has the same kind of store, but an empty peer proves nothing.
-        empty = {Holders.from_report(p).name for p in peers if p.condition is Condition.EMPTY}
-        if self._peers.store_mismatches and empty.issuperset(self._peers.connected):
+        if self.find_store_mismatch():
             return False  # This node's `--store` does not show where the cluster's values are.
         if self._peers.legacy and not peers:
             return True  # Release 0.4.0 ranks such a member last, and sends no proof.

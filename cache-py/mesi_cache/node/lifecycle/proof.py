@@ -81,7 +81,8 @@ class Proof:
         own = self.own()
         witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
         proofs = [each for each in (own, *witnesses) if each.can_spare(own.name)]
-        if not any(peer.cluster_id for peer in peers):  # A home of 0.4.0 sends no report.
+        # Until the cluster has an ID, a home may run release 0.4.0, which sends no reports.
+        if not any(peer.cluster_id for peer in peers):
             return bool(proofs)
         current_homes = {witness.name for witness in witnesses}
         return any(current_homes.issuperset(proof.homes) for proof in proofs)

@@ -114,7 +114,7 @@ def inspect_for(config: Config) -> Contents:
 
 
 def _may_have_keys(contents: Contents) -> bool:
-    """Return whether the previous start has left keys in SQLite. A wrong `--store` leaves none."""
+    """Return whether the previous start has left keys in SQLite."""
     if (started := contents.started) is None:
         return contents.has_had_data
     if not started.database:

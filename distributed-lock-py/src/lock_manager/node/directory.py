@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 READINESS_INTERVAL_S = 1.0
 NEEDS_MAJORITY = (
     "The node is waiting for the leader of an intact majority. Start the other nodes, or put this "
-    "node's latest files back. If a majority has lost its data, run `lock-manager recover` on an "
-    "intact node, or `lock-manager doctor` if there is none"
+    "node's latest files back and restart it. If a majority has lost its data, run "
+    "`lock-manager recover` on an intact node, or `lock-manager doctor` if there is none"
 )
 _decode_report = msgspec.msgpack.Decoder(LogReport).decode
 
