@@ -48,6 +48,7 @@ class Adapter(ABC):
         has_independent_files: Whether a compressed file can be put back although the node has
             replaced others.
         superseding_steps: The special steps during which a node can be repaired onto other files.
+        anchor_name: The file by whose inode a node recognizes a copy, which its peers must confirm.
         has_sole_holders: Whether a majority that lacks some keys serves the others without making
             new copies. Each of its nodes is then needed until the missing ones have caught up.
         min_salvaged_share: How many of the values that are still in corrupted files must be
@@ -64,6 +65,7 @@ class Adapter(ABC):
     overwrites: ClassVar[bool] = True
     has_independent_files: ClassVar[bool] = False
     superseding_steps: ClassVar[tuple[str, ...]] = ()
+    anchor_name: ClassVar[str] = ""
     has_sole_holders: ClassVar[bool] = False
     min_salvaged_share: ClassVar[float] = 0.5
     merges_replicas: ClassVar[bool] = False

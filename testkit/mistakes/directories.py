@@ -181,11 +181,14 @@ class Directories:
         A mixture, such as an old WAL next to a new database, would be a further mistake.
         """
         archives = {path.with_suffix(""): path for path in self._path(node).rglob("*.gz")}
+        if not archives:
+            return
         replaced = {path for path in archives if path.exists() and path.stat().st_size}
         if not replaced or self._adapter.has_independent_files:
             for path in archives.keys() - replaced:
                 path.write_bytes(gzip.decompress(archives[path].read_bytes()))
-        if not replaced:
+        is_copy = any(path.name == self._adapter.anchor_name for path in archives)
+        if not (replaced or is_copy):
             self._truth.mounted[node].harms.discard(Harm.COMPRESS)
             self._truth.mounted[node].has_lost_record &= bool(self._truth.mounted[node].harms)
         for archive in archives.values():

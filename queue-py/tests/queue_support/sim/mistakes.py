@@ -31,6 +31,7 @@ class QueueAdapter(Adapter):
     }
     file_patterns = ("log/segment-*.log", "log/segment-00000001.log", "log/*", "*.json")
     special_steps = ("interrupted join",)
+    anchor_name = "anchor"
     overwrites = False
     has_independent_files = True
     merges_replicas = True
