@@ -216,7 +216,8 @@ def test_sighting_with_a_written_mark_is_readable(tmp_path: Path) -> None:
         b'{"service":"toy","member":"a","cluster_id":"c","history":{"directory_id":"",'
         b'"first_run":0,"runs":[]},"sightings":{"b":["e",20,7,true]},"crc32":"c46b066c"}'
     )
-    assert record.read_record(tmp_path).sightings == {"b": Sighting("e", 20, 7, has_written=True)}
+    sightings = {"b": Sighting("e", 20, 7, has_written=True)}
+    assert record.read_record(tmp_path) == record.Record("toy", "a", "c", sightings=sightings)
 
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="requires root")
