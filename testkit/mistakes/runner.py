@@ -69,6 +69,8 @@ class Runner:
         self._truth = GroundTruth(self._adapter)
         self._directories = Directories(self._adapter, self._truth, self._root)
         self._checker = Checker(self._adapter, self._truth, self._numbers)
+        # Until when each node may still have a lease from another cluster's majority.
+        self._foreign_lease_until_s = dict.fromkeys(self._nodes, 0.0)
         self._specials: list[steps.Special] = []  # Those that are not undone yet.
         self._stored_values: set[str] = set()  # The values in the files at the latest check.
 
@@ -132,6 +134,8 @@ class Runner:
         self._truth.on_running(self._running())
         self._truth.note_sole_holders(self._running())
         self._directories.on_running(self._running())
+        for node in self._truth.misled_nodes(self._running(), self._running()):
+            self._foreign_lease_until_s[node] = self._now_s() + NOTICE_S
 
     def _start(self, nodes: Iterable[int]) -> None:
         starting = set(nodes) - self._running()
@@ -259,6 +263,8 @@ class Runner:
         """Return the running nodes whose responses must be correct."""
         self._note_running()
         misled = self._truth.misled_nodes(self._running(), self._settled())
+        foreign = self._truth.select(self._running(), Content.OTHER_CLUSTER)
+        misled |= {node for node in foreign if self._now_s() < self._foreign_lease_until_s[node]}
         return sorted(self._running() - misled - {self._adapter.layout.witness})
 
     async def _find_unready(self, nodes: Iterable[int]) -> dict[int, object]:
