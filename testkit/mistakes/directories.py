@@ -136,7 +136,7 @@ class Directories:
     def delete_all(self, node: int) -> None:
         """Delete everything in a directory, if it holds the node's own data."""
         if self._truth.mounted[node].content is Content.OWN:
-            for path in list(self._path(node).iterdir()):
+            for path in list(self._path(node).glob("*")):
                 (shutil.rmtree if path.is_dir() else Path.unlink)(path)
             self._truth.mounted[node] = self._empty_facts()
             self._truth.mounted[node].harms.add(Harm.DELETE)

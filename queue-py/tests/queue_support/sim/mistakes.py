@@ -81,6 +81,16 @@ class QueueAdapter(Adapter):
     async def prepare(self, machine: Server) -> None:
         assert run_doctor(machine, f"--prepare={machine.name}").exit_code == 0
 
+    async def apply_remedies(self) -> None:
+        """Start a new cluster if a single node has no message left and waits for a lost joiner."""
+        machine, *others = self.machines
+        if others or self.find_values(machine.directory):
+            return
+        if f"has no link to {self._joiner.addr}" in str(await self.find_unready_reason(machine)):
+            machine.erase()
+            if self.scenario.is_prepared:
+                await self.prepare(machine)
+
     async def accept_data_loss(self) -> None:
         for machine in self.machines:
             if "--accept_data_loss" in str(await self.find_unready_reason(machine)):
