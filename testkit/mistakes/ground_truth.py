@@ -80,6 +80,8 @@ class GroundTruth:
         self.may_have_lost_data = False
         self.sole_holders: set[int] = set()
         self._previously_running: set[int] = set()
+        # For each running empty node, the empty nodes that it has met. They count even if stopped.
+        self._met_founders: dict[int, set[int]] = {}
 
     def select(self, nodes: Set[int], *contents: Content) -> set[int]:
         """Return those of `nodes` whose directories have one of the given contents."""
@@ -127,11 +129,14 @@ class GroundTruth:
         """Apply limits 1 to 3 to nodes that run at the same time."""
         empty = self.select(running, Content.EMPTY)
         blank = {node for node in empty if not self.mounted[node].is_filled}
-        founders = blank | self.select(running, Content.OTHER_CLUSTER)
+        self._met_founders = {node: self._met_founders.get(node, set()) | blank for node in blank}
+        founders = self.select(running, Content.OTHER_CLUSTER).union(*self._met_founders.values())
         can_bootstrap = self._adapter.can_bootstrap(founders) and not self._informed(running)
         if misled := self.misled_nodes(running, running):
             own = self.select(running, Content.OWN)
             blank |= {node for node in own if self.mounted[node].has_lost_record}
+        if can_bootstrap and not self._adapter.can_bootstrap(founders & running):
+            blank |= self.select(founders, Content.EMPTY)
         if can_bootstrap or misled:
             for node in blank:
                 self.mounted[node].content = Content.OTHER_CLUSTER
