@@ -9,9 +9,12 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
-from .settings import ConfigError, NodeConfig
+from .errors import ConfigError
+
+if TYPE_CHECKING:
+    from .settings import NodeConfig
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +45,8 @@ class Reloadable(Generic[T]):
         self._name = name
         self._paths = paths
         self._load = load
-        self._can_reload = all(path.is_file() for path in paths)  # A pipe can be read only once.
+        # A pipe can be read only once. An optional file may appear later.
+        self._can_reload = all(os.path.isfile(path) or not os.path.exists(path) for path in paths)
         # Inspect the files before reading them, so that a change in between is not missed.
         self._loaded_state = self._polled_state = self._read_state()
         self._changed_s = 0.0
@@ -101,5 +105,6 @@ def accept_reload_signal(config: NodeConfig) -> None:
     Renewal hooks and service managers commonly send SIGHUP to request a reload. The node reloads
     changed files by itself, so the signal needs no action.
     """
-    if sys.platform != "win32" and (config.tokens_file or config.tls):
+    has_secret_file = config.cluster_secret and config.cluster_secret.file
+    if sys.platform != "win32" and (config.tokens_file or config.tls or has_secret_file):
         signal.signal(signal.SIGHUP, lambda *_: None)

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from nodekit.config.cluster_secret import ClusterSecret
 from nodekit.config.settings import TlsFiles
 from nodekit.config.tls import TlsContexts
 from nodekit.http.application import Api
@@ -18,6 +19,7 @@ from nodekit.peers import connections
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
 from nodekit.peers.handshake import Handshake
+from nodekit.peers.proofs import LinkProofs
 from nodekit.tests.support import Counters, send_raw, serving, wait_until
 from nodekit.tests.test_tls import make_certificate, save_pem
 from testkit.cluster import Reservation
@@ -43,7 +45,7 @@ class Peer:
         node_id: str,
         *,
         cluster: str = "one",
-        secret: bytes | None = b"secret",
+        secret: bytes | Path | None = b"secret",
         versions: tuple[int, int] = (1, 1),
         tls: TlsContexts | None = None,
         service: str = "node",
@@ -65,7 +67,7 @@ class Peer:
             on_up=self.on_up,
             on_down=self.down.append,
             on_rejected=lambda key, reason: self.rejections.append((key, reason)),
-            secret=secret,
+            secret=None if secret is None else ClusterSecret(secret),
             client_ssl=tls.client if tls else None,
             versions=versions,
         )
@@ -194,10 +196,10 @@ async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.Monkey
     one, two = Peer("one"), Peer("two", secret=b"none")
     verify = two.links._read_handshake
 
-    def accept_any_proof(stream: FrameStream, proof: str) -> Handshake:
+    def accept_any_proof(stream: FrameStream, proofs: LinkProofs) -> Handshake:
         monkeypatch.setattr("hmac.compare_digest", lambda *_: True)
         try:
-            return verify(stream, proof)
+            return verify(stream, proofs)
         finally:
             monkeypatch.undo()
 

@@ -99,8 +99,9 @@ def test_secret_is_normalized_and_hidden_from_repr(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_bytes("\ufeffrahasia\r\n".encode("utf-16-le"))
     from_file = load(f"--cluster_secret_file={file}", CLUSTER_SECRET="other")
-    assert from_file.cluster_secret == b"rahasia"
-    assert load(CLUSTER_SECRET="rahasia ").cluster_secret == b"rahasia"
+    for config in (from_file, load(CLUSTER_SECRET="rahasia ")):
+        assert config.cluster_secret is not None
+        assert config.cluster_secret.values == (b"rahasia",)
     assert "rahasia" not in repr(from_file)
     file.write_bytes(b"\r\n")
     with pytest.raises(ConfigError, match=r"--cluster_secret_file: .* is empty"):

@@ -48,7 +48,7 @@ from message_queue.vendor.nodekit.observability import logs
 from message_queue.vendor.nodekit.observability.common_metrics import CommonMetrics
 from message_queue.vendor.nodekit.observability.health_log import HealthLog
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy
-from message_queue.vendor.nodekit.system import process
+from message_queue.vendor.nodekit.system import process, systemd
 
 log = logging.getLogger(__name__)
 
@@ -135,6 +135,7 @@ async def start_node(
                     log.info("requesting admission to the ring")
                     activity = "waiting to be admitted to the ring"
                     await listen()
+                    systemd.report_started(f"not ready: {activity}")
                     assignment = await bootstrap.wait_for_admission(
                         config, client_ssl, get_stop_event()
                     )

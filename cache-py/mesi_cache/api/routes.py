@@ -7,7 +7,6 @@ work that arrived in the meantime.
 
 from __future__ import annotations
 
-import hmac
 import re
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -31,13 +30,13 @@ from mesi_cache.core.stored_form import (
 )
 from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.metrics import Metrics
+from mesi_cache.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import respond_with_readiness
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
 from mesi_cache.vendor.nodekit.http.routes import PreparedRead, Route
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
-CLUSTER_SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - a header name
 MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may exceed it.
 # Number of keys per chunk of a /mread. The first chunk is small, because the sizes of the values
 # are not known until they have been read.
@@ -71,7 +70,7 @@ class Handlers:
         service: Service,
         metrics: Metrics,
         scheme: str,
-        secret: bytes | None,
+        secret: ClusterSecret | None,
         *,
         offload_parsing: bool = False,
     ) -> None:
@@ -349,16 +348,10 @@ class Handlers:
         )
 
 
-def check_secret(request: Request, secret: bytes | None) -> None:
+def check_secret(request: Request, secret: ClusterSecret | None) -> None:
     """Raise a 403 `ApiError` unless the request carries the cluster secret."""
-    if secret is None:
-        return
-    header = request.headers.get(CLUSTER_SECRET_HEADER, "")
-    # For a non-ASCII secret, curl sends the raw bytes, whereas a node sends each byte as one
-    # Latin-1 character.
-    encodings = header.encode("utf-8", "surrogateescape"), header.encode("latin-1", "replace")
-    if not any(hmac.compare_digest(candidate, secret) for candidate in encodings):
-        raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET_HEADER)
+    if secret is not None and not secret.matches_headers(request.headers):
+        raise ApiError(403, "Cluster secret required", header=SECRET_HEADER)
 
 
 def _parse_read_target(target: str) -> tuple[str, str]:

@@ -20,7 +20,7 @@ from typing import Any
 
 import aiohttp
 
-from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, check_secret
+from mesi_cache.api.routes import check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import (
     archive_data_dir,
@@ -119,7 +119,7 @@ def _close_abandoned(opening: asyncio.Future[MemberResources]) -> None:
 
 async def _request_release(slot: Config) -> None:
     """Request `slot` from its current holder, which releases it only if it is a stand-in."""
-    secret = (slot.cluster_secret or b"").decode("latin-1")
+    headers = slot.cluster_secret.headers() if slot.cluster_secret else {}
     context = TlsContexts(slot.tls).client if slot.tls else True
     # The default resolver starts a thread that blocks the whole event loop under gevent.
     connector = aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver())
@@ -128,9 +128,7 @@ async def _request_release(slot: Config) -> None:
             aiohttp.ClientSession(
                 connector=connector, timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)
             ) as session,
-            session.post(
-                slot.url + RELEASE_PATH, headers={CLUSTER_SECRET_HEADER: secret}, ssl=context
-            ) as response,
+            session.post(slot.url + RELEASE_PATH, headers=headers, ssl=context) as response,
         ):
             log.debug("%s responded to a release request with status %s", slot.url, response.status)
     except (aiohttp.ClientError, OSError, TimeoutError) as e:

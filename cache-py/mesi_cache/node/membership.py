@@ -17,7 +17,7 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, PEER_JOIN, PEER_NAME
+from mesi_cache.api.routes import PEER_JOIN, PEER_NAME
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
@@ -665,7 +665,7 @@ class MembershipChanges:
         secret = self._config.cluster_secret
         client_ssl = self._require_peers().client_ssl
         return aiohttp.ClientSession(
-            headers={CLUSTER_SECRET_HEADER: secret.decode("latin-1")} if secret else {},
+            headers=secret.headers() if secret else {},
             # The default resolver starts a thread that blocks the whole event loop under gevent.
             connector=aiohttp.TCPConnector(
                 ssl=client_ssl or True, resolver=aiohttp.ThreadedResolver()

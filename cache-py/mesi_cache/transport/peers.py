@@ -19,6 +19,7 @@ from mesi_cache.core.messages import GetM, Relay
 from mesi_cache.core.records import IncrExisting
 from mesi_cache.core.replication.messages import ReplicationMessage
 from mesi_cache.transport.wire import NewEpoch, StartAnnouncement, StartRecord, WireMessage
+from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.http.auth import Tokens, access_digests
 from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
@@ -100,7 +101,7 @@ class Peers:
         self,
         me: PeerHello,
         listener: PeerListener,
-        secret: bytes | None,
+        secret: ClusterSecret | None,
         client_ssl: ssl.SSLContext | None,
         *,
         slow_motion: bool = False,

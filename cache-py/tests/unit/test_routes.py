@@ -21,6 +21,7 @@ from mesi_cache.api.service import Listener, Service
 from mesi_cache.core.records import Incr, Operation, Outcome
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
+from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.http.application import Api
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.request import Request
@@ -133,8 +134,8 @@ async def test_fast_path_matches_aiohttp() -> None:
         await server.stop(1.0)
 
 
-@pytest.mark.parametrize("secret", [None, b"secret"])
-async def test_membership_change_requires_cluster_secret(secret: bytes | None) -> None:
+@pytest.mark.parametrize("secret", [None, ClusterSecret(b"secret")])
+async def test_membership_change_requires_cluster_secret(secret: ClusterSecret | None) -> None:
     class FakeCoordinator(FakeNode):
         async def change_members(self, *_: object, lost: bool) -> tuple[int, dict[str, object]]:
             return 202, {"lost": lost}
@@ -186,6 +187,6 @@ def test_non_ascii_secret_is_accepted_in_both_encodings() -> None:
         return cast("Request", SimpleNamespace(headers={"X-Cluster-Secret": header}))
 
     for header in (secret.decode(), secret.decode("latin-1")):
-        check_secret(request_with(header), secret)
+        check_secret(request_with(header), ClusterSecret(secret))
     with pytest.raises(ApiError):
-        check_secret(request_with("kafé-??"), secret)
+        check_secret(request_with("kafé-??"), ClusterSecret(secret))

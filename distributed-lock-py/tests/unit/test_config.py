@@ -85,7 +85,7 @@ def test_non_loopback_address_requires_secret() -> None:
     }
     with pytest.raises(ConfigError, match="non-loopback address"):
         parse(argv(**changes), {})
-    assert parse(argv(**changes), {"CLUSTER_SECRET": "s"}).cluster_secret == b"s"
+    assert parse(argv(**changes), {"CLUSTER_SECRET": "s"}).cluster_secret.values == (b"s",)
     assert parse([*argv(**changes), "--insecure"], {}).cluster_secret is None
     assert "s3cret" not in repr(parse(argv(), {"CLUSTER_SECRET": "s3cret"}))
 

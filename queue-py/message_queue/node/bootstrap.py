@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import hmac
 import logging
 import ssl
 from collections.abc import Awaitable, Callable
@@ -32,7 +31,7 @@ from message_queue.core.placement.membership import has_departed, initial_ring
 from message_queue.core.replication import is_valid_ring
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
-from message_queue.transport.peers import SECRET_HEADER
+from message_queue.vendor.nodekit.config.cluster_secret import ClusterSecret
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
@@ -182,7 +181,7 @@ async def send_join_request(
     """Send `request` to `member`. Return the assignment, or a description of the failure."""
     headers = {"Content-Type": "application/json"}
     if config.cluster_secret:
-        headers[SECRET_HEADER] = config.cluster_secret.decode("latin-1")
+        headers |= config.cluster_secret.headers()
     url, body = f"{config.scheme}://{member}{JOIN_PATH}", msgspec.json.encode(request)
     try:
         async with session.post(url, data=body, headers=headers) as response:
@@ -203,7 +202,8 @@ async def send_join_request(
 
 
 def route(
-    secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[RingAssignment | Response]]
+    secret: ClusterSecret | None,
+    admit: Callable[[JoinRequest], Awaitable[RingAssignment | Response]],
 ) -> Route:
     """Return the route for `POST /peer/join`.
 
@@ -211,8 +211,7 @@ def route(
     """
 
     async def join(request: Request) -> None:
-        presented_secret = request.headers.get(SECRET_HEADER, "").encode("latin-1", "replace")
-        if secret is not None and not hmac.compare_digest(presented_secret, secret):
+        if secret is not None and not secret.matches_headers(request.headers):
             raise ApiError(403, "Cluster secret required")
         try:
             join_request = _request_decoder.decode(request.body)

@@ -19,13 +19,14 @@ from aiohttp import web
 
 from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
+from message_queue.vendor.nodekit.config.cluster_secret import ClusterSecret
 from message_queue.vendor.nodekit.http.auth import Tokens, access_digests
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.peers import connections
 
 LINK_PATH = "/peer/link"
-SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - This is the header's name, not a secret.
+
 VERSIONS = (1, 3)
 """The oldest and newest protocol versions that this release supports.
 
@@ -85,7 +86,7 @@ class PeerTransport(Generic[M]):
         on_batch: Callable[[int, int, Sequence[M]], None],
         on_up: Callable[[Hello], None],
         on_down: Callable[[int], None],
-        secret: bytes | None,
+        secret: ClusterSecret | None,
         client_ssl: ssl.SSLContext | None,
         on_left: Callable[[int], None] = lambda position: None,
         has_left: Callable[[int], bool] = lambda position: False,

@@ -20,6 +20,7 @@ from aiohttp import web
 from lock_manager.core.peer_registry import Hello
 from lock_manager.core.raft import Message
 from lock_manager.metrics import Metrics
+from lock_manager.vendor.nodekit.config.cluster_secret import ClusterSecret
 from lock_manager.vendor.nodekit.http.auth import Tokens, access_digests
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
@@ -63,7 +64,7 @@ class PeerTransport:
         on_link_broken: Callable[[int], None],
         on_peers_unreachable: Callable[[], None],
         on_peer_rejected: Callable[[Hello], None] = lambda _: None,
-        secret: bytes | None = None,
+        secret: ClusterSecret | None = None,
         client_ssl: ssl.SSLContext | None = None,
         slow_motion: bool = False,
         tokens: Tokens | None = None,

@@ -29,7 +29,7 @@ from message_queue.node.bootstrap import (
 )
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.ring_file import read_ring
-from message_queue.transport.peers import SECRET_HEADER
+from message_queue.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.application import Api, run_handler
 from message_queue.vendor.nodekit.http.errors import Headers
@@ -135,7 +135,7 @@ async def test_join_is_retried_until_admitted(tmp_path: Path) -> None:
         return RingAssignment(3, "c", FOUR_NODES)
 
     member = HttpServer("queue")
-    member.serve(Api("queue", (route(b"s3cret", admit_on_second_try),), Metrics()))
+    member.serve(Api("queue", (route(ClusterSecret(b"s3cret"), admit_on_second_try),), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         await member.listen(listener, None)
         port = listener.getsockname()[1]
@@ -178,5 +178,5 @@ async def test_join_with_wrong_secret_or_invalid_body_is_rejected(
 
     headers = {SECRET_HEADER: secret}
     request = Request("POST", "/peer/join", {}, body, "r-1", headers, "127.0.0.1", reply)
-    run_handler(route(b"s3cret", fail_if_called).handler, request)  # type: ignore[arg-type]  # not a streaming route
+    run_handler(route(ClusterSecret(b"s3cret"), fail_if_called).handler, request)  # type: ignore[arg-type]  # not a streaming route
     assert await statuses.get() == status

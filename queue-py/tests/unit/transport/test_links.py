@@ -12,7 +12,8 @@ import pytest
 
 from message_queue.core.messages import ConsumerLeases, PeerMessage, PreVote
 from message_queue.metrics import Metrics
-from message_queue.transport.peers import LINK_PATH, SECRET_HEADER, Hello, PeerTransport
+from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
+from message_queue.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
 from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
@@ -49,7 +50,7 @@ class Endpoint:
             ),
             on_up=lambda hello: self.up.append(hello.addr),
             on_down=self.down.append,
-            secret=secret,  # type: ignore[arg-type]  # It comes from **overrides.
+            secret=secret and ClusterSecret(secret),
             client_ssl=None,
             on_left=self.left_notices.append,
             has_left=self.departed.__contains__,
